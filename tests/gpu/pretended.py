@@ -4,7 +4,7 @@ raylm's own code runs on it as on a GPU: tensors on different devices are refuse
 `model.attention=auto` are those for CUDA, and flash-attention and flex_attention are replaced by references with the
 conditions of their kernels. It cannot show errors of kernels, speed, memory and NCCL.
 
-Import this file in a process of its own, before its first backward pass. It needs g++ once, for three seconds.
+Import this file in a process of its own, before its first backward pass. It needs g++, for three seconds.
 """
 
 # ruff: noqa: E402, PT018
@@ -61,27 +61,17 @@ static const c10::impl::DeviceGuardImplRegistrar registrar(c10::DeviceType::CUDA
 
 
 def load_guard() -> None:
-    """PyTorch for CPUs has no streams and no device guard for CUDA, which the autograd engine asks for."""
+    """PyTorch for CPUs has no streams and no device guard for CUDA, which the autograd engine asks for.
+
+    The library is compiled for each process. A stored one would refer to the PyTorch of the environment that built it.
+    """
     torch_dir = Path(importlib.util.find_spec("torch").submodule_search_locations[0])
-    library = Path(tempfile.gettempdir()) / f"pretended-gpu-{os.getuid()}-{importlib.metadata.version('torch')}.so"
-    if not library.exists():
-        source = library.with_suffix(".cpp")
-        source.write_text(GUARD)
-        command = [
-            "g++",
-            "-std=c++20",
-            "-O0",
-            "-shared",
-            "-fPIC",
-            f"-I{torch_dir}/include",
-            str(source),
-            "-o",
-            str(library),
-        ]
-        subprocess.run(
-            [*command, f"-L{torch_dir}/lib", "-ltorch_cpu", "-lc10", f"-Wl,-rpath,{torch_dir}/lib"], check=True
-        )
-    ctypes.CDLL(str(library))
+    with tempfile.TemporaryDirectory() as folder:
+        library = f"{folder}/guard.so"
+        command = ["g++", "-std=c++20", "-O0", "-shared", "-fPIC", f"-I{torch_dir}/include", "-x", "c++", "-"]
+        linking = [f"-L{torch_dir}/lib", "-ltorch_cpu", "-lc10", f"-Wl,-rpath,{torch_dir}/lib"]
+        subprocess.run([*command, "-o", library, *linking], input=GUARD, text=True, check=True)
+        ctypes.CDLL(library)
 
 
 load_guard()
