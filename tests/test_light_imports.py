@@ -3,9 +3,11 @@
 import json
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 HEAVY = (
@@ -103,3 +105,17 @@ def test_the_package_itself_is_light() -> None:
     code = "import sys, raylm.config.tree, raylm.errors; print([n for n in ('torch', 'ray') if n in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "[]"
+
+
+def test_a_server_is_planned_and_built_without_pytorch(tiny_model_dir: Path) -> None:
+    """The command runs as long as the server, and PyTorch would take 300 MiB in it."""
+    if not version("torch").endswith("+cpu"):
+        pytest.skip("this build of PyTorch is asked for its GPUs")
+    code = f"""
+import sys
+from raylm.serving.endpoint import ServeConfig, build_application, plan_server
+build_application(plan_server(ServeConfig(model={str(tiny_model_dir)!r})))
+print("torch" in sys.modules)
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120, check=True)
+    assert done.stdout.strip() == "False"

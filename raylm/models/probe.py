@@ -12,12 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 
 from raylm.config.sections import ModelSection
 from raylm.files import write_whole
-from raylm.models.load import load_for_sharding
-from raylm.models.running import pad, running_in_fp32
 
 PROBE_FILE = "verify.json"
 _CONVERSATIONS = (
@@ -74,15 +71,22 @@ def make_prompts(tokenizer: Any) -> list[list[int]]:
 
 def log_probs_in_folder(section: ModelSection, prompts: Sequence[Sequence[int]]) -> list[float]:
     """Returns the log-probabilities of a model that is not in memory. Its files are memory-mapped."""
+    import torch
+
+    from raylm.models.load import load_for_sharding
+
     section = section.model_copy(update={"attention": "auto"})
     return log_probs_of(load_for_sharding(section, torch.device("cpu"), precision="fp32"), prompts)
 
 
-@torch.no_grad()
 def log_probs_of(model: Any, prompts: Sequence[Sequence[int]]) -> list[float]:
     """Returns the log-probability of each token of the prompts except the first ones, in nats, computed in fp32."""
+    import torch
+
+    from raylm.models.running import pad, running_in_fp32
+
     ids, mask = pad(prompts)
-    with running_in_fp32(model):
+    with torch.no_grad(), running_in_fp32(model):
         logits = model(input_ids=ids, attention_mask=mask.long(), use_cache=False).logits[:, :-1].float()
     found = logits.log_softmax(-1).gather(2, ids[:, 1:, None])[..., 0][mask[:, 1:]]
     return [round(value, 4) for value in found.tolist()]

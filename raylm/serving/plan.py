@@ -6,6 +6,7 @@ previous version can be restored if an upgrade fails.
 """
 
 import hashlib
+import importlib.metadata
 import logging
 import os
 import re
@@ -136,11 +137,19 @@ def warn_if_open(guard: GuardSettings, host: str) -> None:
 def cluster_nodes() -> list[dict[str, float]]:
     """Returns the resources of each node of the connected Ray, else of this machine, where a local Ray would start."""
     import ray
-    import torch
 
     if ray.is_initialized():
         return [node["Resources"] for node in ray.nodes() if node["Alive"]]
-    return [{"CPU": os.cpu_count() or 1, "GPU": torch.cuda.device_count()}]
+    return [{"CPU": os.cpu_count() or 1, "GPU": _count_gpus()}]
+
+
+def _count_gpus() -> int:
+    """Imports PyTorch only if its build supports GPUs. The import takes seconds, and 300 MiB while the server runs."""
+    if importlib.metadata.version("torch").endswith("+cpu"):
+        return 0
+    import torch
+
+    return torch.cuda.device_count()
 
 
 def split_models(config: ServeArgs) -> list[ModelArgs]:
