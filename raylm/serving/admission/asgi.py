@@ -40,8 +40,8 @@ def is_preflight(scope: Message) -> bool:
     With it, a browser asks whether a page of another origin may send a request. Preflights have no API key. A CORS
     middleware answers them before any route.
     """
-    names = {name for name, _ in scope["headers"]}
-    return scope["method"] == "OPTIONS" and {b"origin", b"access-control-request-method"} <= names
+    needed = {b"origin", b"access-control-request-method"}
+    return scope["method"] == "OPTIONS" and needed <= {name for name, _ in scope["headers"]}
 
 
 def route_of(scope: Message) -> str:

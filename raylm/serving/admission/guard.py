@@ -39,6 +39,7 @@ BODY_IDLE_S = 30.0
 CLIENT_CLOSED_REQUEST = 499  # nginx's code, which Serve uses too; appears only in the log
 MAX_LOGGED_BODY_BYTES = 16 * 2**10
 _CHAT_PAGE = Path(__file__).parents[1].joinpath("chat.html").read_bytes()
+_UNLIMITED = Allowance(None, None, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,8 +252,8 @@ class Exchange:
     def __init__(self, scope: Message, send: Send, clock: Callable[[], float]) -> None:
         self.scope, self._send, self._clock, self._started_s = scope, send, clock, clock()
         self.headers = dict(scope["headers"])
-        self.allowance = Allowance(None, None, 0)
-        self.has_ended = self._streams_events = False
+        self.allowance, self.has_ended = _UNLIMITED, False
+        self._response_headers: list[tuple[bytes, bytes]] = []
         path = route_of(scope)
         self.is_health_check = path == "/health" and scope.get("method") in ("GET", "HEAD")
         self.log: dict[str, Any] = {
@@ -290,11 +291,8 @@ class Exchange:
             return
         if kind == "http.response.start":
             log["status"] = message["status"]
-            headers = list(message.get("headers", ()))
-            self._streams_events = (b"content-type", b"text/event-stream") in [
-                (k, v.split(b";")[0]) for k, v in headers
-            ]
-            message = {**message, "headers": [*headers, *self.allowance.headers(self._clock())]}
+            self._response_headers = [*message.get("headers", ()), *self.allowance.headers(self._clock())]
+            message = {**message, "headers": self._response_headers}
         elif kind == "http.response.body":
             body = message.get("body", b"")
             if body and log["first_byte_s"] is None:
@@ -320,6 +318,6 @@ class Exchange:
         body = error_body(f"The request took longer than {timeout_s:g} s.", "timeout_error", "request_timeout")
         if not self.log["status"]:
             await send_json(self.send, 504, body)
-        elif self._streams_events:
+        elif dict(self._response_headers).get(b"content-type", b"").startswith(b"text/event-stream"):
             await self.send({"type": "http.response.body", "body": b"data: " + body + b"\n\ndata: [DONE]\n\n"})
         self.has_ended = True
