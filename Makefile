@@ -57,14 +57,13 @@ lint: setup
 	$(BIN)/mypy
 
 bench: setup
-	$(BIN)/python benchmarks/sft_throughput.py
-	$(BIN)/python benchmarks/serve_overhead.py
+	$(BIN)/python benchmarks/measure.py $(ARGS)
 
-# Updates the lock files from pyproject.toml. Needs uv. UV_FIND_LINKS can name a folder with the CPU build of PyTorch.
-# The second command prefers the versions of the first, and keeps torchvision, which works next to PyTorch for CUDA.
 bench-gpu: setup
 	$(BIN)/python benchmarks/gpu/first.py $(ARGS)
 
+# Updates the lock files from pyproject.toml. Needs uv. UV_FIND_LINKS can name a folder with the CPU build of PyTorch.
+# The second command prefers the versions of the first, and keeps torchvision, which works next to PyTorch for CUDA.
 lock:
 	uv pip compile pyproject.toml --extra cpu --extra dev --python-version 3.11 --no-header --no-annotate \
 		--output-file requirements/cpu.lock

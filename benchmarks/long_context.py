@@ -70,7 +70,7 @@ def main() -> None:
             started = time.perf_counter()
             value = perplexity(model, ids[:, : own * time_], options.tail)
             name = kind if kind == "none" else f"{kind} {factor}"
-            found.setdefault(name, {})[f"{time_}x"] = round(value, 3)
+            found.setdefault(name, {})[f"perplexity, {own * time_:,} tokens"] = round(value, 3)
             print(f"{own * time_:,} tokens, {name}: {value:.2f} ({time.perf_counter() - started:.0f} s)", flush=True)
     print(json.dumps(found))
 

@@ -1,10 +1,12 @@
 """Runs benchmarks, and writes docs/benchmarks.md from their results.
 
-    python benchmarks/measure.py                        all of them: several hours, during which nothing else may run
-    python benchmarks/measure.py guard_cost resume      some; the page keeps the results of the others
+    python benchmarks/measure.py                        all that have no result for the current code
+    python benchmarks/measure.py guard_cost resume      these; the page keeps the results of the others
     python benchmarks/measure.py --write                only the page
 
-benchmarks/results has the last result of each, with commit, date and machine. RAYLM_SHARED names a folder with data.
+All scripts need hours on two cores, during which nothing else may run. An interrupted call continues with the same
+command. benchmarks/results has the last result of each script, with commit, date and machine. RAYLM_SHARED names
+the folder with the datasets.
 """
 
 import argparse
@@ -12,6 +14,7 @@ import ast
 import json
 import os
 import platform
+import statistics
 import subprocess
 import sys
 import time
@@ -31,7 +34,6 @@ RUNS = {
     "distillation": "--tasks sentences",
     "lisa_memory": "--intervals 5 --tokens 256",
     "optimizer_step": "--rounds 2",
-    "model_families": "",
     "long_context": "--times 1,2",
     "sequence_parallel": "",
     "plan_memory": "",
@@ -43,8 +45,8 @@ RUNS = {
     "windows": "",
     "vocabulary": "",
     "sweep_overhead": "",
-    "evaluation": f"--data {DATA}/eval/llm-foundry --rows 60 --tasks arc_easy,openbook_qa",
-    "quantized_loss": f"{DATA}/gsm8k_train_alpaca_format.json",
+    "evaluation": "--data DATA/eval/llm-foundry --rows 60 --tasks arc_easy,openbook_qa",
+    "quantized_loss": "DATA/gsm8k_train_alpaca_format.json",
     "generate_overhead": "--rows 200 --rounds 1",
     "serve_overhead": "--rounds 3 --models tiny --skip ray_llm",
     "serve_scale": "--quick",
@@ -52,40 +54,52 @@ RUNS = {
     "guard_cost": "",
     "speculation": "--quick",
 }
-"""Arguments of each script, in the order of the page."""
+"""Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""
 INTRODUCTION = """\
 # Benchmarks
 
-Written by `python benchmarks/measure.py`. Each section is a script that runs raylm and the other tool in one session.
-The speed of machines varies, so compare ratios, not absolute speeds. Nothing has run on a GPU yet: `make bench-gpu`
-measures one.
+Written by `make bench`. Each section is a script in `benchmarks/`, whose first lines describe the measurement. The
+speed of machines varies, so compare ratios, not absolute speeds. Most ratios are from one short round, so they are
+noisy; the defaults of the scripts measure longer. Nothing has run on a GPU yet: `make bench-gpu` measures one.
 """
 
 
-def measure(name: str) -> bool:
+def measure(name: str, commit: str) -> bool:
     """Runs a script and stores the last line that it prints. Returns False if the script fails."""
-    if subprocess.run(["git", "diff", "--quiet", "HEAD", "--", "raylm", "benchmarks/*.py"], cwd=ROOT).returncode:
-        raise SystemExit("raylm or benchmarks has changes. Commit them, because a result belongs to a commit.")
-    last = ["git", "log", "-1", "--format=%h", "--", "raylm"]  # the one that changed the code
-    commit = subprocess.run(last, cwd=ROOT, capture_output=True, text=True).stdout
-    command, started = [sys.executable, f"benchmarks/{name}.py", *RUNS[name].split()], time.monotonic()
+    arguments = [word.replace("DATA", DATA) for word in RUNS[name].split()]
+    command, started = [sys.executable, f"benchmarks/{name}.py", *arguments], time.monotonic()
     print(*command[1:], flush=True)
-    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
-    if done.returncode:
-        print(f"{name} failed: {done.stdout[-2000:]}", flush=True)
+    line = ""
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as script:
+        for line in script.stdout or ():
+            print(line, end="", flush=True)
+    if script.returncode or not line.startswith("{"):
         return False
     found = {
-        "commit": commit.strip(),
+        "commit": commit,
         "date": date.today().isoformat(),
         "machine": machine(),
         "minutes": round((time.monotonic() - started) / 60, 1),
-        "arguments": RUNS[name].replace(DATA, "DATA") if DATA else RUNS[name],
-        "result": json.loads(done.stdout.splitlines()[-1]),
+        "arguments": RUNS[name],
+        "result": json.loads(line),
     }
     RESULTS.mkdir(exist_ok=True)
     (RESULTS / f"{name}.json").write_text(json.dumps(found, indent=1, ensure_ascii=False) + "\n")
-    write_page()
+    PAGE.write_text(page())
     return True
+
+
+def current_commit() -> str:
+    """Returns the last commit that changed raylm/. Exits if raylm/ has changes that are not committed."""
+    if subprocess.check_output(["git", "status", "--porcelain", "raylm"], cwd=ROOT):
+        raise SystemExit("raylm/ has changes. Commit them, because a result belongs to a commit.")
+    return subprocess.check_output(["git", "log", "-1", "--format=%H", "--", "raylm"], cwd=ROOT, text=True)[:8]
+
+
+def stored_results() -> dict[str, dict[str, Any]]:
+    """Returns the last result of each script that has one, in the order of the page."""
+    files = {name: RESULTS / f"{name}.json" for name in RUNS}
+    return {name: json.loads(file.read_text()) for name, file in files.items() if file.is_file()}
 
 
 def machine() -> str:
@@ -98,20 +112,21 @@ def machine() -> str:
     return f"{os.cpu_count()} cores of {lines.get('model name', platform.machine())} {best}".strip()
 
 
-def write_page() -> None:
-    """Writes docs/benchmarks.md."""
-    parts = [INTRODUCTION]
-    for name in RUNS:
-        file = RESULTS / f"{name}.json"
-        if file.is_file():
-            found = json.loads(file.read_text())
-            script = ast.get_docstring(ast.parse((ROOT / f"benchmarks/{name}.py").read_text())) or ""
-            parts.append(f"## {name}.py\n\n{script.splitlines()[0]}\n")
-            parts += ["\n".join(table) + "\n" for table in tables(found["result"])]
-            arguments = f"`{found['arguments']}`, " if found["arguments"] else ""
-            where = f"{arguments}{found['date']}, commit {found['commit']}, {found['machine']}"
-            parts.append(f"{where}, {found['minutes']:g} minutes\n")
-    PAGE.write_text("\n".join(parts))
+def page() -> str:
+    """Returns the text of docs/benchmarks.md. It names the scripts that have no result, or one of another commit."""
+    results = stored_results()
+    origins = {name: "commit {commit}, {date}, {machine}".format(**found) for name, found in results.items()}
+    usual = statistics.mode(origins.values())
+    parts = [INTRODUCTION, f"Measured on {usual}, unless a section names another commit.\n"]
+    if missing := [f"`{name}.py`" for name in RUNS if name not in results]:
+        parts.append(f"Not measured yet: {', '.join(missing)}.\n")
+    for name, found in results.items():
+        script = ast.get_docstring(ast.parse((ROOT / f"benchmarks/{name}.py").read_text())) or ""
+        parts.append(f"## {name}.py\n\n{script.splitlines()[0]}\n")
+        parts += ["\n".join(table) + "\n" for table in tables(found["result"])]
+        notes = [f"`{found['arguments']}`"] * bool(found["arguments"]) + [origins[name]] * (origins[name] != usual)
+        parts.append(", ".join([*notes, f"{found['minutes']:g} minutes\n"]))
+    return "\n".join(parts)
 
 
 def tables(result: dict[str, Any]) -> Iterator[list[str]]:
@@ -140,12 +155,26 @@ def shown(value: object) -> str:
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Runs the scripts one after the other. Exits with an error if one of them has failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(RUNS))
     parser.add_argument("--write", action="store_true", help="only write the page")
     options = parser.parse_args()
-    failed = [name for name in ([] if options.write else options.names or RUNS) if not measure(name)]
-    write_page()
-    if failed:
+    if options.write:
+        PAGE.write_text(page())
+        return
+    if unknown := sorted(set(options.names) - set(RUNS)):
+        parser.error(f"unknown script {unknown[0]}. Use {', '.join(RUNS)}.")
+    commit, results = current_commit(), stored_results()
+    names = options.names or [name for name in RUNS if results.get(name, {}).get("commit") != commit]
+    if not DATA and (needing := [name for name in names if "DATA" in RUNS[name]]):
+        parser.error(
+            f"{' and '.join(needing)}: set RAYLM_SHARED to the folder with the datasets, or name other scripts."
+        )
+    if failed := [name for name in names if not measure(name, commit)]:
         raise SystemExit(f"failed: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()

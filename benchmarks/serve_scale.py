@@ -18,7 +18,7 @@ import statistics
 import sys
 import tempfile
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -157,9 +157,9 @@ def run_cost(folder: str, rounds: int, *, quick: bool) -> dict[str, dict[str, fl
     table = {}
     for load in loads:
         direct, hop = figures["auto", load], figures["always", load]
-        table[f"{'stream' if load.stream else 'plain'} {load.concurrency}"] = {
-            name: round(_median(hop, name) / _median(direct, name), 3)
-            for name in ("tokens_per_second", "time_to_first_token_s")
+        table[f"gateway / direct, {'streamed' if load.stream else 'complete'}, {load.concurrency} at once"] = {
+            title: round(_median(hop, name) / _median(direct, name), 3)
+            for name, title in (("tokens_per_second", "throughput"), ("time_to_first_token_s", "time to first token"))
         }
     return table
 
@@ -189,17 +189,18 @@ def main() -> None:
             print("routing    requests by replica  hit rate  turns/s  first token", flush=True)
             for routing in ("balanced", "prefix"):
                 result = run_routing(folder, routing, chats, rounds)
-                found[routing] = asdict(result)
+                found[f"routing={routing}"] = {
+                    "requests of each replica": ", ".join(map(str, result.requests)),
+                    "prompt tokens found in the cache": round(result.hit_rate, 3),
+                    "turns/s": round(result.turns_per_second, 2),
+                }
                 print(
                     f"{routing:10} {result.requests!s:20} {result.hit_rate:.3f}     "
                     f"{result.turns_per_second:.1f}     {result.time_to_first_token_s * 1000:.0f} ms",
                     flush=True,
                 )
-            found["throughput_ratio"] = found["prefix"]["turns_per_second"] / found["balanced"]["turns_per_second"]
         if "cost" in options.parts:
-            found["gateway_to_direct"] = run_cost(folder, rounds if options.quick else 2, quick=options.quick)
-            for name, ratios in found["gateway_to_direct"].items():
-                print(f"gateway to direct, {name:10}", ratios, flush=True)
+            found |= run_cost(folder, rounds if options.quick else 2, quick=options.quick)
     print(json.dumps(found))
 
 

@@ -2,8 +2,8 @@
 
 Sends eight requests at a time to a tiny model: streams, complete answers, requests whose client disconnects, and
 requests that are refused. The model is tiny, so that the server and not the engine does most of the work. Prints a line
-per minute, and then one JSON object: the resident memory of each kind of process over time, and its growth in the
-second half.
+per minute, and then one JSON object: the results of the requests, and how much the resident memory of each kind of
+process has grown in the second half.
 
     python benchmarks/serve_soak.py --minutes 10
 """
@@ -12,6 +12,7 @@ import argparse
 import asyncio
 import json
 import random
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -19,10 +20,12 @@ from typing import Any
 
 import httpx
 import psutil
-from serve_overhead import free_port, tiny_model
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
 from raylm.serving.endpoint import serve
+from tests.serving.servers import free_port
+from tests.tiny import build_tiny_model
 
 AT_ONCE = 8
 SAMPLE_S = 10.0
@@ -125,20 +128,12 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=10)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        folder = tiny_model(Path(scratch) / "tiny")
-        config = ServeConfig(model=folder, name="tiny", port=free_port(), dtype="float32", max_model_len=1024)
+        folder = str(build_tiny_model(Path(scratch) / "tiny"))
+        config = ServeConfig(model=folder, name="tiny", port=free_port(), dtype="float32")
         with serve(config) as server:
             outcomes, samples = asyncio.run(soak(server.url, "tiny", options.minutes * 60))
-    print(
-        json.dumps(
-            {
-                "minutes": options.minutes,
-                "requests": outcomes,
-                "growth_mib": {kind: round(value, 1) for kind, value in growth(samples).items()},
-                "rss_mib": [{kind: round(value) for kind, value in sample.items()} for sample in samples],
-            }
-        )
-    )
+    grown = {kind: round(value, 1) for kind, value in growth(samples).items()}
+    print(json.dumps({"requests": outcomes, "growth_mib": grown}))
 
 
 if __name__ == "__main__":
