@@ -7,6 +7,7 @@ from typing import Any
 
 from raylm.config.inference import GenerateConfig
 from raylm.errors import ConfigError, ModelError, nearest
+from raylm.models.folder import read_model_config
 
 # Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead.
 RESERVED = {"model": "model", "max_model_len": "max_model_len", "dtype": "dtype", "seed": "seed"}
@@ -32,6 +33,21 @@ def cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
         # stall the engine for 10 to 20 s while C++ is compiled, and for 3 s if the result is cached.
         environment["TORCH_COMPILE_DISABLE"] = "1"
     return environment
+
+
+def cpu_dtype(dtype: str, folder: str) -> str:
+    """Returns the data type of an engine on a CPU without native bfloat16: for `auto`, float32 if the model allows it.
+
+    vLLM multiplies 4-bit weights only with 16-bit inputs. With float32, the engine would start and die at the first
+    request, so this raises ConfigError.
+    """
+    settings = read_model_config(folder).get("quantization_config") or {}
+    is_packed = settings.get("format") == "pack-quantized" or settings.get("quant_method") in ("awq", "gptq")
+    if is_packed and dtype == "float32":
+        raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
+    if dtype != "auto":
+        return dtype
+    return "bfloat16" if is_packed else "float32"
 
 
 def check_vllm(model: str) -> None:
@@ -72,8 +88,8 @@ def load_engine(
     for key in options or {}:
         if key not in known:
             raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", nearest(key, known))
-    if not use_gpu and dtype == "auto" and not has_native_bf16(torch.device("cpu")):
-        dtype = "float32"
+    if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu"))):
+        dtype = cpu_dtype(dtype, folder)
     settings: dict[str, Any] = {
         "model": folder,
         "dtype": dtype,

@@ -15,12 +15,15 @@ from transformers import AutoModelForCausalLM
 
 import raylm
 from raylm.config.sections import ModelSection
+from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models import fewer_bits
 from raylm.models.fewer_bits import gptq, linear_layers, pack, round_weight, unpack
 from raylm.models.load import load_for_sharding
 from raylm.quantizing import calibrate
 from raylm.serving.checks import check_fewer_bits
+from raylm.serving.engine_args import command_line
+from raylm.serving.plan import plan_server
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
 
@@ -77,7 +80,7 @@ from vllm import SamplingParams
 from raylm.engines.offline import load_engine
 
 options = {"worker_extension_cls": "raylm.engines.cpu.CpuRepair"}
-engine = load_engine(sys.argv[1], dtype="float32", max_model_len=64, seed=0, use_gpu=False, options=options)
+engine = load_engine(sys.argv[1], dtype="auto", max_model_len=64, seed=0, use_gpu=False, options=options)
 prompt, params = {"prompt_token_ids": list(range(3, 33))}, SamplingParams(max_tokens=1, prompt_logprobs=0)
 (output,) = engine.generate([prompt], params, use_tqdm=False)
 print([found[token].logprob for token, found in zip(range(4, 33), output.prompt_logprobs[1:])])
@@ -85,15 +88,23 @@ print([found[token].logprob for token, found in zip(range(4, 33), output.prompt_
 
 
 @pytest.mark.slow
-def test_vllm_answers_with_8_bits(vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kind", ["int8", "int4", "fp8"])
+def test_vllm_answers_with_each_type_that_a_server_accepts(
+    kind: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Processors without VNNI add two products of 8 bits in 16 bits. Weights up to 64 are never too large for that."""
-    model = build_tiny_model(tmp_path / "model", hidden_size=128)
+    model, data, folder = build_tiny_model(tmp_path / "model", hidden_size=128), tmp_path / "rows.json", tmp_path / kind
+    data.write_text(json.dumps([{"text": f"this is row number {number}"} for number in range(40)]))
     monkeypatch.setitem(fewer_bits._LARGEST, "int8", 64.0)
-    raylm.quantize(model, tmp_path / "int8", "int8")
-    lines = vllm.run(ASK, tmp_path, str(tmp_path / "int8")).splitlines()
+    raylm.quantize(model, folder, kind, str(data))
+    try:
+        check_fewer_bits(kind, str(folder), use_gpu=False)
+    except ModelError as error:
+        pytest.skip(str(error))
+    lines = vllm.run(ASK, tmp_path, str(folder), VLLM_CPU_KVCACHE_SPACE="1").splitlines()
     found = json.loads(next(line for line in lines if line.startswith("[-")))
     ids = torch.arange(3, 33)[None]
-    logits = AutoModelForCausalLM.from_pretrained(tmp_path / "int8", dtype=torch.float32)(ids).logits[0, :-1]
+    logits = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)(ids).logits[0, :-1]
     expected = logits.log_softmax(-1).gather(1, ids[0, 1:, None])[:, 0]
     gaps = (torch.tensor(found) - expected).abs()
     assert gaps.mean() < 0.05  # both round the inputs too
@@ -174,6 +185,19 @@ def test_what_cannot_be_quantized_is_refused(
     with pytest.raises(ModelError, match="needs a processor with AVX-512"):
         check_fewer_bits("model", str(tmp_path / "served"), use_gpu=False)
     check_fewer_bits("model", str(tmp_path / "served"), use_gpu=True)
+
+
+@pytest.mark.parametrize("settings", [{"format": "pack-quantized"}, {"quant_method": "awq"}, {"quant_method": "gptq"}])
+def test_4_bit_weights_never_run_in_float32(
+    settings: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = build_tiny_model(tmp_path) / "config.json"
+    config.write_text(json.dumps({**json.loads(config.read_text()), "quantization_config": settings}))
+    words = command_line(ServeConfig(model=str(tmp_path)), str(tmp_path), on_cpu=True, native_bf16=False)
+    assert words[words.index("--dtype") + 1] == "bfloat16"
+    monkeypatch.setattr(Path, "read_text", lambda path, **_: "avx512f" if "cpuinfo" in str(path) else _read(path))
+    with pytest.raises(ConfigError, match="cannot run 4-bit weights in float32"):
+        plan_server(ServeConfig(model=str(tmp_path), dtype="float32"), [{"CPU": 2}])
 
 
 def _read(path: Path) -> str:
