@@ -102,6 +102,16 @@ def command_line(process: Any) -> str:
         return ""
 
 
+def engine_processes() -> set[int]:
+    """Returns the process ids of vLLM's engines on `ray_cluster`, without those of servers that have their own Ray."""
+    import psutil
+
+    raylets = [child for child in psutil.Process().children() if "raylet/raylet" in command_line(child)]
+    assert raylets
+    below = [process for raylet in raylets for process in raylet.children(recursive=True)]
+    return {process.pid for process in below if "EngineCore" in command_line(process)}
+
+
 WriteDataset = Callable[..., Path]
 
 

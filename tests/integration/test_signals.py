@@ -94,11 +94,15 @@ def test_a_run_below_timeout_stops_with_a_checkpoint(training: subprocess.Popen[
     assert newest_checkpoint(tmp_path / "run" / "checkpoints")
 
 
-def test_sigterm_that_reaches_ray_too_ends_a_run_soon(training: subprocess.Popen[str]) -> None:
+def test_sigterm_that_reaches_ray_too_ends_a_run_soon(training: subprocess.Popen[str], tmp_path: Path) -> None:
     """systemd sends SIGTERM to all processes of a unit. Without raylm's handling, Ray's driver would wait for a
-    minute."""
+    minute. A short step and its checkpoint can be finished before Ray has ended."""
     for process in psutil.Process(training.pid).children(recursive=True):
         process.terminate()
     said, _ = training.communicate(timeout=50)
+    if training.returncode == 0:
+        assert "it was asked to stop." in said
+        assert newest_checkpoint(tmp_path / "run" / "checkpoints")
+        return
     assert training.returncode == 128 + signal.SIGTERM, said
     assert said.splitlines()[-1].startswith("terminated: the local Ray has ended.")

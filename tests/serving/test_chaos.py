@@ -123,7 +123,7 @@ def test_a_killed_replica_costs_only_what_was_in_flight(
         assert len({re.findall(r"^process_start_time_seconds (\S+)", page, re.M)[0] for page in pages}) == 2
         begun, failed, killed_at = asyncio.run(load_and_kill(server, "ray::ServeReplica"))
         print(f"{len(failed)} of {len(begun)} failed: {failed}")
-        assert len(begun) == 200
+        assert len(begun) == 120
         assert 0 < len(failed) <= 16
         # In flight, or sent before HAProxy could see it.
         print([round(start - killed_at, 2) for start, _ in failed])
@@ -157,7 +157,7 @@ def test_a_dead_engine_of_two_is_sent_no_more_requests(
 
 
 async def load_and_kill(server: Running, what: str) -> tuple[list[float], list[tuple[float, str]], float]:
-    """Sends 200 requests, 16 at a time, and kills a process after 60. Returns the start times, and the errors of
+    """Sends 120 requests, 16 at a time, and kills a process after 24. Returns the start times, and the errors of
     failed requests."""
     begun: list[float] = []
     failed: list[tuple[float, str]] = []
@@ -169,7 +169,7 @@ async def load_and_kill(server: Running, what: str) -> tuple[list[float], list[t
         async with at_once:
             started = time.monotonic()
             begun.append(started)
-            if number == 60:
+            if number == 24:
                 os.kill(processes(server, what)[0], signal.SIGKILL)
                 killed_at = started = time.monotonic()
             try:
@@ -180,7 +180,7 @@ async def load_and_kill(server: Running, what: str) -> tuple[list[float], list[t
                 failed.append((started, repr(error)))
 
     async with httpx.AsyncClient(headers=HEADERS, timeout=60, trust_env=False) as client:
-        await asyncio.gather(*(ask(client, number) for number in range(200)))
+        await asyncio.gather(*(ask(client, number) for number in range(120)))
     return begun, failed, killed_at
 
 

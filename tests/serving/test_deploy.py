@@ -27,6 +27,7 @@ from raylm.serving import history
 from raylm.serving.deploy import _cluster, _exclusively, delete, deploy_app, deployed, roll_back
 from raylm.serving.history import Revision
 from raylm.serving.plan import ServePlan, plan_server
+from tests.conftest import engine_processes
 from tests.serving.adapter_support import build_adapter
 from tests.serving.servers import free_port
 from tests.tiny import build_tiny_model
@@ -316,12 +317,3 @@ def test_models_come_and_go_behind_a_gateway_while_another_answers(ray_cluster: 
         assert min(load.answers["stream"], load.answers["plain"]) > 50
     finally:
         delete()
-
-
-def engine_processes() -> set[int]:
-    import psutil
-
-    from tests.conftest import command_line
-
-    children = psutil.Process().children(recursive=True)
-    return {process.pid for process in children if "EngineCore" in command_line(process)}

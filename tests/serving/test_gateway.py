@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import psutil
 import pytest
 from openai import BadRequestError, NotFoundError, OpenAI
 from transformers import AutoTokenizer
@@ -24,7 +23,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.endpoint import serve
-from tests.conftest import command_line
+from tests.conftest import engine_processes
 from tests.serving.admission_support import access_lines, self_signed
 from tests.serving.servers import exported_metrics, free_port, read_metrics
 from tests.tiny import build_tiny_model
@@ -92,7 +91,7 @@ def server(
         assert endpoint.proxy == request.param
         yield Running(endpoint.url, request.param, long, served_model_dir, trust)
     assert ray_cluster.is_initialized()
-    assert not [each for each in psutil.Process().children(recursive=True) if "EngineCore" in command_line(each)]
+    assert not engine_processes()
 
 
 def greedy(folder: Path, count: int = 8) -> list[int]:

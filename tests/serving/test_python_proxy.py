@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import psutil
 import pytest
 from openai import OpenAI
 
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.serving.build import replica_environment
 from raylm.serving.endpoint import serve
-from tests.conftest import command_line
+from tests.conftest import engine_processes
 from tests.serving.admission_support import becomes_idle, self_signed
 from tests.serving.servers import free_port
 from tests.serving.test_endpoint import greedy_chat
@@ -51,8 +50,7 @@ def test_the_python_proxy_on_a_ray_that_runs_already(
         assert greedy_chat(client, "tiny", tokenizer, stream=True) == whole
         check_queue_and_time_limit(http)
     assert ray_cluster.is_initialized()
-    engines = [p for p in psutil.Process().children(recursive=True) if "EngineCore" in command_line(p)]
-    assert engines == []
+    assert not engine_processes()
 
 
 def check_queue_and_time_limit(http: httpx.Client) -> None:
