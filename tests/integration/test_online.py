@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -253,7 +254,8 @@ def test_kills_in_the_middle_of_a_round_lose_no_answer(settings: dict[str, Any],
             assert process.poll() is None
             time.sleep(0.05)
         for member in [*process.children(recursive=True), process]:
-            member.kill()
+            with suppress(psutil.NoSuchProcess):  # ended with its parent
+                member.kill()
         process.wait()
         answered |= complete_lines()
         found = {path: sha256_of(path) for path in run.glob("rounds/round-*")}

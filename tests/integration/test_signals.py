@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -98,7 +99,8 @@ def test_sigterm_that_reaches_ray_too_ends_a_run_soon(training: subprocess.Popen
     """systemd sends SIGTERM to all processes of a unit. Without raylm's handling, Ray's driver would wait for a
     minute. A short step and its checkpoint can be finished before Ray has ended."""
     for process in psutil.Process(training.pid).children(recursive=True):
-        process.terminate()
+        with suppress(psutil.NoSuchProcess):  # ended with its parent
+            process.terminate()
     said, _ = training.communicate(timeout=50)
     if training.returncode == 0:
         assert "it was asked to stop." in said
