@@ -1,4 +1,4 @@
-"""Online distillation beside TRL: the same numbers on the same answers, and the time of a step.
+"""Compares online distillation with TRL: the numbers on the same answers, and the time of a step.
 
 raylm's worker and TRL's DistillationTrainer train all weights of SmolLM2-135M-Instruct in fp32, with the 360M model as
 teacher. In each step, both learn from the same 32 answers of up to 24 tokens: four to each of eight prompts. The

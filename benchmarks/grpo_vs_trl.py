@@ -1,4 +1,4 @@
-"""GRPO beside TRL: the same numbers on recorded answers, and the CPU time of a step.
+"""Compares GRPO with TRL: the numbers on recorded answers, and the CPU time of a step.
 
 Numbers: raylm's worker and TRL's GRPOTrainer train the same small model for ten steps on the same recorded answers and
 rewards, for each objective of OBJECTIVES. The answers are those of the untrained model, so the importance ratio moves

@@ -1,4 +1,4 @@
-"""What `raylm plan` says of memory beside what training takes: two sizes of Llama, strategies and methods.
+"""Compares the memory that `raylm plan` estimates with measurements: two sizes of Llama, strategies and methods.
 
     python benchmarks/plan_memory.py [--only 5m-full-single,45m-full-fsdp] [--steps 3] [--tokens 512]
 

@@ -1,4 +1,4 @@
-"""Loss of a model whose weights have fewer bits, on held-out rows: `raylm export --quantize` beside plain rounding.
+"""Measures the loss on held-out rows after `raylm export --quantize`, and after plain rounding of the weights.
 
 Half of the rows calibrate, the others measure. The last line of stdout is one JSON object.
 

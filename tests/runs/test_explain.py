@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -139,7 +140,8 @@ def test_a_killed_run_with_fewer_workers_trains_each_row_once_per_epoch(tiny_mod
         assert process.poll() is None
         time.sleep(0.02)
     for member in [*process.children(recursive=True), process]:
-        member.kill()
+        with suppress(psutil.NoSuchProcess):  # ended with its parent
+            member.kill()
     process.wait()
     assert len(trained_rows(run)) < 400
     subprocess.run(command, check=True, env=environment)
