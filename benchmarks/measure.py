@@ -48,7 +48,7 @@ RUNS = {
     "evaluation": "--data DATA/eval/llm-foundry --rows 60 --tasks arc_easy,openbook_qa",
     "quantized_loss": "DATA/gsm8k_train_alpaca_format.json",
     "generate_overhead": "--rows 200 --rounds 1",
-    "serve_overhead": "--rounds 3 --models tiny --skip ray_llm",
+    "serve_overhead": "--quick --models tiny --skip ray_llm",
     "serve_scale": "--quick",
     "serve_soak": "--minutes 4",
     "guard_cost": "",
