@@ -128,7 +128,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=10)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        folder = str(build_tiny_model(Path(scratch) / "tiny"))
+        folder = str(build_tiny_model(Path(scratch) / "tiny", hidden_size=128))
         config = ServeConfig(model=folder, name="tiny", port=free_port(), dtype="float32")
         with serve(config) as server:
             outcomes, samples = asyncio.run(soak(server.url, "tiny", options.minutes * 60))
