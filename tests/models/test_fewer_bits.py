@@ -87,8 +87,11 @@ print([found[token].logprob for token, found in zip(range(4, 33), output.prompt_
 """
 
 
+NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="vLLM needs AVX-512 for this type")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["int8", "int4", "fp8"])
+@pytest.mark.parametrize("kind", ["int8", *(pytest.param(kind, marks=NEEDS_AVX512) for kind in ("int4", "fp8"))])
 def test_vllm_answers_with_each_type_that_a_server_accepts(
     kind: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,10 +100,7 @@ def test_vllm_answers_with_each_type_that_a_server_accepts(
     data.write_text(json.dumps([{"text": f"this is row number {number}"} for number in range(40)]))
     monkeypatch.setitem(fewer_bits._LARGEST, "int8", 64.0)
     raylm.quantize(model, folder, kind, str(data))
-    try:
-        check_fewer_bits(kind, str(folder), use_gpu=False)
-    except ModelError as error:
-        pytest.skip(str(error))
+    check_fewer_bits(kind, str(folder), use_gpu=False)
     lines = vllm.run(ASK, tmp_path, str(folder), VLLM_CPU_KVCACHE_SPACE="1").splitlines()
     found = json.loads(next(line for line in lines if line.startswith("[-")))
     ids = torch.arange(3, 33)[None]
