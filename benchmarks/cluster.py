@@ -11,9 +11,11 @@ line of stdout is one JSON object.
 import argparse
 import json
 import statistics
+import sys
 import time
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.runs.metrics import read_metrics
 from tests.cluster.conftest import Hosts
 from tests.conftest import write_conversations

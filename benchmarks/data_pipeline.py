@@ -183,7 +183,7 @@ def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
 
 def _pass(folder: Path, path: Path, cache: Path | None = None) -> dict[str, float]:
     command = [sys.executable, __file__, "--one-pass", str(folder), str(path), str(cache or "")]
-    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, check=True)
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
     return dict(json.loads(done.stdout.splitlines()[-1]))
 
 

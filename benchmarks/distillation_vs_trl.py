@@ -94,7 +94,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings)
-    maker = RoundMaker(config, run.rounds, None, None, ())  # type: ignore[arg-type]
+    maker = RoundMaker(config, run.rounds, None, None, ())
     job = WorkerJob(config, run, steps, (steps,), {}, None, callbacks=(Clock(),))
     run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
@@ -112,7 +112,7 @@ def run_trl(folder: Path, steps: int) -> Found:
     found: Found = {"seconds": [], "loss": [], "grad_norm": []}
     rows = answers(steps)
 
-    class Recorded(DistillationTrainer):  # type: ignore[misc]
+    class Recorded(DistillationTrainer):
         def _generate(self, prompts: list[str]) -> Any:
             """Returns the token ids of prompts and answers, and nothing for tools and images."""
             chosen = [rows[int(prompt)] for prompt in prompts]

@@ -16,6 +16,7 @@ import sys
 import tempfile
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -51,17 +52,18 @@ def ours(model: str, data: Path, max_tokens: int) -> dict[str, Any]:
 
     process, sizes = psutil.Process(), list[float]()
     output = data.with_name("answers.jsonl")
-    ledger = data.with_name("_answers.jsonl.raylm") / "ledger.jsonl"
+    log = data.with_name(".answers.jsonl.raylm") / "batches.jsonl"
 
     def watch() -> None:
         while True:
-            if ledger.is_file():
-                sizes.append(process.memory_info().rss / 2**20)
+            with suppress(FileNotFoundError):  # the log exists only during the run
+                if log.stat().st_size:
+                    sizes.append(process.memory_info().rss / 2**20)
             time.sleep(0.2)
 
     threading.Thread(target=watch, daemon=True).start()
     result = raylm.generate({"model": model, "data": str(data), "output": str(output), "max_tokens": max_tokens})
-    return {"tokens_per_second": result.tokens_per_second, "growth_mib": max(sizes) - sizes[0] if sizes else None}
+    return {"tokens_per_second": result.tokens_per_second, "growth_mib": max(sizes) - sizes[0]}
 
 
 def main() -> None:
@@ -92,10 +94,10 @@ def main() -> None:
                 )
                 figures = json.loads(done.stdout.splitlines()[-1])
                 found[name].append(figures["tokens_per_second"])
-                growth.append(figures.get("growth_mib"))
+                growth.append(figures.get("growth_mib", 0))
                 print(f"{name:6}{found[name][-1]:10.0f} tokens/s", flush=True)
     ratio = statistics.median(found["ours"]) / statistics.median(found["bare"])
-    grown = max(value for value in growth if value is not None)
+    grown = max(growth)
     print(f"ratio {ratio:.2f}, the driver grew by {grown:.0f} MiB over {options.rows} rows")
     rates = {"raylm, tokens/s": statistics.median(found["ours"]), "vLLM, tokens/s": statistics.median(found["bare"])}
     print(json.dumps({**rates, "ratio": round(ratio, 2), "growth of the driver, MiB": round(grown)}))

@@ -96,7 +96,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
         batch = next(stream)
         started = time.perf_counter()
         if method == "lisa" and step % options.interval_steps == 0:
-            strategy.train_only(lisa.names(lisa.interval_of(step)))
+            strategy.train_only(lisa.names(step // options.interval_steps))
         train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=step)
         seconds = time.perf_counter() - started
         states = (value for slots in strategy.optimizer.state.values() for value in slots.values())
@@ -124,7 +124,7 @@ def main() -> None:
         _work(options.work, options)
         return
     command = [sys.executable, __file__, *sys.argv[1:], "--work"]
-    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     workers = {method: subprocess.Popen([*command, method], text=True, **pipes) for method in METHODS}
     try:
         before = {method: json.loads(worker.stdout.readline()) for method, worker in workers.items()}
