@@ -139,7 +139,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings)
-    maker = RoundMaker(config, run.rounds, None, None, ())  # type: ignore[arg-type]
+    maker = RoundMaker(config, run.rounds, None, None, ())
     job = WorkerJob(config, run, NUM_STEPS, (NUM_STEPS,), {}, None)
     run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
