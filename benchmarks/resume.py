@@ -74,7 +74,8 @@ def _after_a_killed_worker(folder: Path) -> float:
 
     thread = threading.Thread(target=disturb, daemon=True)
     thread.start()
-    raylm.train(_settings(folder), {"run.dir": str(run_dir)})
+    # With the strategy `single`, the worker would be this process.
+    raylm.train(_settings(folder), {"run.dir": str(run_dir), "training.strategy": "ddp"})
     thread.join()
     return times["back"] - times["killed"]
 
