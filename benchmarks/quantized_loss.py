@@ -2,7 +2,7 @@
 
 Half of the rows calibrate, the others measure. The last line of stdout is one JSON object.
 
-    python benchmarks/quantized_loss.py DATASET [--model HuggingFaceTB/SmolLM2-135M-Instruct]
+    python benchmarks/quantized_loss.py DATASET [--rows 100] [--model HuggingFaceTB/SmolLM2-135M-Instruct]
 """
 
 import argparse
@@ -24,12 +24,13 @@ def main() -> None:
     """See the module."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data")
+    parser.add_argument("--rows", type=int, help="default: as many as `raylm export` reads")
     parser.add_argument("--rounded", default="int8,fp8,int4", help="types to measure with plain rounding")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     options = parser.parse_args()
     config = load_config(TrainConfig, {"model.path": options.model, "data.train": options.data})
     causal = load_for_sharding(config.model, torch.device("cpu"), precision="fp32")
-    rows = list(read_rows(config, config.data.train, CALIBRATION_TOKENS + EVALUATION_TOKENS))
+    rows = list(read_rows(config, config.data.train, CALIBRATION_TOKENS + EVALUATION_TOKENS))[: options.rows]
     known, held_out = rows[::2], rows[1::2]
     losses = {"before": loss_of(causal, held_out)}
     print("tokens with loss:", sum(sum(mask[1:]) for _, mask in held_out), losses, flush=True)
