@@ -191,6 +191,7 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)  # five starts of Ray and vLLM
 def test_answers_are_the_same_however_often_a_run_is_killed(
     asked_model_dir: Path, tmp_path: Path, tmp_path_factory: Any
 ) -> None:

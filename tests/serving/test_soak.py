@@ -14,6 +14,7 @@ ALLOWED_MIB = 25
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1000)
 def test_memory_stays_flat_under_load() -> None:
     done = subprocess.run(
         [sys.executable, str(SCRIPT), "--minutes", str(MINUTES)], capture_output=True, text=True, timeout=900
