@@ -92,9 +92,9 @@ def main() -> None:
                 done = subprocess.run(
                     [*command, "--max-tokens", str(options.max_tokens)], stdout=subprocess.PIPE, text=True, check=True
                 )
-                figures = json.loads(done.stdout.splitlines()[-1])
-                found[name].append(figures["tokens_per_second"])
-                growth.append(figures.get("growth_mib", 0))
+                measured = json.loads(done.stdout.splitlines()[-1])
+                found[name].append(measured["tokens_per_second"])
+                growth.append(measured.get("growth_mib", 0))
                 print(f"{name:6}{found[name][-1]:10.0f} tokens/s", flush=True)
     ratio = statistics.median(found["ours"]) / statistics.median(found["bare"])
     grown = max(growth)
