@@ -72,6 +72,8 @@ def test_the_commands_of_a_page_run_in_their_order(page: str, tmp_path: Path) ->
         shutil.copytree(ROOT / name, tmp_path / name)
     for file in [*tmp_path.glob("examples/**/*.yaml"), *tmp_path.glob("tune/*.yaml")]:
         file.write_text(file.read_text().replace(HUB_MODEL, MODEL))
+    tools = tmp_path / "examples/alignment/tools.yaml"  # its prompts have more tokens with the tiny vocabulary
+    tools.write_text(re.sub(r"max_seq_len: \d+", "max_seq_len: 2048", tools.read_text()))
     with (tmp_path / "tickets.csv").open("w", newline="") as file:
         rows = [(number, f"Where is order {number}?", "It arrives on Friday.") for number in range(200)]
         csv.writer(file).writerows([("ticket_id", "customer_message", "agent_reply"), *rows])
