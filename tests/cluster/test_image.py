@@ -72,6 +72,7 @@ def test_the_image_installs_the_versions_of_the_lock(app: Path) -> None:
     listed = subprocess.check_output([".venv/bin/uv", "pip", "list", "--format=freeze"], cwd=app, text=True)
     installed = dict(line.split("==") for line in listed.splitlines())
     assert {name: installed.get(name) for name in _lock("cpu")} == _lock("cpu")
+    shutil.copytree(ROOT / "raylm", app / "raylm", dirs_exist_ok=True)  # as the last COPY does
     subprocess.run([".venv/bin/raylm", "--version"], cwd=app, check=True)
 
 
