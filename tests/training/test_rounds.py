@@ -1,9 +1,11 @@
 """Rounds with real processes for rewards, and engines that answer with given texts."""
 
+import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -18,7 +20,7 @@ from raylm.errors import ConfigError
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import plan_order
 from raylm.training.job import WorkerData, WorkerJob
-from raylm.training.rollouts.endpoint import Tokens
+from raylm.training.rollouts.endpoint import Endpoint, Tokens
 from raylm.training.rollouts.engine import (
     Answer,
     Engines,
@@ -29,6 +31,7 @@ from raylm.training.rollouts.engine import (
     opened_tag,
     start_engines,
 )
+from raylm.training.rollouts.programs import Outcome
 from raylm.training.rollouts.rewards import Rewards
 from raylm.training.rollouts.rounds import RoundMaker
 from raylm.training.worker import run_worker
@@ -202,6 +205,19 @@ def test_complete_answers_are_kept_if_the_engine_fails(tiny_model_dir: Path, fun
     table = maker.make(0, Weights(0, tmp_path))
     maker.close()
     assert (table.num_rows, len(engine.asked)) == (4, 2)
+
+
+def test_a_conversation_without_an_answer_says_why(tokenizer: Any) -> None:
+    """The tools of an environment can make the first prompt too long. test_programs.py has the outcome for that."""
+
+    class Engine(RolloutEngine):
+        def __init__(self) -> None:
+            self._tokenizer, self._section = tokenizer, RolloutSection(agent="true")
+            self._lock, self._endpoint = asyncio.Lock(), Endpoint(None, 0)
+
+    programs = AsyncMock(**{"run.return_value": Outcome(1.0, "has reached data.max_seq_len")})
+    (answer,) = asyncio.run(Engine()._converse(Request(Prompt("", [], ""), "a", 1), programs))
+    assert answer.outcome == Outcome(None, "has not got an answer of the model: has reached data.max_seq_len", True)
 
 
 def test_a_lost_engine_is_replaced(

@@ -255,8 +255,9 @@ class RolloutEngine:
         conversation = Conversation(self._tokenizer, lambda given, call: sampling(given, key and f"{key}:{call}"))
         with self._endpoint.serving(conversation) as address:
             outcome = await programs.run(request.prompt.row, address)
-        if not (conversation.sequences or outcome.has_failed):  # an answer was not awaited
-            outcome = Outcome(None, "has not got an answer of the model", has_failed=True)
+        if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no answer was awaited
+            reason = outcome.problem and f": {outcome.problem}"
+            outcome = Outcome(None, f"has not got an answer of the model{reason}", has_failed=True)
         # Only an agent knows its prompt.
         text = "\n".join(map(describe_message, conversation.messages if self._section.agent else conversation.turns))
         return [Answer(conversation.sequences, text, conversation.is_truncated, conversation.turns, outcome)]
