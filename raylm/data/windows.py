@@ -102,6 +102,12 @@ class WindowReader:
         self._windows: Iterator[Window] = iter(())
         self._known: list[Window] = []
 
+    def prepare(self, step: int) -> None:
+        """Reads the window of the first step while the workers load the model."""
+        if step < self._data.num_steps:
+            with suppress(Exception):  # `find` reads it again, and raises the error in a worker
+                self.find(step)
+
     def find(self, step: int) -> Window:
         """Returns the window that contains a step. Workers ask for one window after the other. After a restart, they
         may begin at an earlier step."""

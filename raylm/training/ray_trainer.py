@@ -411,6 +411,7 @@ def _start(
 
             _, windowed = ray.get(data.rows)
             windows = start_actor(windowed.node, WindowReader, windowed)
+            windows.prepare.remote(read_meta(start_from).step if start_from else 0)
         if world_size == 1:
             return start_from, windows, None
         receiver = start_receiver(job.run) if job.run.address else None

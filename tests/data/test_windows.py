@@ -179,6 +179,22 @@ def test_reading_goes_on_after_an_error(data: WindowedData, monkeypatch: pytest.
 
 
 @pytest.mark.usefixtures("ray_cluster", "without_actors")
+def test_the_first_window_is_read_before_a_worker_asks(data: WindowedData) -> None:
+    """Its errors are raised only when a worker asks."""
+    windows.WindowReader(data).prepare(data.num_steps)  # the run had finished
+    assert not (data.folder / windows.WINDOWS_FILE).exists()
+    reader = windows.WindowReader(data)
+    reader.prepare(0)
+    for file in data.files:
+        Path(file.path).write_text("{broken\n")
+    assert reader.find(0).start.step == 0
+    reader = windows.WindowReader(data)
+    reader.prepare(0)
+    with pytest.raises(DataError, match="line 1"):
+        reader.find(0)
+
+
+@pytest.mark.usefixtures("ray_cluster", "without_actors")
 def test_windows_without_usable_rows(data: WindowedData) -> None:
     """They have no steps. Rows after the last usable one are also checked."""
     section = data.section.model_copy(update={"on_bad_row": "quarantine", "window_tokens": 1})
