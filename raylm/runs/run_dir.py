@@ -82,7 +82,7 @@ class RunDir:
     failure = _Path("failure.txt")
     """File with the error that ended the run."""
     profile = _Path("profile")
-    """Folder with the profiler traces of `training.profile_steps`, one per rank."""
+    """Folder with profiler traces, which former versions wrote."""
     ranks = _Path("ranks")
     """Folder with the heartbeats of the workers."""
 

@@ -145,7 +145,7 @@ def cluster_nodes() -> list[dict[str, float]]:
 
 
 def _count_gpus() -> int:
-    """Imports PyTorch only if its build supports GPUs. The import takes seconds, and 300 MiB while the server runs."""
+    """Imports PyTorch only if its build supports GPUs. The import takes seconds, and 200 MiB while the server runs."""
     if importlib.metadata.version("torch").endswith("+cpu"):
         return 0
     import torch

@@ -102,13 +102,7 @@ def _state(path: Path) -> tuple[int, int, int]:
 
 def changed_files(root: Path, sent: dict[str, tuple[int, int, int]]) -> Iterator[tuple[str, bool, bytes]]:
     """Yields the files that have changed since the last call, as `Receiver.write` needs them. Updates `sent`."""
-    for path in [
-        *root.iterdir(),
-        *root.glob("hosts/*"),
-        *root.glob("profile/*"),
-        *root.glob("ranks/*"),
-        *root.glob("rows/*/*"),
-    ]:
+    for path in [*root.iterdir(), *root.glob("hosts/*"), *root.glob("ranks/*"), *root.glob("rows/*/*")]:
         if not path.is_file() or path.name.startswith(".") or path.name in (CONFIG_FILE, *_REQUESTS):
             continue
         name, now, former = str(path.relative_to(root)), _state(path), sent.get(str(path.relative_to(root)))
