@@ -129,7 +129,8 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
     from raylm.training.hardware import keep_freed_memory
     from raylm.training.loop import train_step
     from raylm.training.module import LossModule, try_shared_prompts
-    from raylm.training.objectives import make_objective, sequence_log_probs
+    from raylm.training.objective_factory import make_objective
+    from raylm.training.objectives import sequence_log_probs
     from raylm.training.strategies.single import SingleStrategy
 
     keep_freed_memory()

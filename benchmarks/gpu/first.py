@@ -39,7 +39,7 @@ from raylm.training.batch import Batch, batch_of
 from raylm.training.hardware import matmul_peak_flops, memory_gib
 from raylm.training.loop import train_step
 from raylm.training.module import LossModule
-from raylm.training.objectives import make_objective
+from raylm.training.objective_factory import make_objective
 from raylm.training.prepare import prepare_model
 from raylm.training.strategies.base import Strategy
 

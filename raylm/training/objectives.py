@@ -15,7 +15,6 @@ from torch.nn.functional import logsigmoid, softplus
 
 from raylm.config.objective import ObjectiveSection
 from raylm.config.training import LossSection
-from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.adapters import output_layer
 from raylm.training.batch import Batch
@@ -83,24 +82,6 @@ class OwnLoss(NextToken):
             raise ConfigError("objective.function", problem, "Return a tensor with the loss of each.")
         self.losses = losses.detach().float()
         return torch.stack([losses.sum()])
-
-
-def make_objective(config: TrainConfig) -> Objective:
-    """Returns the objective of a configuration."""
-    if config.objective.function:
-        return OwnLoss(config.objective.function)
-    if config.objective.name == "sft":
-        return NextToken(config.loss)
-    if config.objective.distills:
-        from raylm.training.distill import DistillObjective
-
-        is_online = config.objective.is_online and config.rollout
-        return DistillObjective(config.objective, config.rollout.temperature if is_online and config.rollout else 1.0)
-    if config.rollout and config.objective.is_online and config.objective.name != "online_dpo":
-        from raylm.training.policy import PolicyObjective
-
-        return PolicyObjective(config.objective, config.rollout.temperature)
-    return KtoObjective(config.objective) if config.objective.name == "kto" else PairObjective(config.objective)
 
 
 class PairObjective:

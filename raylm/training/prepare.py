@@ -20,7 +20,7 @@ from raylm.models.quantize import check_bitsandbytes, check_quantizable, quantiz
 from raylm.models.vision import vision_parts
 from raylm.optim.build import build_optimizer, has_parts
 from raylm.training.module import LossModule
-from raylm.training.objectives import make_objective
+from raylm.training.objective_factory import make_objective
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from raylm.config.objective import OBJECTIVES, ObjectiveSection
 from raylm.config.tree import TrainConfig
 from raylm.data.pack import IGNORE_INDEX
 from raylm.training.batch import Batch, Samples
-from raylm.training.objectives import make_objective
+from raylm.training.objective_factory import make_objective
 from raylm.training.policy import PolicyObjective
 from raylm.training.rollouts.batches import batches_of_step
 from raylm.training.rollouts.rounds import ROUND_SCHEMA
@@ -125,7 +125,7 @@ def test_ratios_are_limited_as_in_the_papers(
         torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, samples=samples
     )
     objective = PolicyObjective(ObjectiveSection(**settings), temperature=1.0)
-    assert float(objective(causal, torch.ones(2, 1), batch)[0]) == pytest.approx(expected, abs=1e-5)
+    assert objective(causal, torch.ones(2, 1), batch)[0].item() == pytest.approx(expected, abs=1e-5)
 
 
 def make_round(rewards: list[list[float]], *, truncated: tuple[int, int] = (-1, -1)) -> pa.Table:
