@@ -44,10 +44,10 @@ def _load(options: Any, command: str) -> Any:
     from raylm.config.load import load_config
     from raylm.config.tree import TrainConfig
     from raylm.data.remote import shown
-    from raylm.training.before_start import with_absolute_paths
+    from raylm.training.before_start import with_absolute_inputs
 
     if options.config.endswith((".yaml", ".yml")):
-        return with_absolute_paths(load_config(TrainConfig, options.config, options.overrides))
+        return with_absolute_inputs(load_config(TrainConfig, options.config, options.overrides))
     overrides = [item for item in options.overrides if "=" in item]
     files = [options.config, *(item for item in options.overrides if "=" not in item)]
     if not any(override.startswith("model.path=") for override in overrides):
@@ -55,8 +55,8 @@ def _load(options: Any, command: str) -> Any:
         remedy = f"Add the model: raylm data {command} {named} model.path=MODEL"
         raise ConfigError(shown(files[0]), "a dataset needs a model to tokenize it.", remedy)
     if len(files) > 1:
-        return with_absolute_paths(load_config(TrainConfig, {"data.train": files}, overrides))
-    return with_absolute_paths(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides]))
+        return with_absolute_inputs(load_config(TrainConfig, {"data.train": files}, overrides))
+    return with_absolute_inputs(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides]))
 
 
 def _preview(options: Any) -> None:

@@ -44,9 +44,19 @@ def check_run(config: TrainConfig) -> "tuple[TrainConfig, TokenizerSource]":
 
 
 def with_absolute_paths(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration for workers on any node: with absolute paths, the content of the DeepSpeed JSON file,
-    and the LoRA settings of `lora.adapter`."""
-    data, address = config.data, storage_address(config)
+    """Returns the configuration for workers on any node: `with_absolute_inputs`, and the locations of the run directory
+    and of its checkpoints in object storage. Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
+    address = storage_address(config)
+    sections: dict[str, Any] = {"run": config.run.model_copy(update={"dir": str(locate_run_dir(config))})}
+    if address:
+        sections["checkpoint"] = config.checkpoint.model_copy(update={"mirror": join_address(address, "checkpoints")})
+    return with_absolute_inputs(config).model_copy(update=sections)
+
+
+def with_absolute_inputs(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration with absolute paths of the files that a run reads, the content of the DeepSpeed JSON
+    file, and the LoRA settings of `lora.adapter`. For callers that do not use the run directory."""
+    data = config.data
     rows = config.objective.row.rows
     sources = [tuple(for_objective(_at_absolute_path(one), rows) for one in some) for some in (data.train, data.eval)]
     changes: dict[str, dict[str, Any]] = {
@@ -56,13 +66,11 @@ def with_absolute_paths(config: TrainConfig) -> TrainConfig:
             "template": _absolute_yaml(data.template),
         },
         "model": {"path": _absolute(config.model.path)},
-        "run": {"dir": str(locate_run_dir(config))},
         "training": {"callbacks": tuple(map(_absolute, config.training.callbacks))},
         "objective": {
             "function": _absolute(config.objective.function),
             "teacher": (teacher := config.objective.teacher) and _absolute(exported_model(teacher)),
         },
-        "checkpoint": {"mirror": join_address(address, "checkpoints")} if address else {},
     }
     if (zero := config.deepspeed) is not None and isinstance(zero.config, str):
         changes["deepspeed"] = {"config": read_deepspeed_json(zero.config)}

@@ -17,7 +17,7 @@ from raylm.errors import CheckpointError
 from raylm.files import write_whole
 from raylm.runs.checkpoint import find_checkpoint
 from raylm.runs.run_dir import RunDir
-from raylm.training.before_start import with_absolute_paths
+from raylm.training.before_start import with_absolute_inputs
 from raylm.tuning.candidates import Candidates
 from raylm.tuning.journal import Report, SweepState, Trial
 
@@ -48,15 +48,15 @@ class SweepResult:
 
 def finish_sweep(candidates: Candidates, state: SweepState, *, interrupted: bool, started: float) -> SweepResult:
     """Writes the results of a sweep and returns their paths."""
-    trial, report = state.best(candidates.config.mode) or (None, None)
-    config, checkpoint, export_dir = _keep_best(candidates, trial, report) if trial and report else (None,) * 3
     rows = trial_rows(candidates, state)
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"], lineterminator="\n")
     writer.writeheader()
     writer.writerows(rows)
     results = candidates.sweep_dir / RESULTS_FILE
-    write_whole(results, text.getvalue())
+    write_whole(results, text.getvalue())  # first, so that the table exists even if the export fails
+    trial, report = state.best(candidates.config.mode) or (None, None)
+    config, checkpoint, export_dir = _keep_best(candidates, trial, report) if trial and report else (None,) * 3
     return SweepResult(
         sweep_dir=str(candidates.sweep_dir),
         metric=candidates.metric,
@@ -79,7 +79,7 @@ def _keep_best(candidates: Candidates, trial: Trial, report: Report) -> tuple[st
     the paths of the file, the best checkpoint and the model."""
     path, link = candidates.sweep_dir / BEST_FILE, candidates.sweep_dir / BEST_LINK
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
-    write_whole(path, heading + dump_yaml(with_absolute_paths(candidates.merge(trial.settings))))
+    write_whole(path, heading + dump_yaml(with_absolute_inputs(candidates.merge(trial.settings))))
     link.unlink(missing_ok=True)
     link.symlink_to(candidates.trial_dir(trial.number).relative_to(candidates.sweep_dir))
     run = RunDir(link)

@@ -155,6 +155,15 @@ def test_preview_marks_what_carries_loss(config: Path, run_here: Run) -> None:
     assert "yes<|im_end|>" in run_here("data", "preview", str(config)).stdout
 
 
+@pytest.mark.parametrize("command", ["preview", "stats"])
+def test_data_commands_need_no_absolute_run_dir_in_a_job(
+    command: str, config: Path, run_here: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
+    done = run_here("data", command, str(config))
+    assert done.returncode == 0, done.stderr
+
+
 def test_reports_of_a_run_directory(tmp_path: Path, run_here: Run) -> None:
     run = tmp_path / "one"
     run.mkdir()

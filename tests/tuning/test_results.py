@@ -1,4 +1,4 @@
-"""The rows of results.csv."""
+"""The rows of results.csv, and the configuration in best.yaml."""
 
 from pathlib import Path
 from typing import Any
@@ -7,9 +7,10 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
+from raylm.config.tree import TrainConfig
 from raylm.tuning.candidates import Candidates
 from raylm.tuning.journal import Report, SweepState, Trial
-from raylm.tuning.results import trial_rows
+from raylm.tuning.results import finish_sweep, trial_rows
 
 
 @pytest.fixture
@@ -41,3 +42,22 @@ def test_the_best_trial_is_first_and_those_without_a_report_are_last(sweep: tupl
     assert [row["trial"] for row in rows] == [5, 4, 3, 2, 1, 0, 6]
     assert (rows[1]["value"], rows[1]["step"], rows[1]["tokens"]) == (1.58, 2, 16)
     assert rows[-1]["optimizer.learning_rate"] is None
+
+
+@pytest.mark.parametrize("run", [{}, {"dir": "mine"}, {"dir": "mine", "storage_path": "s3://bucket/runs"}])
+def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_the_base(
+    run: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No trial uses `run.dir` of the base, so it may be relative. tests/e2e/test_jobs.py submits a real job."""
+    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rows.json").touch()
+    base = {"model": {"path": "m"}, "data": {"train": "rows.json"}, "run": run}
+    space = {"optimizer.learning_rate": {"choice": [0.5]}}
+    candidates = Candidates(load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), tmp_path)
+    trial = Trial(0, {"optimizer.learning_rate": 0.5}, "finished", reports=[Report(1, 2.0, 1, 8)])
+    result = finish_sweep(candidates, SweepState({0: trial}), interrupted=False, started=0.0)
+    assert result.best_config is not None
+    best, expected = load_config(TrainConfig, result.best_config), load_config(TrainConfig, base)
+    assert (best.run, best.checkpoint) == (expected.run, expected.checkpoint)
+    assert (best.data.train[0].path, best.optimizer.learning_rate) == (str(tmp_path / "rows.json"), 0.5)
