@@ -271,7 +271,7 @@ class Session:
             size = len(result.log_probs) // len(some)
             log_probs |= {one: result.log_probs[size * at : size * (at + 1)] for at, one in enumerate(some)}
         total = _add(results)
-        each = [values for one in sorted(log_probs) for values in log_probs[one]]
+        each = [values.copy() for one in sorted(log_probs) for values in log_probs[one]]  # Ray's are read-only
         return Result(total.sums[0] / max(1, total.units), each), total
 
     def _tokenize(self, rows: Sequence[Mapping[str, Any]], *, for_objective: bool) -> Any:

@@ -65,6 +65,7 @@ def test_an_own_function_gives_the_loss_of_the_objective(session: Session) -> No
     assert found.loss == pytest.approx(expected.loss, rel=1e-5)
     assert expected.log_probs[0].mean() == pytest.approx(-expected.loss, rel=1e-5)
     torch.testing.assert_close(found.log_probs, expected.log_probs)
+    assert found.log_probs[0].flags.writeable
     order = session.forward([*reversed(ROWS)]).log_probs  # packing changes the order of the rows
     torch.testing.assert_close(order[::-1], session.forward(ROWS).log_probs)
 

@@ -30,6 +30,7 @@ def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool 
     """
     from peft import LoraConfig, get_peft_model
     from peft.tuners.lora import LoraLayer
+    from transformers.pytorch_utils import Conv1D
 
     rows = new_rows(model.config)
     if rows and not section.new_rows:
@@ -46,6 +47,7 @@ def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool 
             lora_dropout=section.dropout,
             target_modules=targets,
             exclude_modules=None if vision_tower else outside_decoder(model),
+            fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),  # else PEFT warns for GPT-2
             use_rslora=section.use_rslora,
             use_dora=section.use_dora,
             rank_pattern=dict(section.rank_pattern),

@@ -159,5 +159,7 @@ def test_linear_modules_of_gpt2_can_be_named(gpt2: Path, tmp_path: Path) -> None
 
 def test_an_adapter_of_gpt2_can_be_continued(gpt2: Path, tmp_path: Path) -> None:
     """Names in an adapter are not settings of the user: a pattern may match nothing."""
-    own = _save(tmp_path / "own", gpt2, target_modules=["c_attn", "mlp.c_proj"], rank_pattern={"q_proj": 8})
+    own = _save(
+        tmp_path / "own", gpt2, target_modules=["c_attn", "mlp.c_proj"], fan_in_fan_out=True, rank_pattern={"q_proj": 8}
+    )
     check_before_start(with_absolute_paths(_config(gpt2, tmp_path, f"lora.adapter={own}")))
