@@ -8,8 +8,11 @@ DOWNLOAD := $(if $(filter gpu,$(DEVICE)),4.5,1.4) GB
 UV := uv==0.13.9
 STAMP := $(VENV)/.ready
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
+# Tests start Python hundreds of times, and each start would compile raylm again if it could not write bytecode.
+PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
+PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --max-worker-restart=0
 
-.PHONY: setup quickstart test test-slow test-gpu lint bench bench-gpu lock clean
+.PHONY: setup quickstart test test-integration test-slow test-gpu lint bench bench-gpu lock clean
 
 setup: $(STAMP)
 
@@ -43,17 +46,22 @@ quickstart: setup
 	@$(BIN)/python examples/quickstart.py
 
 test: setup
-	$(BIN)/python -m pytest -m "not slow and not gpu" -n 2 --dist loadgroup
+	$(PYTEST) --suite fast $(PARALLEL) $(ARGS)
 
+test-integration: setup
+	$(PYTEST) --suite integration $(PARALLEL) $(ARGS)
+
+# `make test-slow ARGS=--resume` continues with the tests that have not passed.
 test-slow: setup
-	$(BIN)/python -m pytest -m "not gpu"
+	$(PYTEST) --suite slow $(PARALLEL) --record=.pytest_cache/slow-passed.txt $(ARGS)
 
 test-gpu: setup
-	$(BIN)/python -m pytest -m gpu tests/gpu
+	$(PYTEST) --suite gpu tests/gpu $(ARGS)
 
 lint: setup
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/python -m tests.import_cycles
 	$(BIN)/mypy
 
 bench: setup

@@ -36,7 +36,7 @@ from raylm.config.serving import ServeConfig
 from raylm.models.folder import as_folder
 from raylm.serving.build import replica_environment
 from raylm.serving.endpoint import serve
-from tests.serving.servers import free_port
+from tests.ports import free_port
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 CONCURRENCIES = (1, 16, 64)

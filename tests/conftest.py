@@ -1,20 +1,26 @@
-"""Fixtures for all tests: a tiny model, datasets, and one Ray cluster per session."""
+"""Fixtures for all tests: a tiny model, datasets, and a shared Ray cluster."""
 
 import atexit
+import gc
 import json
 import logging
 import os
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
 
+import psutil
 import pytest
 
 from examples.vision.tiny import build_model as build_vision_model
+from raylm.ray_session import ray_session
+from tests.suites import SharedProcesses, suite_of
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.vllm_programs import VllmPrograms
 
@@ -31,33 +37,47 @@ os.environ |= {"RAY_metrics_report_interval_ms": "4000"}  # a test waits for exp
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
 os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 
-HEAVY = ("ray_cluster", "shared_server", "vllm", "hosts")
-"""Fixtures that start many processes. An idle Ray uses a quarter of a core, so its tests are the last of them."""
-
 
 def pytest_configure() -> None:
-    """Tests use no model hub. Benchmarks, which import this file, do."""
+    """Tests use no model hub, unless a slow one removes this variable. Benchmarks, which import this file, do."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a script: servers would inherit it
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_collection_finish() -> None:
+    """Exempts the imported modules from garbage collections, each of which would stop a test for up to a second."""
+    gc.freeze()
+
+
+def pytest_sessionfinish() -> None:
+    """Undoes the exemption. Otherwise, Triton reports at the end of the process that its objects have leaked."""
+    gc.unfreeze()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--write-docs", action="store_true", help="write tables that slow tests measure into docs/")
+    parser.addoption("--write-docs", action="store_true", help="write the tables that tests generate into docs/")
     parser.addoption("--optimizers", help="rows of the matrix of optimizers, with commas between; all by default")
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Runs the files that start engines or clusters last, or in one process beside all others (pytest-xdist): two of
-    them at once would take longer than one after the other."""
-    parallel = hasattr(config, "workerinput")
-    used = {path: set[str]() for path in (item.path for item in items)}
-    for item in items:
-        used[item.path] |= {name for name in HEAVY if name in getattr(item, "fixturenames", ())}
-    items.sort(key=lambda item: [bool(used[item.path]) != parallel, *(name in used[item.path] for name in HEAVY)])
-    for item in items:
-        item.add_marker(pytest.mark.xdist_group("heavy" if used[item.path] else str(item.path)))
+@pytest.fixture(autouse=True)
+def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fails a test of `make test` that would start a local Ray in the test process."""
+
+    def refuse(*_: Any) -> None:
+        pytest.fail("This test starts Ray: use the fixture ray_cluster, which moves it to `make test-integration`.")
+
+    with pytest.MonkeyPatch.context() as patch:  # not the fixture, which tests may undo
+        if suite_of(request.node) == "fast":
+            patch.setattr("raylm.ray_session._start_local", refuse)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def torch_seed() -> None:
+    """Makes random tensors independent of the tests that ran before."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
 
 
 @pytest.fixture(autouse=True)
@@ -84,28 +104,30 @@ def vision_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_vision_model(tmp_path_factory.mktemp("vision") / "model")
 
 
-@pytest.fixture(scope="session")
-def vllm() -> Iterator[VllmPrograms]:
+@pytest.fixture(scope="module")
+def vllm(shared_processes: SharedProcesses) -> VllmPrograms:
     """Runs programs that use vLLM. Its process starts when the first test needs it."""
-    programs = VllmPrograms()
-    yield programs
-    programs.close()
+    return shared_processes.get("vllm", lambda: closing(VllmPrograms()))
 
 
-def command_line(process: Any) -> str:
+def command_line(process: psutil.Process) -> str:
     """Returns the command line of a psutil process, or an empty string if the process has ended."""
-    import psutil
-
     try:
         return " ".join(process.cmdline())
     except psutil.NoSuchProcess:
         return ""
 
 
+def is_running(process: psutil.Process) -> bool:
+    """Returns whether a process runs. False for a zombie, which has ended."""
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
 def engine_processes() -> set[int]:
     """Returns the process ids of vLLM's engines on `ray_cluster`, without those of servers that have their own Ray."""
-    import psutil
-
     raylets = [child for child in psutil.Process().children() if "raylet/raylet" in command_line(child)]
     assert raylets
     below = [process for raylet in raylets for process in raylet.children(recursive=True)]
@@ -137,13 +159,10 @@ def write_dataset(tmp_path: Path) -> WriteDataset:
 PAIRS = [(f"question {number} " + "why " * (number % 7), "yes " * (1 + number % 5)) for number in range(40)]
 
 
-@pytest.fixture(scope="session")
-def ray_cluster() -> Iterator[Any]:
-    """A local Ray for all tests of the session, with more logical CPUs than the machine has."""
-    from raylm.ray_session import ray_session
-
-    with ray_session(None, num_cpus=6) as ray:
-        yield ray
+@pytest.fixture(scope="module")
+def ray_cluster(shared_processes: SharedProcesses) -> Any:
+    """A local Ray that all files share, with more logical CPUs than the machine has."""
+    return shared_processes.get("ray_cluster", lambda: ray_session(None, num_cpus=6))
 
 
 @pytest.fixture(scope="session")

@@ -72,6 +72,7 @@ for load in (load_tokenizer, lambda folder: load_config(ModelSection(path=folder
 """
 
 
+@pytest.mark.integration
 def test_a_torchvision_that_does_not_fit_pytorch_is_named(tiny_model_dir: Path, tmp_path: Path) -> None:
     """PyPI's build next to PyTorch's CPU build: transformers then cannot import any model."""
     (tmp_path / "torchvision").mkdir()

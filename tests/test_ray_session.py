@@ -33,6 +33,7 @@ with ray_session.ray_session(None, num_cpus=1):
 """
 
 
+@pytest.mark.integration
 def test_a_process_ends_after_its_ray_has_died_but_not_after_a_shutdown() -> None:
     """Ray does not get a signal that is sent to the process group, for example by `timeout`."""
     command = [sys.executable, "-c", PROGRAM]

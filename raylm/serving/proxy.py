@@ -5,13 +5,14 @@ which is documented, sets them; proxies and replicas inherit them. The environme
 """
 
 import importlib.util
+import itertools
 import logging
+import os
 import shutil
-import socket
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,6 +25,10 @@ from raylm.serving.checks import check_port
 logger = logging.getLogger(__name__)
 
 SHUTDOWN_TIMEOUT_S = 30.0
+_INTERNAL_PORTS = range(25000, 30000)
+"""Ports for HAProxy's statistics and its fallback proxy, which start seconds after the choice. Until then, an outgoing
+connection could take a port from 32768 on. Ray's workers use those up to 19999, and Serve's replicas from 30000 on."""
+_port_indices = itertools.count(7 * os.getpid())  # so that servers that start at the same time try different ports
 
 # While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
 # request /health need an answer instead: with this header, Ray answers 408 after two seconds, and HAProxy changes that
@@ -91,11 +96,12 @@ def start_proxy(config: ServeConfig, *, lasting: bool) -> HttpProxy:
     scratch = tempfile.mkdtemp(prefix="raylm-serve-", dir="/tmp")
     call_on_nodes([node["NodeID"] for node in other_nodes()], make_private, scratch)
     drains = lasting or any(model.is_autoscaled for model in (config, *config.models))
+    variables = controller_environment(proxy, scratch, port=config.port, drains=drains)
     tls = {"ssl_certfile": config.tls_cert_file, "ssl_keyfile": config.tls_key_file}
     try:
         serve.start(
             http_options={"host": config.host, "port": config.port, **tls},
-            controller_options={"runtime_env": {"env_vars": controller_environment(proxy, scratch, drains=drains)}},
+            controller_options={"runtime_env": {"env_vars": variables}},
             logging_config={"enable_access_log": False},
         )
     except BaseException as error:
@@ -172,12 +178,12 @@ def choose_proxy(config: ServeConfig, *, num_nodes: int) -> str:
     return "haproxy" if installed and reachable else "python"
 
 
-def controller_environment(proxy: str, scratch: str, *, drains: bool = False) -> dict[str, str]:
+def controller_environment(proxy: str, scratch: str, *, port: int, drains: bool = False) -> dict[str, str]:
     """Returns environment variables for the Serve controller, which proxies and replicas inherit.
 
-    scratch: a private folder for HAProxy's configuration and sockets. drains: whether replicas may stop while clients
-    send requests, because the server scales or is upgraded. User code and router run on the replica's own event loop,
-    because separate threads would cost a tenth of the throughput.
+    scratch: a private folder for HAProxy's configuration and sockets. port: the server's own port. drains: whether
+    replicas may stop while clients send requests, because the server scales or is upgraded. User code and router run on
+    the replica's own event loop, because separate threads would cost a tenth of the throughput.
     """
     environment = {
         "RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD": "0",
@@ -191,7 +197,7 @@ def controller_environment(proxy: str, scratch: str, *, drains: bool = False) ->
     # Ray's default ports would be shared with any other Serve on the machine. The fallback is the Python proxy to which
     # HAProxy forwards requests while no replica runs. With a shared port, the proxy of another server would answer.
     names = ("HAPROXY_METRICS", "HAPROXY_STATS", "FALLBACK_PROXY_HTTP", "FALLBACK_PROXY_GRPC")
-    ports = zip(names, _free_ports(len(names)), strict=True)
+    ports = zip(names, _free_ports(len(names), reserved=port), strict=True)
     return environment | {
         **{f"RAY_SERVE_{name}_PORT": str(port) for name, port in ports},
         "RAY_SERVE_ENABLE_HA_PROXY": "1",
@@ -217,10 +223,23 @@ def controller_environment(proxy: str, scratch: str, *, drains: bool = False) ->
     }
 
 
-def _free_ports(count: int) -> list[int]:
-    """Returns different ports that no process listens on now."""
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for probe in probes:
-            probe.bind(("", 0))
-        return [probe.getsockname()[1] for probe in probes]
+def _free_ports(count: int, *, reserved: int) -> list[int]:
+    """Returns different ports of `_INTERNAL_PORTS`, except `reserved`, that no process listens on now. Raises
+    ServingError if there are too few."""
+    ports = []
+    for index in itertools.islice(_port_indices, len(_INTERNAL_PORTS)):
+        port = _INTERNAL_PORTS[index % len(_INTERNAL_PORTS)]
+        if port != reserved and _is_free(port):
+            ports.append(port)
+        if len(ports) == count:
+            return ports
+    problem = f"needs {count} free ports from {_INTERNAL_PORTS[0]} to {_INTERNAL_PORTS[-1]}."
+    raise ServingError("HAProxy", problem, "Free some of them, or set proxy=python.")
+
+
+def _is_free(port: int) -> bool:
+    try:
+        check_port("0.0.0.0", port)
+    except ServingError:
+        return False
+    return True

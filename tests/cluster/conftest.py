@@ -93,9 +93,9 @@ class Hosts:
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def hosts() -> Iterator[Callable[..., Hosts]]:
-    """Returns a function that creates hosts, with the arguments of Hosts. They are removed at the end of the test."""
+    """Returns a function that creates hosts, with the arguments of Hosts. They are removed at the end of the file."""
     missing = [name for name in ("ip", "unshare", "nsenter") if not shutil.which(name)]
     if os.geteuid() or missing:
         pytest.skip("isolated hosts need root" if os.geteuid() else f"isolated hosts need {', '.join(missing)}")

@@ -7,8 +7,8 @@ export RAY_AUTH_MODE=token RAY_AUTH_TOKEN=${RAY_AUTH_TOKEN:-$(printf 'a%.0s' {1.
 export RAY_worker_niceness=0 # by default, other programs of the machine slow workers down
 # Ray sees the memory of the whole machine on each host. With fixed ports, it does not wait for its agents, which would
 # end the node on a busy machine.
-options="--object-store-memory=300000000 --disable-usage-stats --dashboard-agent-grpc-port=50001"
-options="$options --runtime-env-agent-port=50002 --metrics-export-port=50003 --dashboard-agent-listen-port=52365"
+options="--object-store-memory=300000000 --disable-usage-stats --dashboard-agent-grpc-port=20001"
+options="$options --runtime-env-agent-port=20002 --metrics-export-port=20003 --dashboard-agent-listen-port=20004"
 k=0
 for cpus; do
   k=$((k + 1))

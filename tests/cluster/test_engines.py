@@ -1,7 +1,6 @@
 """Generation, online training and sweeps on two nodes."""
 
 import json
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -9,7 +8,7 @@ import pytest
 
 from raylm.runs.metrics import read_metrics
 from tests.cluster.conftest import Hosts
-from tests.cluster.test_training import share_inputs
+from tests.cluster.support import NO_DASHBOARD, share_inputs
 from tests.tiny import build_tiny_model
 
 REWARDS = """
@@ -18,16 +17,22 @@ def vowels(completions):
 """
 
 
+@pytest.fixture(scope="module")
+def two(hosts: Callable[..., Hosts], tmp_path_factory: pytest.TempPathFactory) -> Hosts:
+    """A cluster without a dashboard, on two hosts with 3 CPUs each."""
+    cluster = hosts(2)
+    share_inputs(cluster, build_tiny_model(tmp_path_factory.mktemp("hosts") / "model", hidden_size=128))
+    cluster.start_ray(3, 3, options=NO_DASHBOARD)
+    return cluster
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_two_hosts_generate_and_train_on_their_answers(hosts: Callable[..., Hosts], tmp_path: Path) -> None:
+def test_two_hosts_generate_and_train_on_their_answers(two: Hosts) -> None:
     """Each worker of the training needs a host of its own."""
-    two = hosts(2)
-    shutil.copytree(build_tiny_model(tmp_path / "model", hidden_size=128), two.shared / "model")
     (two.shared / "rewards.py").write_text(REWARDS)
     rows = [{"prompt": f"who are you {number}?"} for number in range(6)]
     (two.shared / "prompts.json").write_text(json.dumps(rows))
-    two.start_ray(3, 2)
     generation = ["data=/mnt/prompts.json", "output=/mnt/answers.jsonl", "max_tokens=8", "num_replicas=2", "num_cpus=2"]
     code, output = two.run("h1", "raylm", "generate", "/mnt/model", *generation, timeout_s=900)
     assert code == 0, output
@@ -52,9 +57,7 @@ def test_two_hosts_generate_and_train_on_their_answers(hosts: Callable[..., Host
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_trials_run_on_two_hosts(hosts: Callable[..., Hosts], tiny_model_dir: Path) -> None:
-    two = hosts(2)
-    share_inputs(two, tiny_model_dir)
+def test_trials_run_on_two_hosts(two: Hosts) -> None:
     sweep = {
         "base": {"model.path": "/mnt/model", "data.train": "/mnt/data.json", "data.max_seq_len": 64},
         "set": {"training.global_batch_size": 2, "training.max_steps": 20},
@@ -65,7 +68,6 @@ def test_trials_run_on_two_hosts(hosts: Callable[..., Hosts], tiny_model_dir: Pa
         "resources": {"cpus_per_worker": 2},
     }
     (two.shared / "sweep.yaml").write_text(json.dumps(sweep))
-    two.start_ray(3, 3)
     code, output = two.run("h1", "raylm", "sweep", "/mnt/sweep.yaml", "--json", timeout_s=900)
     assert code == 0, output
     result = json.loads(output.splitlines()[-1])

@@ -4,21 +4,13 @@ import json
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from raylm.runs.metrics import read_metrics
 from tests.cluster.conftest import Hosts
-from tests.cluster.test_training import share_inputs, train_command
-
-
-def wait_for(condition: Callable[[], Any], *, timeout_s: float = 600) -> None:
-    """Waits until a condition is true. Fails after the timeout."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.2)
+from tests.cluster.support import share_inputs, train_command
+from tests.waiting import wait_until
 
 
 @pytest.mark.slow
@@ -38,7 +30,10 @@ def test_a_job_from_outside_continues_without_two_lost_nodes(hosts: Callable[...
     job = five.start("h5", *submit, "python", "-m", "jobs.train", *settings)
 
     def wait_for_a_step_after(moment: float) -> None:
-        wait_for(lambda: job.poll() is not None or any(line["time"] > moment for line in read_metrics(run)[-1:]))
+        def has_stepped() -> bool:
+            return any(line["time"] > moment for line in read_metrics(run)[-1:])
+
+        wait_until(lambda: job.poll() is not None or has_stepped(), "a step has ended", timeout_s=600, interval_s=0.5)
         assert job.poll() is None, job.communicate()[0]
 
     wait_for_a_step_after(0)
@@ -48,7 +43,7 @@ def test_a_job_from_outside_continues_without_two_lost_nodes(hosts: Callable[...
         end(lost[-1])
         wait_for_a_step_after(time.time() + 5)
     # Without a network, the worker still sees the run directory, and has ended by itself.
-    wait_for(lambda: "ray::RayTrainWorker" not in five.run(lost[0], "ps", "ax")[1], timeout_s=60)
+    wait_until(lambda: "ray::RayTrainWorker" not in five.run(lost[0], "ps", "ax")[1], "it has ended", timeout_s=120)
     (run / "stop").touch()
     output, _ = job.communicate(timeout=300)
     assert job.returncode == 0, output

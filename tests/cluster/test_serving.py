@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import Hosts
+from tests.cluster.support import NO_DASHBOARD
 from tests.tiny import build_tiny_model
 
 ASK = """
@@ -23,7 +24,7 @@ print(web.urlopen(request, timeout=120).read().decode())
 def test_a_replica_on_another_node_answers(hosts: Callable[..., Hosts], tmp_path: Path) -> None:
     two = hosts(2)
     shutil.copytree(build_tiny_model(tmp_path / "model", hidden_size=128), two.shared / "model")
-    two.start_ray(0, 2)
+    two.start_ray(0, 2, options=NO_DASHBOARD)
     options = ["name=m", "host=0.0.0.0", "kv_cache_gib=0.1", "start_timeout_s=900"]
     two.run("h1", "cp", "-r", "/mnt/model", "/root/own")
     code, output = two.run("h1", "raylm", "deploy", "/root/own", *options, timeout_s=1200)

@@ -2,27 +2,18 @@
 
 import json
 import shutil
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.cluster.conftest import Hosts
-from tests.cluster.test_training import train_command
+from tests.cluster.support import train_command
 from tests.conftest import PAIRS, write_conversations
+from tests.waiting import wait_until
 
 STORAGE = "http://10.77.0.1:5000"
-
-
-def wait_for(condition: Callable[[], Any], *, timeout_s: float = 600) -> None:
-    """Waits until a condition is true. Fails after the timeout."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.2)
 
 
 @pytest.mark.slow
@@ -36,7 +27,7 @@ def test_hosts_without_a_shared_folder_use_object_storage(hosts: Callable[..., H
     server = "from moto.server import main; main(['-H', '10.77.0.1', '-p', '5000'])"
     three.start("h1", "python", "-c", server)
     create = f"import boto3; boto3.client('s3', endpoint_url='{STORAGE}').create_bucket(Bucket='runs')"
-    wait_for(lambda: three.run("h1", "python", "-c", create)[0] == 0)
+    wait_until(lambda: three.run("h1", "python", "-c", create)[0] == 0, "the bucket exists")
     three.start_ray(1, 2, 2, AWS_ENDPOINT_URL=STORAGE)
     settings = ["run.storage_path=s3://runs/mine", "checkpoint.interval_steps=2"]
     run = partial(three.run, "h1", timeout_s=900, AWS_ENDPOINT_URL=STORAGE)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import Hosts
-from tests.cluster.test_training import share_inputs, train_command
+from tests.cluster.support import share_inputs, train_command
 
 SWEEP = """
 base: {model.path: /mnt/model, data.train: /mnt/data.json, data.max_seq_len: 64, training.max_steps: 2}

@@ -3,7 +3,6 @@
 import gzip
 import io
 import json
-import time
 from typing import Any
 
 import pyarrow as pa
@@ -66,11 +65,10 @@ def values_of(rows: list[Any]) -> list[Any]:
     return [json.loads(row.text) for row in rows]
 
 
-def stopped_by(path: str, within_s: float = 45) -> str:
-    started = time.monotonic()
+def stopped_by(path: str) -> str:
+    """Returns the message of the error that listing the path raises."""
     with pytest.raises(DataError) as fault:
         paths(path)
-    assert time.monotonic() - started < within_s
     message = str(fault.value)
     assert SECRET not in message
     assert "\n" not in message

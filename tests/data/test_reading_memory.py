@@ -28,6 +28,7 @@ print(peak() - before, *problems, sep="\\n")
     return int(growth), problems
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["json_lines", "parquet", "plain_parquet"])
 def test_a_row_of_200_mib_is_refused_within_bounds(tmp_path: Path, kind: str) -> None:
     file = tmp_path / ("a.jsonl.zst" if kind == "json_lines" else "a.parquet")

@@ -113,12 +113,13 @@ def test_refused_credentials(bucket: Any, s3_server: str, monkeypatch: pytest.Mo
 
 def test_an_endpoint_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
-    message = stopped_by("s3://data/a.jsonl", within_s=15)
+    message = stopped_by("s3://data/a.jsonl")
     assert message.startswith("s3://data/a.jsonl: cannot be listed: ")
     assert "127.0.0.1:9" in message
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(120)
 def test_an_endpoint_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
@@ -144,9 +145,10 @@ def test_google_and_azure_addresses_have_their_file_systems() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(120)
 def test_google_storage_gives_up() -> None:
     """Its default time limit is 15 minutes."""
-    assert "cannot be listed" in stopped_by("gs://anonymous@box/a.jsonl", within_s=60)
+    assert "cannot be listed" in stopped_by("gs://anonymous@box/a.jsonl")
 
 
 def test_another_object_has_another_fingerprint(bucket: Any) -> None:

@@ -1,6 +1,6 @@
 """The loop of docs/feedback.md: a server records, a scripted user rates, and SmolLM2 learns from it, twice.
 
-Takes about 20 minutes on two cores. tests/serving/test_consent.py and tests/data/test_recorded.py test the parts.
+Needs the Hugging Face hub. tests/serving/test_consent.py and tests/data/test_recorded.py test the parts.
 """
 
 import os
@@ -9,14 +9,15 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
 import pytest
 
-from tests.serving.servers import PLAIN, free_port
+from tests.ports import free_port
+from tests.serving.servers import PLAIN
+from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -51,8 +52,9 @@ def run(folder: Path, *command: str) -> str:
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Iterator[str]:
-    """A server that records, and serves the adapters in a folder."""
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """A server that records, and serves the adapters in a folder. It downloads the model if necessary."""
+    monkeypatch.delenv("HF_HUB_OFFLINE")
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     (tmp_path / "adapters").mkdir()
     port = free_port()
@@ -62,9 +64,8 @@ def server(tmp_path: Path) -> Iterator[str]:
     with log.open("w") as output:
         process = subprocess.Popen(command, cwd=tmp_path, stdout=output, stderr=output)
     try:
-        while "is served at" not in log.read_text():
-            assert process.poll() is None, log.read_text()
-            time.sleep(1)
+        wait_until(lambda: "is served at" in log.read_text() or process.poll() is not None, "it serves", timeout_s=900)
+        assert process.poll() is None, log.read_text()
         yield f"http://127.0.0.1:{port}"
     finally:
         process.send_signal(signal.SIGINT)

@@ -1,109 +1,127 @@
-"""Jobs on a cluster, and a killed driver. These tests take minutes: `make test-slow` runs them."""
+"""Each file in jobs/ by a real `ray job submit`, and other commands on the same cluster, which requires a token."""
 
+import csv
 import json
-import os
-import secrets
-import signal
+import shutil
 import subprocess
-import sys
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raylm.runs.metrics import read_metrics
-from tests.conftest import PAIRS
+from raylm.config.load import load_config
+from raylm.config.tree import TrainConfig
+from raylm.runs.metrics import read_events, read_metrics
+from tests.conftest import PAIRS, write_conversations
+from tests.integration.sweep_support import write_sweep
+from tests.ray_start import BIN, HeadNode, head_node
 
 ROOT = Path(__file__).parents[2]
-BIN = Path(sys.executable).parent
-PORT = 46379
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+Submit = Callable[..., subprocess.CompletedProcess[str]]
+
+pytestmark = pytest.mark.timeout(900)
 
 
-def _losses(run_dir: Path) -> list[float]:
-    return [line["train/loss"] for line in read_metrics(run_dir) if "train/loss" in line]
+@pytest.fixture(scope="module")
+def job_cluster() -> Iterator[HeadNode]:
+    with head_node(num_cpus=4) as head:
+        yield head
+
+
+@pytest.fixture(scope="module")
+def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder that jobs upload. They name its files by relative paths."""
+    folder = tmp_path_factory.mktemp("working-dir")
+    shutil.copytree(ROOT / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copy(ROOT / "examples/tiny.yaml", folder)
+    write_conversations(folder / "train.json", PAIRS)
+    write_conversations(folder / "eval.json", PAIRS[:6])
+    return folder
 
 
 @pytest.fixture
-def cluster() -> Iterator[dict[str, str]]:
-    """A separate head node, started with `ray start`."""
-    environment = {**os.environ, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
-    start = [str(BIN / "ray"), "start", "--head", f"--port={PORT}", "--dashboard-port=48265", "--num-cpus=2", "--block"]
-    start += ["--dashboard-agent-listen-port=48266"]  # another Ray of this machine may have the usual one
-    # Not `ray stop` at the end: it would stop every Ray on the machine.
-    head = subprocess.Popen(start, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment)
-    yield {**environment, "RAY_ADDRESS": "http://127.0.0.1:48265"}
-    head.terminate()
-    head.wait(timeout=60)
+def submit(job_cluster: HeadNode, working_dir: Path) -> Submit:
+    """Returns a function that submits a module of jobs/ with arguments, and waits until the job has ended."""
+
+    def submit_job(module: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [str(BIN / "ray"), "job", "submit", "--address", job_cluster.dashboard_url, "--working-dir", "."]
+        command += ["--", "python", "-m", f"jobs.{module}", *arguments]
+        output: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        return subprocess.run(command, cwd=working_dir, env=job_cluster.environment, **output)
+
+    return submit_job
 
 
-def _submit(arguments: list[str], environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
-    """Runs `ray job submit`. Retries, because a new head node needs a moment until it accepts jobs."""
-    command = [str(BIN / "ray"), "job", "submit", "--working-dir", ".", "--", sys.executable, "-m", "jobs.train"]
-    for _ in range(10):
-        done = subprocess.run(
-            [*command, *arguments], capture_output=True, text=True, timeout=900, cwd=ROOT, env=environment
-        )
-        output = done.stdout + done.stderr
-        if not any(reason in output for reason in ("No available agent", "Failed to connect", "ConnectionError")):
-            break
-        time.sleep(10)
-    return done
+def result_of(job: subprocess.CompletedProcess[str]) -> dict[str, Any]:
+    """Returns the JSON object that a job has printed. The job must have succeeded."""
+    assert job.returncode == 0, job.stdout[-4000:]
+    assert "succeeded" in job.stdout
+    (line,) = (line for line in job.stdout.splitlines() if line.startswith("{"))
+    return dict(json.loads(line))
 
 
-def test_a_submitted_job_succeeds_with_the_same_artefacts(
-    cluster: dict[str, str], tiny_model_dir: Path, write_dataset: Any, tmp_path: Path
-) -> None:
+def test_each_file_in_jobs_has_a_test() -> None:
+    for file in (ROOT / "jobs").glob("[!_]*.py"):
+        assert f"test_{file.stem}_runs_as_a_job" in globals()
+
+
+def test_train_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
-    options = [f"model.path={tiny_model_dir}", f"data.train={write_dataset(PAIRS)}", "data.max_seq_len=64"]
-    done = _submit(["examples/tiny.yaml", f"run.dir={run_dir}", *options], cluster)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    assert "succeeded" in (done.stdout + done.stderr).lower()
-    assert len(_losses(run_dir)) == 4
+    settings = [f"model.path={tiny_model_dir}", "data.train=train.json", "data.max_seq_len=64", f"run.dir={run_dir}"]
+    assert result_of(submit("train", "tiny.yaml", *settings, "--json"))["steps"] == 4
+    assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == [1, 2, 3, 4]
     assert (run_dir / "export" / "model.safetensors").is_file()
-    relative = _submit(["examples/tiny.yaml", "run.dir=relative", *options], cluster)
-    assert "is a relative path, but a Ray job runs in a temporary folder" in relative.stdout + relative.stderr
-    assert relative.returncode != 0
 
 
-def test_a_killed_driver_resumes_bit_for_bit(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> None:
-    options = [
-        f"model.path={tiny_model_dir}",
-        f"data.train={write_dataset(PAIRS)}",
-        "data.max_seq_len=64",
-        "training.method=full",
-        "lora=null",
-        "training.max_steps=60",
-        "training.num_epochs=20",
-        "checkpoint.interval_steps=5",
-        "optimizer.learning_rate=0.01",
-    ]
+def test_a_job_with_a_relative_run_dir_fails(submit: Submit) -> None:
+    job = submit("train", "tiny.yaml", "run.dir=relative")
+    assert job.returncode != 0
+    assert "is a relative path, but a Ray job runs in a temporary folder" in job.stdout
 
-    def command(run_dir: Path, *extra: str) -> list[str]:
-        return [
-            sys.executable,
-            "-m",
-            "raylm.cli",
-            "train",
-            "examples/tiny.yaml",
-            f"run.dir={run_dir}",
-            *options,
-            *extra,
-        ]
 
-    subprocess.run(command(tmp_path / "whole"), check=True, capture_output=True, timeout=600, cwd=ROOT)
-    killed = tmp_path / "killed"
-    driver = subprocess.Popen(command(killed), cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    deadline = time.monotonic() + 500
-    while len(_losses(killed)) < 17 and time.monotonic() < deadline:
-        time.sleep(0.05)
-    driver.send_signal(signal.SIGKILL)
-    driver.wait()
-    assert 17 <= len(_losses(killed)) < 60
-    resumed = subprocess.run(
-        command(killed, "training.resume=auto", "--json"), check=True, capture_output=True, timeout=600, cwd=ROOT
-    )
-    assert json.loads(resumed.stdout.splitlines()[-1])["steps"] == 60
-    assert _losses(killed) == _losses(tmp_path / "whole")
+def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
+    """With two workers per trial. The base has no `run.dir`, so it has the default, which is relative. A second job
+    resumes the sweep with a larger budget."""
+    file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"), concurrency=1)
+    folder = tmp_path / "sweep"
+    first = result_of(submit("sweep", str(file), "budget.trials=1", "resources.num_workers=2", "--json"))
+    assert first["states"] == {"finished": 1}
+    assert {event["workers"] for event in read_events(folder / "trials" / "0000") if "workers" in event} == {2}
+
+    changes = ["budget.trials=2", "resources.num_workers=1", "export_best=true"]
+    result = result_of(submit("sweep", "--resume", str(folder), *changes, "--json"))
+    assert result["states"] == {"finished": 2}
+    best, other = csv.DictReader((folder / "results.csv").read_text().splitlines())
+    assert (int(best["trial"]), float(best["value"])) == (result["best"], result["value"])
+    assert float(best["value"]) < float(other["value"])
+    config = load_config(TrainConfig, folder / "best.yaml")
+    assert config.optimizer.learning_rate == float(best["optimizer.learning_rate"])
+    assert (folder / "best" / "export" / "model.safetensors").is_file()
+
+
+def test_evaluate_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
+    job = submit("evaluate", str(tiny_model_dir), "data=eval.json", f"output={tmp_path}/evals")
+    assert job.returncode == 0, job.stdout[-4000:]
+    (file,) = (tmp_path / "evals" / "tiny-llama").glob("*.jsonl")
+    losses = [json.loads(line)["nats"] for line in file.read_text().splitlines()]
+    assert len(losses) == 6
+    assert all(nats > 0 for nats in losses)
+
+
+@pytest.mark.parametrize(
+    "variables", [{}, {"RAY_AUTH_MODE": "token"}, {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "an0ther"}]
+)
+def test_a_command_without_the_token_says_what_to_set(
+    job_cluster: HeadNode, variables: dict[str, str], tmp_path: Path
+) -> None:
+    environment = {name: value for name, value in job_cluster.environment.items() if not name.startswith("RAY_")}
+    environment |= {"HOME": str(tmp_path), **variables}  # which has no token file
+    environment |= {"RAY_gcs_server_port_wait_time_s": "2"}  # one attempt instead of 20, one a second
+    command = [str(BIN / "raylm"), "deploy", "--status", f"cluster_address={job_cluster.address}"]
+    done = subprocess.run(command, capture_output=True, text=True, env=environment)
+    assert done.returncode == 2, done.stderr
+    message = done.stderr.splitlines()[-1]
+    assert message.startswith(f"error: Ray cluster {job_cluster.address}: asks for a token")
+    assert "RAY_AUTH_MODE=token" in message
+    assert "RAY_AUTH_TOKEN" in message

@@ -54,10 +54,17 @@ WAITS = {"chat", "serve", "deploy"}
 """Commands that wait for a user, or need a cluster. tests/serving runs them."""
 
 
+def _shorten(text: str) -> str:
+    """Returns a configuration or command with the tiny model, two trials, and two steps in place of ten or more."""
+    text = text.replace(HUB_MODEL, MODEL)
+    text = re.sub(r"(\btrials(?:: |=))\d+", r"\g<1>2", text)
+    return re.sub(r"max_steps: \d\d+", "max_steps: 2", text)
+
+
 def _write_files(page: Path, folder: Path) -> None:
     """Writes the files that a page shows: blocks that follow a line with `NAME:`, or begin with `# NAME`."""
     for name, text in re.findall(r"^`([\w.]+)`:\n\n```yaml\n(.*?)```", page.read_text(), re.DOTALL | re.MULTILINE):
-        (folder / name).write_text(text.replace(HUB_MODEL, MODEL))
+        (folder / name).write_text(_shorten(text))
     for name, text in re.findall(r"```python\n# ([\w.]+)\n(.*?)```", page.read_text(), re.DOTALL):
         (folder / name).write_text(text)
 
@@ -66,12 +73,11 @@ def _write_files(page: Path, folder: Path) -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("page", ["README.md", "docs/getting-started.md", "docs/evaluation.md"])
 def test_the_commands_of_a_page_run_in_their_order(page: str, tmp_path: Path) -> None:
-    """With a tiny model in place of that from the hub."""
     build_tiny_model(tmp_path / MODEL, hidden_size=128, max_position_embeddings=2048)
     for name in ("examples", "tune"):
         shutil.copytree(ROOT / name, tmp_path / name)
     for file in [*tmp_path.glob("examples/**/*.yaml"), *tmp_path.glob("tune/*.yaml")]:
-        file.write_text(file.read_text().replace(HUB_MODEL, MODEL))
+        file.write_text(_shorten(file.read_text()))
     tools = tmp_path / "examples/alignment/tools.yaml"  # its prompts have more tokens with the tiny vocabulary
     tools.write_text(re.sub(r"max_seq_len: \d+", "max_seq_len: 2048", tools.read_text()))
     with (tmp_path / "tickets.csv").open("w", newline="") as file:
@@ -81,7 +87,7 @@ def test_the_commands_of_a_page_run_in_their_order(page: str, tmp_path: Path) ->
     if page == "docs/evaluation.md":  # this page continues README.md
         subprocess.run([sys.executable, "-m", "raylm.cli", "train", "examples/tiny.yaml"], cwd=tmp_path, check=True)
     for _, line in _commands([ROOT / page]):
-        words = shlex.split(line.replace(HUB_MODEL, MODEL), comments=True)[1:]
+        words = shlex.split(_shorten(line), comments=True)[1:]
         if words[0] in WAITS or any(sign in line for sign in ("://", "lm_eval", "tasks=[", "questions.jsonl", "judge")):
             continue
         command = [sys.executable, "-m", "raylm.cli", *words]

@@ -22,10 +22,11 @@ def test_a_program_without_an_error_runs(tmp_path: Path) -> None:
 
 
 def test_a_program_has_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(programs, "TIMEOUT_S", 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(programs, "TIMEOUT_S", 1)
+        assert not runs("while True: pass")
+        assert not runs("import time; time.sleep(60)")
     monkeypatch.setenv("SECRET", "42")
-    assert not runs("while True: pass")
-    assert not runs("import time; time.sleep(60)")
     assert not runs("bytearray(8 * 2**30)")
     assert runs("import os; assert 'SECRET' not in os.environ and os.listdir() == []")
 

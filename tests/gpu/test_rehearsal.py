@@ -15,6 +15,8 @@ from tests.models.test_families import FAMILIES
 from tests.tiny import build_tiny_model
 from tests.training.ranks import Ranks
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 FAST = ("llama", "gemma3_text", "gpt_oss", "qwen3_moe")
 """Families with each kind of mask. The others are slow tests."""

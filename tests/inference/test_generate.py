@@ -3,11 +3,9 @@
 import gzip
 import json
 import os
-import random
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +18,8 @@ import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
 from raylm.inference.result_log import ResultLog
-from tests.conftest import command_line
+from tests.conftest import command_line, is_running
+from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 ROWS = 120
@@ -79,37 +78,28 @@ def start(config: dict[str, Any], ray_dir: Path | None = None) -> subprocess.Pop
     )
 
 
+def count_stored_rows(log: Path) -> int:
+    lines = log.read_text().splitlines(keepends=True) if log.is_file() else []
+    batches = [json.loads(line) for line in lines if line.endswith("\n")]
+    return sum(batch["stop"] - batch["start"] for batch in batches)
+
+
 def wait_for_rows(process: subprocess.Popen[str], log: Path, rows: int) -> None:
-    """Waits until this many rows are stored, or the process has ended."""
-    deadline = time.monotonic() + 240
-    while process.poll() is None and time.monotonic() < deadline:
-        if log.is_file():
-            batches = [json.loads(line) for line in log.read_text().splitlines(keepends=True) if line.endswith("\n")]
-            if sum(batch["stop"] - batch["start"] for batch in batches) >= rows:
-                return
-        time.sleep(0.02)
+    """Waits until this many rows are stored. The process must not end before."""
+    wait_until(lambda: process.poll() is not None or count_stored_rows(log) >= rows, f"{rows} rows are stored")
+    assert process.poll() is None, process.communicate()[1]
 
 
 def kill(process: subprocess.Popen[str]) -> None:
     """Kills only the driver with SIGKILL. Its Ray must end by itself."""
     children = psutil.Process(process.pid).children(recursive=True)
-    names = {child.pid: command_line(child) for child in children}
     process.send_signal(signal.SIGKILL)
     process.communicate()
-    deadline = time.monotonic() + 150  # agents of Ray look for their parent now and then
-    while (alive := [child for child in children if runs(child)]) and time.monotonic() < deadline:
-        time.sleep(0.2)
-    for child in alive:
-        child.kill()
-    assert not alive, [names[child.pid] for child in alive]
-
-
-def runs(process: psutil.Process) -> bool:
-    """Returns whether a process runs. False for a zombie."""
     try:
-        return process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
+        wait_until(lambda: not any(map(is_running, children)), "the processes of the driver have ended")
+    finally:
+        for child in filter(is_running, children):
+            child.kill()
 
 
 def lines_of(path: Path) -> list[dict[str, Any]]:
@@ -191,11 +181,9 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)  # five starts of Ray and vLLM
-def test_answers_are_the_same_however_often_a_run_is_killed(
-    asked_model_dir: Path, tmp_path: Path, tmp_path_factory: Any
-) -> None:
-    """The driver is killed at random times."""
+@pytest.mark.timeout(1800)  # four starts of Ray and vLLM
+def test_answers_are_the_same_however_often_a_run_is_killed(asked_model_dir: Path, tmp_path: Path) -> None:
+    """The driver is killed twice, each time after it has stored more rows."""
     total = rows_of(tmp_path / "data")
     whole = start(settings(asked_model_dir, tmp_path / "data", tmp_path / "whole.jsonl"))
     out, error = whole.communicate(timeout=300)
@@ -204,32 +192,23 @@ def test_answers_are_the_same_however_often_a_run_is_killed(
     expected = lines_of(tmp_path / "whole.jsonl")
     check(expected)
     config = settings(asked_model_dir, tmp_path / "data", tmp_path / "parts.jsonl", num_replicas=2)
-    draw = random.Random(0)
-    kills = 0
-    for _ in range(3):
+    log = tmp_path / ".parts.jsonl.raylm" / "batches.jsonl"
+    for more_rows in (28, 13):
+        stored = count_stored_rows(log)
         process = start(config)
-        log = tmp_path / ".parts.jsonl.raylm" / "batches.jsonl"
-        done = sum(len(json.loads(line)["rows"]) for line in log.open() if line.endswith("\n")) if log.is_file() else 0
-        wait_for_rows(process, log, done + draw.randint(1, 30))
-        if process.poll() is not None:
-            break
-        time.sleep(draw.random())
+        wait_for_rows(process, log, stored + more_rows)
         kill(process)
-        kills += 1
-    assert kills
     last = start(config)
     out, error = last.communicate(timeout=300)
     assert last.returncode == 3, error
     result = json.loads(out)
     assert result["prompts"] == total
-    assert result["resumed"] > 0
+    assert 28 + 13 <= result["resumed"] < total
     assert lines_of(tmp_path / "parts.jsonl") == expected
 
 
 @pytest.mark.slow
-def test_a_killed_engine_is_replaced_and_no_row_is_lost(
-    asked_model_dir: Path, tmp_path: Path, ray_cluster: Any
-) -> None:
+def test_a_killed_engine_is_replaced_and_no_row_is_lost(asked_model_dir: Path, tmp_path: Path) -> None:
     total = rows_of(tmp_path / "data")
     output = tmp_path / "out.jsonl"
     process = start(settings(asked_model_dir, tmp_path / "data", output))

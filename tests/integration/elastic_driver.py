@@ -14,9 +14,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+
+from tests.waiting import wait_until
 
 
 def _steps(run_dir: Path) -> int:
@@ -29,12 +31,6 @@ def _sizes(run_dir: Path) -> list[int]:
     """Returns the number of workers of each group so far."""
     lines = (run_dir / "events.jsonl").read_text().splitlines() if (run_dir / "events.jsonl").is_file() else []
     return [event["workers"] for event in map(json.loads, lines) if "workers" in event]
-
-
-def _wait_for(happened: Callable[[], Any]) -> Any:
-    while not (found := happened()):
-        time.sleep(0.05)
-    return found
 
 
 @contextlib.contextmanager
@@ -66,7 +62,7 @@ def _give_notice(address: str, node_id: str) -> None:
 
 def main(settings: dict[str, Any]) -> None:
     """Prints the steps, the sizes of the groups, and the checkpoint that the notice led to, as JSON."""
-    # Not LOCAL_ENVIRONMENT: workers run at nice 15, so that a node can start beside them on two cores.
+    os.environ |= {"RAY_worker_niceness": "0"}  # by default, the other test process would slow workers down
     os.environ |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
     # Ray looks for notices every 5 s by default. Short steps reach the first checkpoint that is due in less time.
     os.environ["RAY_TRAIN_PREEMPTION_POLL_INTERVAL_S"] = "0.5"
@@ -82,16 +78,16 @@ def main(settings: dict[str, Any]) -> None:
     noticed: list[str] = []
 
     def disturb() -> None:
-        _wait_for(lambda: _steps(run_dir) >= 5)
+        wait_until(lambda: _steps(run_dir) >= 5, "step 5 has ended")
         _give_notice(head.address_info["gcs_address"], other)
-        noticed.append(_wait_for(lambda: newest_checkpoint(run_dir / "checkpoints")).name)
+        noticed.append(wait_until(lambda: newest_checkpoint(run_dir / "checkpoints"), "a checkpoint exists").name)
         os.killpg(nodes[0].pid, signal.SIGKILL)
-        _wait_for(lambda: _sizes(run_dir)[-1] == 2 and _steps(run_dir) > 50)
+        wait_until(lambda: _sizes(run_dir)[-1] == 2 and _steps(run_dir) > 50, "two workers have taken steps")
         with _held_up(run_dir):
             nodes.append(_start_node(head.address_info["gcs_address"]))
-        _wait_for(lambda: _sizes(run_dir)[-1] == 3)
+        wait_until(lambda: _sizes(run_dir)[-1] == 3, "there are three workers again")
         grown_at = _steps(run_dir)
-        _wait_for(lambda: _steps(run_dir) > grown_at + 10)
+        wait_until(lambda: _steps(run_dir) > grown_at + 10, "three workers have taken steps")
 
     def disturb_and_stop() -> None:
         try:
@@ -117,10 +113,11 @@ def _start_node(address: str) -> subprocess.Popen[bytes]:
     import ray
 
     command = [str(Path(sys.executable).parent / "ray"), "start", f"--address={address}", "--num-cpus=1", "--block"]
+    command += ["--min-worker-port=0", "--max-worker-port=0"]  # the head node of another test may use Ray's range
     before = ray.cluster_resources()["CPU"]
     while True:
         node = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
-        _wait_for(lambda: ray.cluster_resources()["CPU"] > before or node.poll() is not None)  # noqa: B023
+        wait_until(lambda: ray.cluster_resources()["CPU"] > before or node.poll() is not None, "it joins")  # noqa: B023
         if node.poll() is None:
             return node
 

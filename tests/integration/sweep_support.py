@@ -1,6 +1,5 @@
 """Helpers for tests of sweeps: a sweep of a tiny model as a file, and its driver as a process."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -40,10 +39,8 @@ def write_sweep(folder: Path, model: Path, data: Path, evaluation: Path, **setti
 
 def sweep_process(*arguments: str, **options: Any) -> "subprocess.Popen[str]":
     """Starts `raylm sweep` in a separate process."""
-    quiet: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    return subprocess.Popen(
-        [sys.executable, *_SWEEP, *arguments], cwd=ROOT, env=dict(os.environ), **{**quiet, **options}
-    )
+    defaults: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True, "cwd": ROOT}
+    return subprocess.Popen([sys.executable, *_SWEEP, *arguments], **(defaults | options))
 
 
 def finished(*arguments: str) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from raylm.errors import CheckpointError, TrainingError
 from raylm.runs.metrics import read_events, read_metrics
 from tests.conftest import PAIRS, command_line
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("ray_cluster")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]
 
 
 @pytest.fixture

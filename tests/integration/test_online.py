@@ -141,12 +141,15 @@ def length(completions):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("objective", ["raft", "online_dpo", "dapo"])
-def test_two_workers_and_two_engines(settings: dict[str, Any], tmp_path: Path, objective: str) -> None:
+@pytest.mark.parametrize(("objective", "engines"), [("raft", 1), ("online_dpo", 1), ("dapo", 2)])
+def test_two_workers_share_their_engines(
+    settings: dict[str, Any], tmp_path: Path, objective: str, engines: int
+) -> None:
     (tmp_path / "echo.py").write_text(ENVIRONMENT)
     changed = {
         "objective.name": objective,
-        "rollout": {"num_engines": 2, "steps_per_round": 2, "max_age": 1, "rewards": f"{tmp_path}/echo.py:length"},
+        "rollout": {"steps_per_round": 2, "max_age": 1, "rewards": f"{tmp_path}/echo.py:length"},
+        "rollout.num_engines": engines,
         "rollout.environment": f"{tmp_path}/echo.py:Echo",
         "training.method": "lora",
         "cluster.num_workers": 2,

@@ -15,8 +15,10 @@ import pytest
 import yaml
 
 from raylm.runs.checkpoint import newest_checkpoint
+from raylm.runs.metrics import read_metrics
 from tests.conftest import PAIRS, command_line
 from tests.integration.sweep_support import ROOT, write_sweep
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -46,10 +48,7 @@ def test_sigterm_while_ray_starts_is_one_line(commands: dict[str, list[str]], co
         text=True,
     )
     process = psutil.Process(driver.pid)
-    deadline = time.monotonic() + 120
-    while not _has_raylet(process):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    wait_until(lambda: _has_raylet(process), "Ray starts", interval_s=0.02)
     time.sleep(later)
     children = process.children(recursive=True)
     driver.send_signal(signal.SIGTERM)
@@ -74,15 +73,11 @@ def training(commands: dict[str, list[str]], tmp_path: Path) -> Iterator[subproc
         text=True,
         start_new_session=True,
     )
-    deadline = time.monotonic() + 240
-    metrics = tmp_path / "run" / "metrics.jsonl"
-    while not metrics.exists() or "train/loss" not in metrics.read_text():
-        assert time.monotonic() < deadline
-        assert driver.poll() is None, driver.communicate()[0]
-        time.sleep(0.1)
+    wait_until(lambda: driver.poll() is not None or read_metrics(tmp_path / "run"), "a step has ended")
+    assert driver.poll() is None, driver.communicate()[0]
     children = psutil.Process(driver.pid).children(recursive=True)
     yield driver
-    _, alive = psutil.wait_procs(children, timeout=60)
+    _, alive = psutil.wait_procs(children, timeout=180)
     assert not alive
 
 

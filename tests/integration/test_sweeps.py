@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,10 +17,10 @@ import raylm
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.tuning.journal import JOURNAL_FILE, SweepState, read_journal
 from tests.conftest import PAIRS, command_line
-from tests.integration.drivers import ROOT
 from tests.integration.sweep_support import finished, sweep_process, write_sweep
+from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -30,14 +29,8 @@ def sweep_file(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> Call
     return lambda **settings: write_sweep(tmp_path, tiny_model_dir, data, evaluation, **settings)
 
 
-def _wait(folder: Path, wanted: Callable[[SweepState], bool], seconds: float = 400.0) -> SweepState:
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        state = read_journal(folder)
-        if wanted(state):
-            return state
-        time.sleep(0.1)
-    raise AssertionError(read_journal(folder))
+def _wait(folder: Path, wanted: Callable[[SweepState], bool]) -> None:
+    wait_until(lambda: wanted(read_journal(folder)), "the journal has the expected trials", timeout_s=600)
 
 
 def _lines(folder: Path, event: str) -> list[dict[str, Any]]:
@@ -47,12 +40,15 @@ def _lines(folder: Path, event: str) -> list[dict[str, Any]]:
 
 def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
     """The sweep has the requested number of trials. Ended trials do not run again, and others continue from
-    their checkpoints."""
+    their checkpoints. Its paths are relative, and it is resumed from another folder."""
     space = {"optimizer.learning_rate": {"loguniform": [1e-4, 1e-2]}, "optimizer.max_grad_norm": {"choice": [1.0, 1e9]}}
     file = sweep_file(search={"name": "optuna", "startup_trials": 2}, budget={"trials": 3}, space=space)
     folder = tmp_path / "sweep"
-    driver = sweep_process(str(file))
-    before = _wait(
+    tree = yaml.safe_load(file.read_text())
+    tree["base"]["data"] |= {"train": "data.json", "eval": "e.json"}
+    file.write_text(yaml.safe_dump(tree))
+    driver = sweep_process(file.name, cwd=tmp_path)
+    _wait(
         folder,
         lambda state: (
             any(trial.has_ended for trial in state.trials.values())
@@ -61,13 +57,13 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
     )
     driver.send_signal(signal.SIGKILL)
     driver.wait()
-    time.sleep(1.0)
     before = read_journal(folder)
     ended = {number for number, trial in before.trials.items() if trial.has_ended}
     assert 1 <= len(ended) < 3
     result = finished("--resume", str(folder))
     assert result["states"] == {"finished": 3}
     after = read_journal(folder)
+    assert after.folder == str(tmp_path)
     assert sorted(after.trials) == [0, 1, 2]
     assert len({json.dumps(trial.settings) for trial in after.trials.values()}) == 3
     for number, trial in before.trials.items():
@@ -112,7 +108,7 @@ def test_asha_stops_what_lags_behind_and_frees_its_processes(sweep_file: Callabl
         assert last.step < 12
         taken = [line["step"] for line in read_metrics(tmp_path / "sweep" / "trials" / f"{trial.number:04d}")]
         assert max(taken) <= last.step + 1  # held there until the decision, which costs one step
-    _, alive = psutil.wait_procs(list(seen), timeout=30)
+    _, alive = psutil.wait_procs(list(seen), timeout=180)
     assert not alive
 
 
@@ -122,13 +118,13 @@ def test_ctrl_c_ends_a_sweep_that_can_go_on(sweep_file: Callable[..., Path], tmp
     _wait(folder, lambda state: any(trial.reports for trial in state.trials.values()))
     children = psutil.Process(driver.pid).children(recursive=True)
     driver.send_signal(signal.SIGINT)
-    out, _ = driver.communicate(timeout=120)
+    out, _ = driver.communicate(timeout=300)
     assert driver.returncode == 0
     result = json.loads(out.splitlines()[-1])
     assert result["interrupted"]
     assert result["checkpoint"] is not None
     assert Path(result["results"]).is_file()
-    _, alive = psutil.wait_procs(children, timeout=30)
+    _, alive = psutil.wait_procs(children, timeout=180)
     assert not alive
     assert not all(trial.has_ended for trial in read_journal(folder).trials.values())
 
@@ -184,7 +180,7 @@ def test_a_lost_trial_gives_back_what_it_held(sweep_file: Callable[..., Path], t
     try:
         _wait(folder, lambda state: bool(state.trials) and bool(state.trials[0].reports))
         own = psutil.Process(driver.pid).children(recursive=True)
-        titles = {" ".join(process.cmdline()): process for process in own}
+        titles = {command_line(process): process for process in own}
         trials = [title for title in titles if title.startswith("ray::ResourceTrainable")]  # Tune's name for it
         assert len(trials) == 1, sorted(titles)
         titles[trials[0]].kill()
@@ -193,32 +189,3 @@ def test_a_lost_trial_gives_back_what_it_held(sweep_file: Callable[..., Path], t
         assert json.loads(output.splitlines()[-1])["states"] == {"failed": 1, "finished": 1}
     finally:
         driver.kill()
-
-
-def test_the_job_form_can_be_resumed_from_another_folder(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
-    """With two workers per trial and relative paths."""
-    tree = yaml.safe_load(sweep_file().read_text())
-    data = tree["base"]["data"]
-    for key in ("train", "eval"):
-        data[key] = str(Path(data[key]).relative_to(tmp_path))
-    tree |= {"budget": {"trials": 1}, "concurrency": 1, "resources": {"num_workers": 2, "cpus_per_worker": 1}}
-    tree |= {"export_best": True}
-    (tmp_path / "sweep.yaml").write_text(yaml.safe_dump(tree))
-
-    def job(where: Path, *arguments: str) -> dict[str, Any]:
-        line = [sys.executable, "-m", "jobs.sweep", *arguments, "--json"]
-        environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-        done = subprocess.run(line, cwd=where, env=environment, capture_output=True, text=True, timeout=400)
-        assert done.returncode == 0, done.stderr[-3000:]
-        return dict(json.loads(done.stdout.splitlines()[-1]))
-
-    first = job(tmp_path, "sweep.yaml")
-    assert first["states"] == {"finished": 1}
-    folder = tmp_path / "sweep"
-    event = next(line for line in read_events(folder / "trials" / "0000") if "workers" in line)
-    assert event["workers"] == 2
-    assert (folder / "best" / "export" / "model.safetensors").is_file()
-    (tmp_path / "elsewhere").mkdir()
-    again = job(tmp_path / "elsewhere", "--resume", str(folder), "budget.trials=2")
-    assert again["states"] == {"finished": 2}
-    assert read_journal(folder).folder == str(tmp_path)

@@ -292,7 +292,6 @@ def test_resuming_extends_a_run_and_refuses_another(
     test."""
     for name, value in (("TIMEOUT", "2"), ("MAX_RETRIES", "0")):
         monkeypatch.setenv(f"MLFLOW_HTTP_REQUEST_{name}", value)
-    monkeypatch.setattr("raylm.runs.sinks.follow.CLOSING_S", 2.0)
     resume = {"run.dir": one.run_dir, "training.resume": "auto", "metrics.sinks": ["mlflow"]}
     resume["metrics.mlflow.tracking_uri"] = "http://127.0.0.1:9"
     with pytest.raises(CheckpointError, match=r"was made with lora\.rank=4, the configuration says 8"):

@@ -58,6 +58,7 @@ def test_a_reloaded_export_equals_the_live_model(tmp_path: Path, tied: bool) -> 
     assert (again.lm_head.weight.data_ptr() == again.model.embed_tokens.weight.data_ptr()) is tied
 
 
+@pytest.mark.integration
 def test_saving_does_not_import_deepspeed(tiny_model_dir: Path, tmp_path: Path) -> None:
     code = f"""
 import sys

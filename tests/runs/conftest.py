@@ -1,6 +1,8 @@
 """Fixtures for tests of trackers."""
 
 import os
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -9,7 +11,7 @@ from raylm.runs.sinks import follow
 
 
 @pytest.fixture
-def own_trackers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def own_trackers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     """Trackers without the settings of the user, and with short time limits."""
     for name in [name for name in os.environ if name.startswith(("WANDB_", "MLFLOW_"))]:
         monkeypatch.delenv(name)
@@ -21,3 +23,6 @@ def own_trackers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("MLFLOW_HTTP_REQUEST_TIMEOUT", "2")
     monkeypatch.setattr(follow, "POLL_S", 0.02)
     monkeypatch.setattr(follow, "CLOSING_S", 300.0)  # waits as long as a loaded machine needs
+    yield
+    if wandb := sys.modules.get("wandb"):
+        wandb.teardown()  # it keeps its settings, the API key and a process

@@ -1,7 +1,8 @@
 """Writes the metrics of runs without training, for tests of trackers."""
 
 import json
-import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ from raylm.config.load import load_config
 from raylm.config.tree import TrainConfig
 from raylm.runs.metrics import MetricsWriter
 from raylm.runs.run_dir import begin_run, open_run_dir
+from tests.waiting import wait_until
 
 SECRET = "0123456789abcdef0123planted-secret-4567abc"
 
@@ -34,13 +36,12 @@ def recorded(run_dir: Path, sink: str) -> dict[str, Any]:
     return dict(json.loads((run_dir / "tracking" / f"{sink}.json").read_text()))
 
 
-def wait_for(condition: Any, seconds: float = 180.0) -> None:
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except (OSError, KeyError):
-            pass
-        time.sleep(0.02)
-    raise AssertionError("it did not happen")
+def wait_for(condition: Callable[[], Any]) -> None:
+    """Waits for a condition that raises an error as long as a file, a key or a server does not exist."""
+
+    def holds() -> bool:
+        with suppress(OSError, KeyError):
+            return bool(condition())
+        return False
+
+    wait_until(holds, "the tracker has the expected state", interval_s=0.02)

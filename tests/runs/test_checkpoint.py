@@ -94,6 +94,7 @@ except CheckpointError as error:
 """
 
 
+@pytest.mark.integration
 def test_a_full_disk_keeps_the_previous_checkpoint(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", FULL_DISK, str(tmp_path)], capture_output=True, text=True, cwd=ROOT)
     assert "step-00000002: cannot be written: " in done.stdout, done.stderr

@@ -3,6 +3,7 @@ import logging
 import re
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,11 +15,19 @@ from tests.terminal import Terminal, check_log_stands_above
 STEP = {"train/loss": 1.8734, "train/step_s": 2.0}
 
 
+@pytest.fixture
+def instant(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No time passes within a block, so progress is only shown at its end."""
+    monkeypatch.setattr("raylm.runs.progress.POLL_S", 600)
+    monkeypatch.setattr("raylm.runs.progress.time", SimpleNamespace(monotonic=lambda: 1.0))
+
+
 def write_lines(path: Path, *lines: dict[str, Any]) -> None:
     with path.open("a") as file:
         file.writelines(json.dumps(line) + "\n" for line in lines)
 
 
+@pytest.mark.usefixtures("instant")
 def test_a_terminal_shows_step_loss_and_times_in_one_line(tmp_path: Path) -> None:
     terminal = Terminal()
     with watch_run(tmp_path, terminal):
@@ -44,6 +53,7 @@ def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(
     assert re.fullmatch(f"done  {steps}  model: runs/a/export", last)
 
 
+@pytest.mark.usefixtures("instant")
 def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -62,6 +72,7 @@ def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
     ]
 
 
+@pytest.mark.usefixtures("instant")
 def test_a_log_has_rewards_and_lost_workers(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
@@ -85,6 +96,7 @@ def test_a_log_has_a_line_for_each_phase(tmp_path: Path, caplog: pytest.LogCaptu
     assert list(phases) == ["starting Ray", "loading the model"]
 
 
+@pytest.mark.usefixtures("instant")
 def test_the_current_phase_has_the_time_since_the_first_one(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with show_phases("connecting to the cluster") as begin:
@@ -100,6 +112,7 @@ def test_the_last_lines_are_not_logged_twice(tmp_path: Path, caplog: pytest.LogC
     assert caplog.messages == ["3 of 3 trials", "trial 0"]
 
 
+@pytest.mark.usefixtures("instant")
 def test_a_resumed_run_shows_its_own_steps_only(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """metrics.jsonl is written again, with the lines of earlier sessions."""
     caplog.set_level(logging.INFO, "raylm.runs.progress")

@@ -16,6 +16,7 @@ import pytest
 from raylm.runs.metrics import MetricsWriter, read_metrics
 from raylm.runs.sinks import follow
 from raylm.runs.sinks.follow import send_metrics
+from tests.ports import free_port
 from tests.runs.sink_support import SECRET, make_run, recorded, take_steps, wait_for
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
@@ -70,9 +71,8 @@ def test_what_a_sink_refuses_it_gets_later(
 
 
 def test_a_resumed_run_sends_what_a_tracker_lacks(
-    tmp_path: Path, unreliable: type[Unreliable], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, unreliable: type[Unreliable], caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(follow, "CLOSING_S", 1.0)
     config = make_run(tmp_path)
     unreliable.refusals = 1000
     with send_metrics(config, tmp_path):
@@ -128,9 +128,7 @@ def test_a_server_that_goes_away_and_comes_back_misses_nothing(
     """MLflow's server is killed in the middle of a run, and started again with the same database."""
     from mlflow import MlflowClient
 
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     monkeypatch.setattr(follow, "RETRY_S", 0.5)
     uri = f"http://127.0.0.1:{port}"
     run_dir = tmp_path / "run"
@@ -175,7 +173,7 @@ def _mlflow_server(folder: Path, port: int) -> subprocess.Popen[bytes]:
         with socket.create_connection(("127.0.0.1", port), timeout=1):
             return True
 
-    wait_for(answers, seconds=180)
+    wait_for(answers)
     return server
 
 

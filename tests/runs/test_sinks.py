@@ -102,6 +102,7 @@ def test_tensorboard_gets_each_figure_once_over_sessions(tmp_path: Path) -> None
     assert [point.step for point in board.Scalars("eval/loss")] == [5]
 
 
+@pytest.mark.integration
 def test_wandb_offline_goes_on_with_the_same_run(tmp_path: Path) -> None:
     settings = [
         "metrics.sinks=[wandb]",
@@ -200,7 +201,6 @@ def test_no_secret_is_written(
         EventsWriter(run_dir).write("done")
     write_report(run_dir)
     assert len(wandb_history(run_dir)) == 3
-    monkeypatch.setattr(follow, "CLOSING_S", 6.0)
     monkeypatch.setattr("raylm.runs.sinks.wandb.INIT_TIMEOUT_S", 2.0)
     monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", f"http://me:{SECRET}@127.0.0.1:9")

@@ -4,14 +4,13 @@ import datetime
 import ipaddress
 import json
 import re
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import httpx
 
 from tests.serving.servers import KEY, Running
+from tests.waiting import wait_until
 
 LIMITED_KEY, PRIVATE_KEY = "s3cret-" + "l" * 24, "s3cret-" + "p" * 24
 KEYS = f"""
@@ -28,39 +27,26 @@ def requests_in(metrics: str) -> int:
     return int(float(count))
 
 
-def becomes_idle(client: httpx.Client, model: str) -> bool:
-    """Returns whether the engine soon runs no requests. Sends a short request, because vLLM updates its metrics only
-    in steps."""
+def wait_until_idle(client: httpx.Client, model: str) -> None:
+    """Waits until the engine runs no requests. Sends short requests, because vLLM updates its metrics only in steps."""
 
-    def idle() -> bool:
+    def is_idle() -> bool:
         short = {"model": model, "prompt": "hello", "max_tokens": 1}
         assert client.post("/v1/completions", json=short).status_code == 200
         return requests_in(client.get("/metrics").text) == 0
 
-    return eventually(idle)
-
-
-def eventually(condition: Callable[[], bool], *, within_s: float = 60) -> bool:
-    deadline = time.monotonic() + within_s
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.1)
-    return True
+    wait_until(is_idle, "the engine is idle", timeout_s=60)
 
 
 def logged(server: Running, request_id: str) -> dict[str, Any]:
     """Waits for the line of a request in the access log, and returns it."""
-    found: list[dict[str, Any]] = []
 
-    def look() -> bool:
-        for file in server.ray_dir.rglob("access_raylm_engine_*.log"):
-            lines = (json.loads(line) for line in file.read_text().splitlines(keepends=True) if line.endswith("\n"))
-            found.extend(line for line in lines if line["request_id"] == request_id)
-        return bool(found)
+    def find_line() -> dict[str, Any] | None:
+        texts = (file.read_text() for file in server.ray_dir.rglob("access_raylm_engine_*.log"))
+        lines = (json.loads(line) for text in texts for line in text.splitlines(keepends=True) if line.endswith("\n"))
+        return next((line for line in lines if line["request_id"] == request_id), None)
 
-    assert eventually(look), f"{request_id} is not in the access log"
-    return found[0]
+    return wait_until(find_line, f"{request_id} is in the access log")
 
 
 def access_lines() -> list[dict[str, Any]]:

@@ -2,8 +2,7 @@
 
 import json
 import shutil
-from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from tests.serving.adapter_support import build_adapter
 from tests.serving.admission_support import KEYS
 from tests.serving.servers import ENGINE, Running, running_server, set_default_sampling
+from tests.suites import SharedProcesses
 from tests.tiny import build_tiny_model
 
 
@@ -40,8 +40,10 @@ def adapter_root(two_versions: Path, tmp_path: Path) -> Path:
 class SharedServer:
     """Starts the server when a test first needs it, and again after a test has stopped it."""
 
-    def __init__(self, stack: ExitStack, model: Path, folders: pytest.TempPathFactory) -> None:
-        self._stack, self._model, self._folders = stack, model, folders
+    def __init__(self, model: Path, folders: pytest.TempPathFactory) -> None:
+        self._model = model
+        self._folders = folders
+        self._stack = ExitStack()
         self._running: Running | None = None
 
     def get(self) -> Running:
@@ -59,11 +61,15 @@ class SharedServer:
             self._running = self._stack.enter_context(server)
         return self._running
 
+    def close(self) -> None:
+        self._stack.close()
 
-@pytest.fixture(scope="session")
-def shared_server(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedServer]:
-    with ExitStack() as stack:
-        yield SharedServer(stack, served_model_dir, tmp_path_factory)
+
+@pytest.fixture(scope="module")
+def shared_server(
+    shared_processes: SharedProcesses, served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory
+) -> SharedServer:
+    return shared_processes.get("shared_server", lambda: closing(SharedServer(served_model_dir, tmp_path_factory)))
 
 
 @pytest.fixture

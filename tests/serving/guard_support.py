@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -141,11 +140,6 @@ def behind(
     settings = GuardSettings(keys, LimitsSection(**limits), log, prompts)
     given = {name: value for name, value in {"clock": clock, "observe": observe}.items() if value}
     return Guard(app, settings, **given)
-
-
-def run(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Runs a coroutine with a limit of 20 seconds."""
-    return asyncio.run(asyncio.wait_for(coroutine, 20))
 
 
 class Slow:

@@ -4,11 +4,9 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -21,8 +19,10 @@ from openai import OpenAI
 
 from raylm.config.serving import ModelArgs
 from raylm.serving.build import replica_environment
-from tests.conftest import command_line
+from tests.conftest import command_line, is_running
+from tests.ports import free_port
 from tests.vllm_programs import VllmPrograms
+from tests.waiting import wait_until
 
 MODEL = "tiny-llama"
 KEY = "s3cret-" + "k" * 24
@@ -65,12 +65,9 @@ def check_end(process: subprocess.Popen[str], terminate: Callable[[Sequence[psut
     commands = [command_line(each) for each in processes]
     [scratch] = {found[0] for command in commands if (found := re.findall(r"\S*/raylm-serve-\w+", command))}
     assert Path(scratch).is_dir()
-    began = time.monotonic()
     terminate(processes)
-    assert process.wait(timeout=120) == 128 + signal.SIGTERM
-    assert time.monotonic() - began < 60
-    left = [each for each in processes if each.is_running() and each.status() != psutil.STATUS_ZOMBIE]
-    assert left == []
+    assert process.wait(timeout=60) == 128 + signal.SIGTERM
+    assert list(filter(is_running, processes)) == []
     assert not [each for each in psutil.process_iter(["cmdline"]) if scratch in str(each.info["cmdline"])]
     assert not Path(scratch).exists()
 
@@ -120,12 +117,6 @@ def exported_metrics() -> list[Any]:
     url = f"http://{node['NodeManagerAddress']}:{node['MetricsExportPort']}/metrics"
     text = httpx.get(url, timeout=60, **PLAIN).text
     return [sample for family in text_string_to_metric_families(text) for sample in family.samples]
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 @contextmanager
@@ -240,9 +231,8 @@ def replica_process(vllm: VllmPrograms, options: Sequence[str], folder: Path, **
     with vllm.running(REPLICA, folder, arguments, variables) as pid:
         process, url = psutil.Process(pid), f"http://127.0.0.1:{port}"
         try:
-            while not _answers(url):
-                assert process.is_running(), (folder / "log").read_text()
-                time.sleep(0.25)
+            wait_until(lambda: _answers(url) or not process.is_running(), "the replica answers", interval_s=0.25)
+            assert process.is_running(), (folder / "log").read_text()
             yield Running(process, url, proxy="", ray_dir=folder, log=folder / "log")
         finally:
             with suppress(psutil.NoSuchProcess):
@@ -263,8 +253,7 @@ def bare_server(arguments: Sequence[str], environment: dict[str, str], log_file:
         )
         try:
             url = f"http://127.0.0.1:{port}"
-            while process.poll() is None and not _answers(url):
-                time.sleep(0.25)
+            wait_until(lambda: process.poll() is not None or _answers(url), "vLLM answers", interval_s=0.25)
             assert process.poll() is None, log_file.read_text()
             yield url
         finally:

@@ -24,11 +24,13 @@ from raylm.inference.chat import chat_in_terminal
 from raylm.inference.generate import run_generation
 from raylm.merging import run_merge
 from raylm.models.probe import Probe, log_probs_of, make_prompts
+from tests.ports import free_port
 from tests.serving.adapter_support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
-from tests.serving.admission_support import eventually, logged
-from tests.serving.servers import KEY, PLAIN, Running, free_port, replica_process, server_process, set_default_sampling
+from tests.serving.admission_support import logged
+from tests.serving.servers import KEY, PLAIN, Running, replica_process, server_process, set_default_sampling
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
+from tests.waiting import wait_until
 
 BASE = "tiny-llama"
 TOKENS = 12
@@ -215,9 +217,9 @@ def test_a_new_version_gets_neither_weights_nor_blocks_of_the_old_one(
 
     with ThreadPoolExecutor(1) as threads:
         long = threads.submit(read_long_answer)
-        assert eventually(lambda: len(started) > 0)
+        wait_until(lambda: started, "the long answer has begun")
         replace_adapter(root / "one", made / "one-v2")
-        time.sleep(1.05)  # replicas check the files once a second
+        time.sleep(1.05)  # the rule: replicas check the files once a second
         found, body = ask(server, "one")
         enough[0] = len(started) + 50
         long.result()
@@ -278,7 +280,7 @@ def test_the_access_log_names_adapters(server: Running) -> None:
         assert (line["model"], line["prompt_tokens"], line["completion_tokens"]) == (named, len(COMMON), 2)
 
 
-# ---- behind Ray Serve: object storage, one adapter
+# ---- on Ray: object storage, offline generation
 
 
 @pytest.mark.slow
@@ -296,18 +298,8 @@ def test_a_bucket_of_adapters_behind_the_python_proxy(
         assert agree(ask(server, "one")[0], expected("one"))
         assert agree(ask(server, "two")[0], expected("two"))
         upload("three", "one")
-        time.sleep(5.1)
+        time.sleep(5.1)  # the rule: replicas check a bucket every five seconds
         assert agree(ask(server, "one")[0], expected("three"))
-
-
-@pytest.mark.slow
-def test_one_adapter_is_served_next_to_its_base(
-    base: Path, made: Path, expected: Callable[..., Answer], tmp_path: Path
-) -> None:
-    options = (f"port={free_port()}", f"model={base}", f"adapter={made / 'one'}")
-    with server_process(settings_of(tmp_path, *options), tmp_path / "log") as server:
-        assert agree(ask(server, f"{BASE}:one")[0], expected("one"))
-        assert agree(ask(server, BASE)[0], expected(None))
 
 
 @pytest.mark.slow

@@ -5,15 +5,15 @@ The server is shared. It accepts the keys in admission_support.py.
 
 import json
 import socket
-import time
 from typing import Any
 
 import httpx
 import pytest
 from openai import RateLimitError
 
-from tests.serving.admission_support import LIMITED_KEY, becomes_idle, logged
+from tests.serving.admission_support import LIMITED_KEY, logged, wait_until_idle
 from tests.serving.servers import KEY, Running
+from tests.waiting import wait_until
 
 ALL = list(range(3, 259))
 MESSAGES: list[Any] = [{"role": "user", "content": "hello, who are you? ✓ 你好"}]
@@ -76,7 +76,9 @@ def test_tokens_are_counted_as_vllm_reports_them(server: Running, number: int) -
 def test_a_client_that_hangs_up_ends_its_request_in_the_engine(server: Running, tokenizer: Any, stream: bool) -> None:
     """What was generated until then is booked."""
     body = {"model": "tiny-llama", "prompt": "hello", "max_tokens": 250, "ignore_eos": True, "stream": stream}
-    body |= {"n": 100, "temperature": 1, "logprobs": 5}
+    body |= {"n": 100, "temperature": 1}
+    if stream:  # which keeps the replica so busy that it answers /metrics only afterwards
+        body["logprobs"] = 5
     request_id = f"hangs-up-{stream}"
     content = json.dumps(body).encode()
     head = (
@@ -84,17 +86,18 @@ def test_a_client_that_hangs_up_ends_its_request_in_the_engine(server: Running, 
         f"Content-Type: application/json\r\nContent-Length: {len(content)}\r\n\r\n"
     )
     url = httpx.URL(server.url)
+    generated = server.metrics()["vllm:generation_tokens_total"]
     with socket.create_connection((url.host, url.port)) as connection:
         connection.sendall(head.encode() + content)
         if stream:
             begun = b""
-            while b"data:" not in begun:  # asking /metrics whether it has would wait behind its answers
+            while b"data:" not in begun:
                 begun += connection.recv(4096)
         else:
-            time.sleep(0.2)  # of the seconds that 100 answers take
+            wait_until(lambda: server.metrics()["vllm:generation_tokens_total"] > generated, "the engine generates")
     headers = {"authorization": f"Bearer {KEY}"}
     with httpx.Client(base_url=server.url, headers=headers, trust_env=False, timeout=60) as client:
-        assert becomes_idle(client, "tiny-llama")
+        wait_until_idle(client, "tiny-llama")
     line = logged(server, request_id)
     assert line["outcome"] == "disconnect"
     assert line["prompt_tokens"] == len(tokenizer("hello")["input_ids"])

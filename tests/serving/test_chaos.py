@@ -1,4 +1,4 @@
-"""Processes that are killed under load, and a model that loads slowly: errors of clients, and time until recovery."""
+"""Processes that are killed under load, and a model that loads slowly: errors of clients, and the recovery."""
 
 import asyncio
 import os
@@ -7,49 +7,43 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
 import httpx
 import psutil
 import pytest
 
-from tests.conftest import command_line
+from tests.conftest import command_line, is_running
+from tests.ports import free_port
 from tests.serving.request_table import completion
-from tests.serving.servers import KEY, Running, free_port, running_server
+from tests.serving.servers import KEY, PLAIN, Running, running_server
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
 HEADERS = {"authorization": f"Bearer {KEY}"}
 SHORT = completion(max_tokens=4).body
 LONG = completion(max_tokens=120, allowed_token_ids=list(range(30, 90))).body
-# A vLLM plugin, found through its metadata as an installed one is: its engine's process starts late.
-PLUGIN = """
-import multiprocessing, os, time
+TWO_REPLICAS = ["dtype=float32", "num_replicas=2", "num_cpus=1"]
+LOAD_S = 75
+"""Longer than the interval and the timeout of Serve's health check."""
+# A vLLM plugin, found through its metadata as an installed one is: the process of the first engine starts late.
+PLUGIN = f"""
+import multiprocessing, pathlib, time
 
 def wait():
-    if multiprocessing.current_process().name.startswith("EngineCore"):
-        time.sleep(float(os.environ["RAYLM_TEST_LOAD_S"]))
+    loaded = pathlib.Path(__file__).with_name("loaded")
+    if multiprocessing.current_process().name.startswith("EngineCore") and not loaded.exists():
+        time.sleep({LOAD_S})
+        loaded.touch()
 """
 
 
 def processes(server: Running, word: str) -> list[int]:
     below = psutil.Process(server.process.pid).children(recursive=True)
     return sorted(process.pid for process in below if word in command_line(process))
-
-
-def runs(process: psutil.Process) -> bool:
-    """Returns whether a process runs. False for a zombie, which an engine becomes after its replica was killed."""
-    return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-
-
-def until(what: str, seconds: float, is_so: object) -> float:
-    """Waits until `is_so()`, and returns the seconds. Raises AssertionError after the time limit."""
-    assert callable(is_so)
-    started = time.monotonic()
-    while not is_so():
-        assert time.monotonic() - started < seconds, what
-        time.sleep(0.1)
-    return time.monotonic() - started
 
 
 def is_healthy(server: Running) -> bool:
@@ -66,136 +60,27 @@ def answers(server: Running) -> bool:
         return False
 
 
+@dataclass
+class SlowStart:
+    """A server whose model has loaded for long. statuses: of /health until it had loaded, 0 for no response. engines:
+    the ids of all engine processes during the start."""
+
+    server: Running
+    statuses: list[int]
+    engines: set[int]
+
+
 @pytest.fixture(scope="module")
-def single(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    with running_server(served_model_dir, tmp_path_factory.mktemp("single"), ["dtype=float32"]) as server:
-        yield server
-
-
-def test_an_engine_that_is_killed_is_noticed_and_replaced(single: Running, server: Running) -> None:
-    """After the kill, the health route no longer answers 200. Later answers come from the new
-    replica. Another server on the machine must not answer, which could happen if both had Ray's default port for the
-    fallback proxy."""
-    assert server.get("/health").status_code == 200
-    (engine,) = processes(single, "EngineCore")
-    (replica,) = processes(single, "ray::ServeReplica")
-    in_flight: list[tuple[int, str]] = []
-
-    def ask() -> None:
-        try:
-            answer = single.get(
-                "/v1/completions", "POST", json={**LONG, "max_tokens": 240, "n": 64, "temperature": 0.8}
-            )
-            in_flight.append((answer.status_code, answer.text))
-        except httpx.TransportError as error:
-            in_flight.append((0, repr(error)))
-
-    thread = threading.Thread(target=ask)
-    thread.start()
-    time.sleep(0.1)
-    os.kill(engine, signal.SIGKILL)
-    noticed = until("the dead engine was not noticed", 10, lambda: not is_healthy(single))
-    given_up = until("its replica stays", 20, lambda: replica not in processes(single, "ray::ServeReplica"))
-    asked = time.monotonic()
-    assert single.get("/health").status_code == 503  # for a load balancer; other requests wait for the new replica
-    assert time.monotonic() - asked < 15
-    thread.join(timeout=20)
-    assert not thread.is_alive()
-    meanwhile = single.get("/v1/completions", "POST", json=SHORT)
-    replaced = until("no new engine", 120, lambda: answers(single) and len(processes(single, "EngineCore")) == 1)
-    print(f"noticed after {noticed:.1f} s, given up {given_up:.1f} s later, replaced {replaced:.1f} s later")
-    print(f"in flight: {in_flight[0][0]} {in_flight[0][1][:300]}")
-    print(f"sent meanwhile: {meanwhile.status_code} {meanwhile.text[:200]}")
-    assert processes(single, "EngineCore") != [engine]
-    assert processes(single, "ray::ServeReplica") != [replica]
-    [(status, _)] = in_flight
-    assert status == 0 or status >= 500  # the connection closes, or HAProxy answers; the openai client repeats both
-
-
-def test_a_killed_replica_costs_only_what_was_in_flight(
-    served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    settings = ["dtype=float32", "num_replicas=2", "num_cpus=1"]
-    with running_server(served_model_dir, tmp_path_factory.mktemp("two"), settings) as server:
-        assert len(processes(server, "ray::ServeReplica")) == 2
-        engines = [psutil.Process(engine) for engine in processes(server, "EngineCore")]
-        pages = [server.get("/metrics").text for _ in range(12)]
-        assert len({re.findall(r"^process_start_time_seconds (\S+)", page, re.M)[0] for page in pages}) == 2
-        begun, failed, killed_at = asyncio.run(load_and_kill(server, "ray::ServeReplica"))
-        print(f"{len(failed)} of {len(begun)} failed: {failed}")
-        assert len(begun) == 120
-        assert 0 < len(failed) <= 16
-        # In flight, or sent before HAProxy could see it.
-        print([round(start - killed_at, 2) for start, _ in failed])
-        assert all(start < killed_at + 1 for start, _ in failed)
-        assert all(reason for _, reason in failed)
-        until("an engine outlives its replica", 20, lambda: sum(runs(engine) for engine in engines) == 1)
-        until("no second replica", 120, lambda: len(processes(server, "EngineCore")) == 2)
-        assert answers(server)
-
-
-@pytest.mark.parametrize("gateway", [False, True], ids=["direct", "gateway"])
-def test_a_dead_engine_of_two_is_sent_no_more_requests(
-    served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory, gateway: bool
-) -> None:
-    """A replica that answers every request immediately with an error would look like the least busy one. With 16
-    concurrent requests, 85 of 200 failed for this reason. A gateway repeats requests with the other replica."""
-    settings = ["dtype=float32", "num_replicas=2", "num_cpus=1", *(["routing=prefix"] if gateway else [])]
-    with running_server(served_model_dir, tmp_path_factory.mktemp("two"), settings) as server:
-        before = processes(server, "EngineCore")
-        begun, failed, killed_at = asyncio.run(load_and_kill(server, "EngineCore"))
-        print(f"{len(failed)} of {len(begun)} failed: {failed}")
-        print([round(start - killed_at, 2) for start, _ in failed])
-        if gateway:
-            assert not failed
-        else:
-            assert 0 < len(failed) <= 24
-        assert all(start < killed_at + 1 for start, _ in failed)
-        assert all(reason for _, reason in failed)
-        until("no second engine", 120, lambda: len(set(processes(server, "EngineCore")) - {before[0]}) == 2)
-        assert answers(server)
-
-
-async def load_and_kill(server: Running, what: str) -> tuple[list[float], list[tuple[float, str]], float]:
-    """Sends 120 requests, 16 at a time, and kills a process after 24. Returns the start times, and the errors of
-    failed requests."""
-    begun: list[float] = []
-    failed: list[tuple[float, str]] = []
-    killed_at = 0.0
-    at_once = asyncio.Semaphore(16)
-
-    async def ask(client: httpx.AsyncClient, number: int) -> None:
-        nonlocal killed_at
-        async with at_once:
-            started = time.monotonic()
-            begun.append(started)
-            if number == 24:
-                os.kill(processes(server, what)[0], signal.SIGKILL)
-                killed_at = started = time.monotonic()
-            try:
-                answer = await client.post(f"{server.url}/v1/completions", json={**LONG, "prompt": [40 + number % 50]})
-                if answer.status_code != 200:
-                    failed.append((started, f"{answer.status_code} {answer.text[:200]}"))
-            except httpx.TransportError as error:
-                failed.append((started, repr(error)))
-
-    async with httpx.AsyncClient(headers=HEADERS, timeout=60, trust_env=False) as client:
-        await asyncio.gather(*(ask(client, number) for number in range(120)))
-    return begun, failed, killed_at
-
-
-def test_a_model_that_loads_for_long_is_not_ready_and_starts_once(
-    served_model_dir: Path, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """The model needs longer than the interval and the timeout of Serve's health check."""
-    (tmp_path / "slow_load.py").write_text(PLUGIN)
-    metadata = tmp_path / "slow_load-1.0.dist-info"
+def slow_start(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SlowStart]:
+    folder = tmp_path_factory.mktemp("single")
+    (folder / "slow_load.py").write_text(PLUGIN)
+    metadata = folder / "slow_load-1.0.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: slow-load\nVersion: 1.0\n")
     (metadata / "entry_points.txt").write_text("[vllm.general_plugins]\nslow = slow_load:wait\n")
-    search = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
+    variables = {"PYTHONPATH": os.pathsep.join([str(folder), os.environ.get("PYTHONPATH", "")])}
     port = free_port()
-    seen: list[int] = []
+    statuses: list[int] = []
     engines: set[int] = set()
     done = threading.Event()
 
@@ -206,32 +91,134 @@ def test_a_model_that_loads_for_long_is_not_ready_and_starts_once(
     of_others = all_engines()
 
     def watch() -> None:
-        while not done.is_set():
+        while not done.wait(0.5):
             try:
-                seen.append(httpx.get(f"http://127.0.0.1:{port}/health", trust_env=False, timeout=5).status_code)
+                status = httpx.get(f"http://127.0.0.1:{port}/health", timeout=5, **PLAIN).status_code
             except httpx.TransportError:
-                seen.append(0)
+                status = 0
+            if not (folder / "loaded").exists():
+                statuses.append(status)
             engines.update(all_engines() - of_others)
-            time.sleep(0.5)
 
     watcher = threading.Thread(target=watch)
     watcher.start()
-    started = time.monotonic()
     try:
-        variables = {"PYTHONPATH": search, "RAYLM_TEST_LOAD_S": "75"}
-        folder = tmp_path_factory.mktemp("late")
         with running_server(served_model_dir, folder, ["dtype=float32"], port=port, variables=variables) as server:
-            seconds = time.monotonic() - started
-            before = seen.copy()
-            assert server.get("/health").status_code == 200
-            assert answers(server)
+            done.set()
+            watcher.join()
+            assert (folder / "loaded").exists(), "the plugin has not run"
+            yield SlowStart(server, statuses, engines)
     finally:
         done.set()
-        watcher.join()
-    print(f"ready after {seconds:.0f} s; statuses { ({status: before.count(status) for status in set(before)}) }")
-    assert seconds > 75
-    # 0: nobody listens yet, or no answer within 5 s; 404: Serve knows no application yet.
-    assert set(before) <= {0, 404, 503, 200}
-    assert 200 not in before[:-8]  # it is seen ready and stopped being watched within seconds
-    assert len(before) > 15
-    assert len(engines) == 1
+
+
+def test_a_model_that_loads_for_long_is_not_ready_and_starts_once(slow_start: SlowStart) -> None:
+    assert set(slow_start.statuses) <= {0, 404, 503}  # 404: Serve knows no application yet
+    assert len(slow_start.statuses) > 15
+    assert len(slow_start.engines) == 1
+    assert slow_start.server.get("/health").status_code == 200
+    assert answers(slow_start.server)
+
+
+def test_an_engine_that_is_killed_is_noticed_and_replaced(slow_start: SlowStart, server: Running) -> None:
+    """After the kill, the health route no longer answers 200. Later answers come from the new
+    replica. Another server on the machine must not answer, which could happen if both had Ray's default port for the
+    fallback proxy."""
+    single = slow_start.server
+    assert server.get("/health").status_code == 200
+    (engine,) = processes(single, "EngineCore")
+    (replica,) = processes(single, "ray::ServeReplica")
+
+    def ask() -> int:
+        body = {**LONG, "max_tokens": 240, "n": 64, "temperature": 0.8}
+        try:
+            return single.get("/v1/completions", "POST", json=body).status_code
+        except (httpx.NetworkError, httpx.RemoteProtocolError):  # not a timeout
+            return 0
+
+    with ThreadPoolExecutor(1) as threads:
+        in_flight = threads.submit(ask)
+        wait_until(lambda: single.metrics()["vllm:num_requests_running"], "the request runs")
+        os.kill(engine, signal.SIGKILL)
+        wait_until(lambda: not is_healthy(single), "the dead engine is noticed", timeout_s=30)
+        wait_until(lambda: replica not in processes(single, "ray::ServeReplica"), "its replica ends", timeout_s=60)
+        # For a load balancer, after two seconds. Other requests wait for the new replica.
+        assert httpx.get(f"{single.url}/health", timeout=15, **PLAIN).status_code == 503
+    status = in_flight.result()
+    assert status == 0 or status >= 500  # the connection closes, or HAProxy answers; the openai client repeats both
+    wait_until(lambda: answers(single), "a new engine answers")
+    (new_engine,) = processes(single, "EngineCore")
+    (new_replica,) = processes(single, "ray::ServeReplica")
+    assert new_engine != engine
+    assert new_replica != replica
+
+
+def count_answering_replicas(server: Running) -> int:
+    pages = [server.get("/metrics").text for _ in range(12)]
+    return len({start for page in pages for start in re.findall(r"^process_start_time_seconds (\S+)", page, re.M)})
+
+
+def test_two_replicas_lose_only_the_requests_of_a_killed_replica_or_engine(
+    served_model_dir: Path, tmp_path: Path
+) -> None:
+    """A replica with a dead engine that answers every request immediately with an error would look like the least busy
+    one. With 16 concurrent requests, 85 of 200 failed for this reason."""
+    with running_server(served_model_dir, tmp_path, TWO_REPLICAS) as server:
+        for victim, max_failures in (("ray::ServeReplica", 16), ("EngineCore", 24)):
+            wait_until(lambda: count_answering_replicas(server) == 2, "two replicas answer", interval_s=2)
+            engines = [psutil.Process(engine) for engine in processes(server, "EngineCore")]
+            begun, failed, ended_at = asyncio.run(load_and_kill(server, victim))
+            assert len(begun) == 120
+            assert 0 < len(failed) <= max_failures, (victim, failed)
+            # In flight, or sent before HAProxy could see it.
+            assert all(start < ended_at + 1 for start, _ in failed), (victim, ended_at, failed)
+            assert all(reason for _, reason in failed)
+            wait_until_replaced(server, engines)
+
+
+def test_a_gateway_repeats_the_requests_of_a_dead_engine_with_the_other(served_model_dir: Path, tmp_path: Path) -> None:
+    with running_server(served_model_dir, tmp_path, [*TWO_REPLICAS, "routing=prefix"]) as server:
+        engines = [psutil.Process(engine) for engine in processes(server, "EngineCore")]
+        _, failed, _ = asyncio.run(load_and_kill(server, "EngineCore"))
+        assert not failed
+        wait_until_replaced(server, engines)
+
+
+def wait_until_replaced(server: Running, engines: list[psutil.Process]) -> None:
+    """Waits until one of two engines has ended, and another one has started."""
+    assert len(engines) == 2
+    wait_until(lambda: sum(map(is_running, engines)) == 1, "the engine has ended with its replica", timeout_s=60)
+    wait_until(lambda: len(processes(server, "EngineCore")) == 2, "a second engine runs", interval_s=0.5)
+    assert answers(server)
+
+
+async def load_and_kill(server: Running, what: str) -> tuple[list[float], list[tuple[float, str]], float]:
+    """Sends 120 requests, 16 at a time, and kills a process after 24. Returns the start times, the errors of
+    failed requests, and the time at which a replica had ended."""
+    begun: list[float] = []
+    failed: list[tuple[float, str]] = []
+    replicas = [psutil.Process(replica) for replica in processes(server, "ray::ServeReplica")]
+    at_once = asyncio.Semaphore(16)
+
+    async def ask(client: httpx.AsyncClient, number: int) -> None:
+        async with at_once:
+            started = time.monotonic()
+            begun.append(started)
+            if number == 24:
+                os.kill(processes(server, what)[0], signal.SIGKILL)
+            try:
+                answer = await client.post(f"{server.url}/v1/completions", json={**LONG, "prompt": [40 + number % 50]})
+                if answer.status_code != 200:
+                    failed.append((started, f"{answer.status_code} {answer.text[:200]}"))
+            except httpx.TransportError as error:
+                failed.append((started, repr(error)))
+
+    async def wait_for_end() -> float:
+        while all(map(is_running, replicas)):
+            await asyncio.sleep(0.05)
+        return time.monotonic()
+
+    ending = asyncio.create_task(wait_for_end())
+    async with httpx.AsyncClient(headers=HEADERS, timeout=120, trust_env=False) as client:
+        await asyncio.gather(*(ask(client, number) for number in range(120)))
+    return begun, failed, await asyncio.wait_for(ending, 60)

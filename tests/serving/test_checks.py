@@ -24,7 +24,7 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import _wait, no_process_left
 from raylm.serving.proxy import choose_proxy, controller_environment, make_private, start_proxy
 from raylm.serving.running import engine_reason
-from tests.serving.servers import free_port
+from tests.ports import free_port
 
 TWO_CORES = [{"CPU": 2.0}]
 
@@ -103,14 +103,12 @@ def test_a_relative_folder_is_made_absolute(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_a_port_in_use_is_refused() -> None:
-    with socket.socket() as other:
-        other.bind(("127.0.0.1", 0))
-        other.listen()
-        port = other.getsockname()[1]
-        with pytest.raises(
-            ServingError, match=f"127.0.0.1:{port}: cannot listen on this address: Address already in use"
-        ):
-            check_port("127.0.0.1", port)
+    port = free_port()
+    with (
+        socket.create_server(("127.0.0.1", port)),
+        pytest.raises(ServingError, match=f"127.0.0.1:{port}: cannot listen on this address: Address already in use"),
+    ):
+        check_port("127.0.0.1", port)
     check_port("127.0.0.1", port)
 
 
@@ -218,12 +216,31 @@ def test_https_is_served_by_the_python_proxy() -> None:
         load_config(ServeConfig, {"model": "m", "proxy": "haproxy", **tls})
 
 
+def internal_ports(environment: dict[str, str]) -> set[int]:
+    return {int(value) for name, value in environment.items() if name.endswith("_PORT")}
+
+
 def test_each_haproxy_has_its_own_folder_and_ports() -> None:
-    one, other = (controller_environment("haproxy", scratch) for scratch in ("/tmp/a", "/tmp/b"))
+    """With Ray's default port for the fallback proxy, one server would answer for the other. Neither an outgoing
+    connection nor a worker or replica of Ray can take these."""
+    one, other = (controller_environment("haproxy", scratch, port=8000) for scratch in ("/tmp/a", "/tmp/b"))
     assert one["RAY_SERVE_HAPROXY_SOCKET_PATH"] == "/tmp/a/admin.sock"
-    ports = [e[f"RAY_SERVE_HAPROXY_{kind}_PORT"] for e in (one, other) for kind in ("METRICS", "STATS")]
-    assert len(set(ports)) == 4
-    assert "RAY_SERVE_ENABLE_HA_PROXY" not in controller_environment("python", "/tmp/a")
+    ports = internal_ports(one) | internal_ports(other)
+    assert len(ports) == 8
+    assert all(20000 <= port < 30000 for port in ports)
+    without_haproxy = controller_environment("python", "/tmp/a", port=8000)
+    assert "RAY_SERVE_ENABLE_HA_PROXY" not in without_haproxy
+    assert not internal_ports(without_haproxy)
+
+
+def test_haproxy_gets_neither_a_port_in_use_nor_that_of_its_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    taken, own, *free = (free_port() for _ in range(6))
+    with socket.create_server(("127.0.0.1", taken)):
+        monkeypatch.setattr("raylm.serving.proxy._INTERNAL_PORTS", [taken, own, *free])
+        assert internal_ports(controller_environment("haproxy", "/tmp/a", port=own)) == set(free)
+        monkeypatch.setattr("raylm.serving.proxy._INTERNAL_PORTS", [taken, own, *free[:3]])
+        with pytest.raises(ServingError, match="needs 4 free ports"):
+            controller_environment("haproxy", "/tmp/a", port=own)
 
 
 def test_only_the_owner_can_open_the_folder_of_the_admin_socket(tmp_path: Path) -> None:
@@ -249,6 +266,7 @@ def test_one_line_says_why_the_engine_failed(message: str, expected: str) -> Non
     assert engine_reason(message) == expected
 
 
+@pytest.mark.integration
 def test_a_process_that_outlives_its_parent_is_ended_by_its_id() -> None:
     command = "import subprocess, sys; print(subprocess.Popen(['sleep', '60']).pid, flush=True); sys.stdin.read()"
     with no_process_left() as descendants:

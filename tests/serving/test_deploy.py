@@ -28,8 +28,8 @@ from raylm.serving.deploy import _cluster, _exclusively, delete, deploy_app, dep
 from raylm.serving.history import Revision
 from raylm.serving.plan import ServePlan, plan_server
 from tests.conftest import engine_processes
+from tests.ports import free_port
 from tests.serving.adapter_support import build_adapter
-from tests.serving.servers import free_port
 from tests.tiny import build_tiny_model
 
 PROMPT = [5, 6, 7, 8, 9]

@@ -11,6 +11,7 @@ import pytest
 
 from tests.serving.request_table import completion
 from tests.serving.servers import KEY, Running
+from tests.waiting import wait_until
 
 LONG = completion(max_tokens=200, allowed_token_ids=list(range(30, 90)), stream=True).body
 SHORT = completion(max_tokens=4).body
@@ -23,15 +24,14 @@ def busy(server: Running) -> float:
     return figures["vllm:num_requests_running"] + figures["vllm:num_requests_waiting"]
 
 
-def wait_until_idle(server: Running, seconds: float = 20.0) -> None:
+def wait_until_idle(server: Running) -> None:
     """Waits until the engine is idle. Sends short requests, because vLLM updates its metrics only in steps."""
-    deadline = time.monotonic() + seconds
-    while True:
+
+    def is_idle() -> bool:
         assert server.get("/v1/completions", "POST", json=SHORT).status_code == 200
-        if busy(server) == 0:
-            return
-        assert time.monotonic() < deadline, server.get("/metrics").text
-        time.sleep(0.2)
+        return busy(server) == 0
+
+    wait_until(is_idle, "the engine is idle", timeout_s=60)
 
 
 async def go_away(url: str, count: int, seed: int) -> int:

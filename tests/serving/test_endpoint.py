@@ -23,10 +23,11 @@ from raylm.data.templates.table import chat_template
 from raylm.errors import ServingError
 from raylm.inference.chat import HELP, chat_in_terminal
 from raylm.serving.endpoint import serve
-from tests.conftest import command_line
+from tests.conftest import command_line, is_running
 from tests.data.support import bot, call, chat, result
+from tests.ports import free_port
 from tests.serving.admission_support import LIMITED_KEY, SENTINEL, self_signed
-from tests.serving.servers import KEY, Running, free_port
+from tests.serving.servers import KEY, Running
 
 MESSAGES: list[Any] = [{"role": "user", "content": "hello, who are you? ✓ 你好"}]
 
@@ -232,7 +233,7 @@ def test_ctrl_c_leaves_no_process_and_keys_and_prompts_nowhere(server: Running) 
     assert any("EngineCore" in line for line in command_lines)
     server.process.send_signal(signal.SIGINT)
     server.process.wait(timeout=60)
-    assert [process for process in started if process.is_running()] == []
+    assert list(filter(is_running, started)) == []
     hidden = [text.encode() for text in (KEY, LIMITED_KEY, SENTINEL)]
     assert not any(text in line.encode() for line in command_lines for text in hidden)
     files = [file for file in server.ray_dir.rglob("*") if file.is_file()]

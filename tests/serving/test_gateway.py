@@ -9,8 +9,11 @@ import json
 import re
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPSConnection
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +27,11 @@ from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.endpoint import serve
 from tests.conftest import engine_processes
+from tests.ports import free_port
 from tests.serving.admission_support import access_lines, self_signed
-from tests.serving.servers import exported_metrics, free_port, read_metrics
+from tests.serving.servers import exported_metrics, read_metrics
 from tests.tiny import build_tiny_model
+from tests.waiting import wait_until
 
 KEY = "s3cret-gateway"
 COUNTED_KEY = "s3cret-counted"
@@ -107,14 +112,6 @@ def greedy(folder: Path, count: int = 8) -> list[int]:
     return ids[len(PROMPT) :]
 
 
-def eventually(holds: Callable[[], bool]) -> bool:
-    """Waits up to 60 s until a condition is true."""
-    deadline = time.monotonic() + 60
-    while not (held := holds()) and time.monotonic() < deadline:
-        time.sleep(0.1)
-    return held
-
-
 def test_every_model_is_listed_with_its_own_cards(server: Running) -> None:
     cards = server.client().models.list().data
     assert [card.id for card in cards] == ["org/long", "small", "gpt-4o", "embed"]
@@ -161,19 +158,13 @@ def test_a_stream_is_the_same_text_as_a_whole_answer(server: Running, name: str)
 
 
 def test_the_first_token_does_not_wait_for_the_last(server: Running) -> None:
-    request: dict[str, Any] = {
-        "model": "small",
-        "prompt": PROMPT,
-        "max_tokens": 600,
-        "extra_body": {"ignore_eos": True},
-    }
-    started = time.monotonic()
-    chunks = server.client().completions.create(**request, stream=True)
-    next(chunks)
-    first = time.monotonic() - started
-    rest = sum(1 for _ in chunks)
-    assert rest > 50
-    assert first < (time.monotonic() - started) / 2
+    """The engine still generates when the client has the first chunks."""
+    request: dict[str, Any] = {"model": "small", "prompt": PROMPT, "max_tokens": 30000}
+    before = server.metrics("small")["vllm:generation_tokens_total"]
+    with server.client().completions.create(**request, stream=True, extra_body={"ignore_eos": True}) as chunks:
+        assert len(list(islice(chunks, 50))) == 50
+        assert server.metrics("small")["vllm:generation_tokens_total"] - before < 15000
+    wait_until(lambda: server.metrics("small")["vllm:num_requests_running"] == 0, "the request has ended")
 
 
 def test_an_unknown_model_is_404_in_the_shape_of_vllm(server: Running) -> None:
@@ -254,7 +245,7 @@ def test_ray_exports_requests_and_tokens_by_key(server: Running) -> None:
         ("ray_raylm_tokens_total", "org/long", "prompt"): len(PROMPT),
         ("ray_raylm_tokens_total", "org/long", "completion"): 8,
     }
-    assert eventually(lambda: exported() == expected), exported()
+    wait_until(lambda: exported() == expected, f"Ray exports {expected}")
     engines = {s.labels["model_name"] for s in exported_metrics() if s.name == "ray_vllm_generation_tokens_total"}
     assert "org/long" in engines
 
@@ -270,17 +261,16 @@ def test_a_client_that_leaves_ends_its_request_in_the_engine(server: Running, st
         return server.metrics("small")["vllm:num_requests_running"]
 
     body = {"model": "small", "prompt": PROMPT, "max_tokens": 30000, "ignore_eos": True, "stream": stream}
-    options: dict[str, Any] = {"headers": {"authorization": f"Bearer {KEY}"}, "trust_env": False, "json": body}
-    options["verify"] = server.trust
-    if stream:
-        with httpx.stream("POST", f"{server.url}/v1/completions", **options, timeout=60) as answer:
-            chunks = answer.iter_raw()  # kept: the connection ends with it
-            next(chunks)
-            assert eventually(lambda: running() == 1)
+    url = httpx.URL(server.url)
+    if url.scheme == "https":
+        connection: HTTPConnection = HTTPSConnection(url.host, url.port, context=server.trust)
     else:
-        with pytest.raises(httpx.ReadTimeout):
-            httpx.post(f"{server.url}/v1/completions", **options, timeout=1)
-    assert eventually(lambda: running() == 0)
+        connection = HTTPConnection(url.host, url.port)
+    with closing(connection):
+        headers = {"authorization": f"Bearer {KEY}", "content-type": "application/json"}
+        connection.request("POST", "/v1/completions", json.dumps(body), headers)
+        wait_until(lambda: running() == 1, "the request runs")
+    wait_until(lambda: running() == 0, "the request has ended", timeout_s=60)
     before = tokens()
     time.sleep(0.5)
     assert tokens() == before
@@ -332,7 +322,7 @@ def test_embeddings_are_those_of_the_model_and_charged(server: Running, tokenize
         lines = [line for line in access_lines() if line["request_id"] == request_id]
         return [(line["key"], line["prompt_tokens"], line["completion_tokens"]) for line in lines]
 
-    assert eventually(lambda: charged() == [("main", tokens, 0)]), charged()
+    assert wait_until(charged, "the request is in the access log") == [("main", tokens, 0)]
     for model, route in (("small", "embeddings"), ("embed", "completions")):
         assert server.get(f"/v1/{route}", "POST", json={"model": model, "input": "x", "prompt": "x"}).status_code == 404
     with pytest.raises(BadRequestError, match="input has 2049 entries"):

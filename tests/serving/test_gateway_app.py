@@ -18,6 +18,7 @@ from raylm.serving.gateway.gateway import EngineRoute, GatewayApp
 from raylm.serving.gateway.relay import messages_of
 from raylm.serving.usage import Metered, watch
 from tests.serving.test_usage import Engine
+from tests.waiting import run_in_virtual_time
 
 KEY = ApiKey("alice", digest("al1ce"), tokens_per_minute=1000)
 
@@ -314,7 +315,7 @@ def test_tokens_that_were_received_are_charged(engine: Engine, tmp_path: Path, h
         await asyncio.sleep(0.05)
         assert how == "complete" or engine.output_processor.request_states == {}
 
-    asyncio.run(steps())
+    run_in_virtual_time(steps())
     access_log.write_to(None)
     [line] = [json.loads(line) for line in (tmp_path / "access.log").read_text().splitlines()]
     outcome = {"complete": "complete", "late": "timeout"}.get(how, "disconnect")

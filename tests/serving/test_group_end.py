@@ -10,7 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.serving.servers import check_end, free_port, program_process
+from tests.conftest import is_running
+from tests.ports import free_port
+from tests.serving.servers import check_end, program_process
 
 PROGRAM = """
 import sys
@@ -77,6 +79,7 @@ with no_process_left(has_own_ray=True) as descendants, ray_session(None, num_cpu
 """
 
 
+@pytest.mark.integration
 def test_a_process_whose_ray_is_terminated_too_ends_and_leaves_nothing(tmp_path: Path) -> None:
     (tmp_path / "scratch").mkdir()
     command = [sys.executable, "-c", WITHOUT_SERVE, str(tmp_path / "scratch")]
@@ -88,5 +91,5 @@ def test_a_process_whose_ray_is_terminated_too_ends_and_leaves_nothing(tmp_path:
             each.terminate()
         assert process.wait(timeout=120) == 128 + signal.SIGTERM
     assert other in started
-    assert not [each for each in started if each.is_running() and each.status() != psutil.STATUS_ZOMBIE]
+    assert list(filter(is_running, started)) == []
     assert not (tmp_path / "scratch").exists()

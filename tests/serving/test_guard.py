@@ -14,7 +14,8 @@ from raylm.config.serving import ServeArgs
 from raylm.errors import ConfigError
 from raylm.serving.admission.api_key import ApiKey, digest
 from raylm.serving.admission.guard import GuardSettings, guard_settings
-from tests.serving.guard_support import KEYS, ask, behind, costing, echo, respond, run
+from tests.serving.guard_support import KEYS, ask, behind, costing, echo, respond
+from tests.waiting import run_in_virtual_time
 
 
 @pytest.mark.parametrize(
@@ -23,44 +24,46 @@ from tests.serving.guard_support import KEYS, ask, behind, costing, echo, respon
 def test_every_route_but_health_needs_a_key(path: str) -> None:
     app = behind(echo, keys=KEYS)
     for wrong in ({}, {"key": "wrong"}, {"authorization": "Basic al1ce"}, {"authorization": "al1ce"}):
-        answer = run(ask(app, path, method="GET", **wrong))
+        answer = run_in_virtual_time(ask(app, path, method="GET", **wrong))
         assert (answer.status, answer.headers["www-authenticate"]) == (401, "Bearer")
         assert answer.error["code"] == 401
     for key in ("al1ce", "b0b"):
-        assert run(ask(app, path, method="GET", key=key)).status == 200
-        assert run(ask(app, path, method="GET", x_api_key=key)).status == 200  # as clients of Anthropic's API
+        assert run_in_virtual_time(ask(app, path, method="GET", key=key)).status == 200
+        assert (
+            run_in_virtual_time(ask(app, path, method="GET", x_api_key=key)).status == 200
+        )  # as clients of Anthropic's API
 
 
 def test_health_is_open_also_below_a_route_prefix() -> None:
     app = behind(echo, keys=KEYS)
     for path, root in (("/health", ""), ("/llm/health", "/llm")):
-        assert run(ask(app, path, method="GET", root_path=root)).status == 200
+        assert run_in_virtual_time(ask(app, path, method="GET", root_path=root)).status == 200
 
 
 def test_the_chat_page_is_open_and_asks_for_the_key() -> None:
     app = behind(echo, keys=KEYS)
     for path, root in (("/", ""), ("/llm/", "/llm")):
-        answer = run(ask(app, path, method="GET", root_path=root))
+        answer = run_in_virtual_time(ask(app, path, method="GET", root_path=root))
         assert (answer.status, answer.headers["content-type"]) == (200, "text/html; charset=utf-8")
         assert b'placeholder="API key' in answer.body
-    assert run(ask(app, "/", method="POST")).status == 401
+    assert run_in_virtual_time(ask(app, "/", method="POST")).status == 401
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS"])
 def test_health_is_open_for_reading_only(method: str) -> None:
     app = behind(echo, keys=KEYS)
-    assert run(ask(app, "/health", method=method)).status == 401
-    assert run(ask(app, "/health", method="HEAD")).status == 200
+    assert run_in_virtual_time(ask(app, "/health", method=method)).status == 401
+    assert run_in_virtual_time(ask(app, "/health", method="HEAD")).status == 200
 
 
 def test_only_a_cors_preflight_passes_without_key() -> None:
     app = behind(echo, keys=KEYS)
     asked = {"access_control_request_method": "POST", "origin": "https://page.example"}
-    assert run(ask(app, method="OPTIONS", **asked)).status == 200
+    assert run_in_virtual_time(ask(app, method="OPTIONS", **asked)).status == 200
     for name in asked:  # half of one is answered by a route
-        assert run(ask(app, "/metrics", method="OPTIONS", **{name: asked[name]})).status == 401
-    assert run(ask(app, method="OPTIONS")).status == 401
-    assert run(ask(app, method="GET", **asked)).status == 401
+        assert run_in_virtual_time(ask(app, "/metrics", method="OPTIONS", **{name: asked[name]})).status == 401
+    assert run_in_virtual_time(ask(app, method="OPTIONS")).status == 401
+    assert run_in_virtual_time(ask(app, method="GET", **asked)).status == 401
 
 
 def of_websockets(keys: Any, *authorizations: bytes, **limits: Any) -> list[str]:
@@ -78,7 +81,9 @@ def of_websockets(keys: Any, *authorizations: bytes, **limits: Any) -> list[str]
 
     guard = behind(app, keys=keys, **limits)
     for value in authorizations:
-        run(guard({"type": "websocket", "path": "/v1/realtime", "headers": [(b"authorization", value)]}, receive, send))
+        run_in_virtual_time(
+            guard({"type": "websocket", "path": "/v1/realtime", "headers": [(b"authorization", value)]}, receive, send)
+        )
     return sent
 
 
@@ -115,7 +120,7 @@ def test_the_settings_of_a_server_travel_without_keys(tmp_path: Path) -> None:
 @pytest.mark.parametrize("size", [2**20, 2**20 + 1])
 def test_a_body_over_the_limit_is_413_by_its_announced_length(size: int) -> None:
     app = behind(echo, max_request_mib=1)
-    answer = run(ask(app, body=[b"x" * size], length=size))
+    answer = run_in_virtual_time(ask(app, body=[b"x" * size], length=size))
     assert answer.status == (413 if size > 2**20 else 200)
     if size > 2**20:
         assert answer.error["code"] == "request_too_large"
@@ -135,11 +140,14 @@ def test_a_body_without_announced_length_is_counted(extra: dict[str, Any]) -> No
 
     guard = behind(app, max_request_mib=1)
     half = b"x" * 2**19
-    assert run(ask(guard, body=[half, half], **extra)).body == half * 2
-    answer = run(ask(guard, body=[half, half, b"x", half], **extra))
+    assert run_in_virtual_time(ask(guard, body=[half, half], **extra)).body == half * 2
+    answer = run_in_virtual_time(ask(guard, body=[half, half, b"x", half], **extra))
     assert (answer.status, answer.error["code"]) == (413, "request_too_large")
     assert [message["type"] for message in answer.messages] == ["http.response.start", "http.response.body"]
-    assert run(ask(behind(app, max_request_mib=1, max_concurrent=1), body=[half, half, b"x"])).status == 413
+    assert (
+        run_in_virtual_time(ask(behind(app, max_request_mib=1, max_concurrent=1), body=[half, half, b"x"])).status
+        == 413
+    )
 
 
 def test_an_ordinary_client_sees_ordinary_http() -> None:
@@ -152,7 +160,7 @@ def test_an_ordinary_client_sees_ordinary_http() -> None:
         assert [answer.text for answer in answers] == ["n0", "n1", "n2", "n3"]
         assert answers[-1].headers["x-ratelimit-remaining-requests"] == "96"
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 @pytest.mark.parametrize(
@@ -180,9 +188,9 @@ def test_the_observer_gets_every_request_except_successful_health_checks() -> No
     seen: list[Any] = []
     app = behind(costing(3, 4), keys=KEYS, observe=seen.append, max_request_mib=1)
     for key in ("al1ce", "b0b", "b0b", "b0b", "wrong"):  # bob may ask twice a minute
-        run(ask(app, key=key))
-    run(ask(app, key="al1ce", length=2**21))
-    run(ask(app, "/health", method="GET"))
+        run_in_virtual_time(ask(app, key=key))
+    run_in_virtual_time(ask(app, key="al1ce", length=2**21))
+    run_in_virtual_time(ask(app, "/health", method="GET"))
     assert [(line["key"], line["status"], line["completion_tokens"]) for line in seen] == [
         ("alice", 200, 4),
         ("bob", 200, 4),

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from raylm.serving.admission import access_log
-from tests.serving.guard_support import KEYS, Clock, ask, behind, echo, read_body, respond, run, settled
+from tests.serving.guard_support import KEYS, Clock, ask, behind, echo, read_body, respond, settled
+from tests.waiting import run_in_virtual_time
 
 
 @pytest.fixture
@@ -36,9 +37,11 @@ def test_each_request_leaves_one_line_without_its_prompt(log_file: Path) -> None
         await send({"type": "raylm.usage", "model": "m", "prompt_tokens": 7, "completion_tokens": 9})
 
     guard = behind(app, clock=clock, keys=KEYS, log=True)
-    run(ask(guard, "/llm/v1/x\n", root_path="/llm", key="al1ce", body=[b"sentinel"], length=8, x_request_id="r1"))
-    run(ask(guard, key="sentinel"))
-    run(ask(guard, "/health", method="GET", length=0))
+    run_in_virtual_time(
+        ask(guard, "/llm/v1/x\n", root_path="/llm", key="al1ce", body=[b"sentinel"], length=8, x_request_id="r1")
+    )
+    run_in_virtual_time(ask(guard, key="sentinel"))
+    run_in_virtual_time(ask(guard, "/health", method="GET", length=0))
     ok, unknown = lines(log_file)  # none for a health check that finds nothing
     assert ok.pop("time").endswith("Z")
     assert ok == {
@@ -81,7 +84,7 @@ def test_the_log_survives_a_new_configuration_of_logging(log_file: Path) -> None
 
 
 def test_prompts_are_logged_when_asked_for(log_file: Path) -> None:
-    run(ask(behind(echo, log=True, prompts=True), body=[b'{"prompt": ', b'"hi"}'], length=16))
+    run_in_virtual_time(ask(behind(echo, log=True, prompts=True), body=[b'{"prompt": ', b'"hi"}'], length=16))
     [line] = lines(log_file)
     assert json.loads(line["request"]) == {"prompt": "hi"}
     assert line["request_bytes"] == 16
@@ -112,7 +115,7 @@ def test_the_log_says_how_a_request_ended(log_file: Path) -> None:
         cancelled.cancel()
         await asyncio.wait([cancelled])
 
-    run(test())
+    run_in_virtual_time(test())
     assert [(line["path"], line["status"], line["outcome"]) for line in lines(log_file)] == [
         ("/fails", 500, "error"),
         ("/hangs", 504, "timeout"),
@@ -140,6 +143,6 @@ def test_a_server_that_raises_instead_of_telling_has_lost_its_client(log_file: P
         scope = {"type": "http", "path": "/leaves", "method": "POST", "headers": [(b"content-length", b"2")]}
         await behind(app, log=True)(scope, receive, lambda _: None)
 
-    run(test())
+    run_in_virtual_time(test())
     [line] = lines(log_file)
     assert (line["status"], line["outcome"]) == (499, "disconnect")

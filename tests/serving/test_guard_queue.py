@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from tests.serving.guard_support import KEYS, Slow, ask, behind, echo, read_body, run, settled
+from tests.serving.guard_support import KEYS, Slow, ask, behind, echo, read_body, settled
+from tests.waiting import run_in_virtual_time
 
 
 def test_more_than_the_queue_holds_is_429_at_once() -> None:
@@ -28,7 +29,7 @@ def test_more_than_the_queue_holds_is_429_at_once() -> None:
         assert slow.most == 2
         assert (await ask(app)).status == 200
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 def test_keys_take_turns_in_the_queue_and_a_full_one_has_a_place_for_each() -> None:
@@ -44,7 +45,7 @@ def test_keys_take_turns_in_the_queue_and_a_full_one_has_a_place_for_each() -> N
         assert statuses == [200, 200, 200, 429, 429, 429, 200, 200]
         assert slow.order == ["0", "1", "6", "2", "7"]
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 def test_listing_is_not_held_by_a_full_server() -> None:
@@ -62,7 +63,7 @@ def test_listing_is_not_held_by_a_full_server() -> None:
         slow.go_on.set()
         assert (await held).status == 200
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 @pytest.mark.parametrize("how", ["disconnect", "cancel"])
@@ -87,7 +88,7 @@ def test_who_goes_while_waiting_frees_the_place(how: str) -> None:
         assert [(await held).status, (await later).status] == [200, 200]
         assert slow.order == ["held", "later"]
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 def test_a_client_that_goes_after_waiting_is_noticed_by_the_app() -> None:
@@ -116,7 +117,7 @@ def test_a_client_that_goes_after_waiting_is_noticed_by_the_app() -> None:
         await waiting
         assert noticed.is_set()
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 def test_clients_that_send_no_body_take_no_place(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,7 +133,7 @@ def test_clients_that_send_no_body_take_no_place(monkeypatch: pytest.MonkeyPatch
         assert [answer.status for answer in refused] == [408, 408]
         assert refused[0].error["message"] == "No part of the request body arrived for 0.05 s."
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 def test_a_request_that_gets_no_place_does_not_count_against_the_rate_limit() -> None:
@@ -151,4 +152,4 @@ def test_a_request_that_gets_no_place_does_not_count_against_the_rate_limit() ->
         statuses = [(await held).status, *[(await ask(guard, x_request_id="later")).status for _ in range(3)]]
         assert statuses == [200, 200, 200, 429]
 
-    run(test())
+    run_in_virtual_time(test())

@@ -7,7 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raylm.serving.admission.buckets import Allowance, Bucket
-from tests.serving.guard_support import KEYS, Clock, ask, behind, costing, echo, run
+from tests.serving.guard_support import KEYS, Clock, ask, behind, costing, echo
+from tests.waiting import run_in_virtual_time
 
 
 @settings(deadline=None)
@@ -67,7 +68,7 @@ def test_a_refused_request_costs_nothing() -> None:
 def test_each_key_has_its_own_requests_and_is_told_when_to_come_back() -> None:
     clock = Clock()
     app = behind(echo, keys=KEYS, clock=clock, requests_per_minute=1)
-    first, second, third = (run(ask(app, key="b0b")) for _ in range(3))
+    first, second, third = (run_in_virtual_time(ask(app, key="b0b")) for _ in range(3))
     assert [answer.status for answer in (first, second, third)] == [200, 200, 429]
     assert first.headers["x-ratelimit-limit-requests"] == "2"
     assert [answer.headers["x-ratelimit-remaining-requests"] for answer in (first, second, third)] == ["1", "0", "0"]
@@ -76,32 +77,32 @@ def test_each_key_has_its_own_requests_and_is_told_when_to_come_back() -> None:
     assert third.error["type"] == "rate_limit_error"
     assert third.error["code"] == "rate_limit_exceeded"
     assert "2 requests per minute" in third.error["message"]
-    assert run(ask(app, key="al1ce")).status == 200
-    assert run(ask(app, key="al1ce")).status == 429  # the limit of keys without one of their own
-    assert run(ask(app, "/v1/models", method="GET", key="b0b")).status == 200  # listing costs nothing
+    assert run_in_virtual_time(ask(app, key="al1ce")).status == 200
+    assert run_in_virtual_time(ask(app, key="al1ce")).status == 429  # the limit of keys without one of their own
+    assert run_in_virtual_time(ask(app, "/v1/models", method="GET", key="b0b")).status == 200  # listing costs nothing
     clock.now = 29.9
-    assert run(ask(app, key="b0b")).headers["retry-after"] == "1"
+    assert run_in_virtual_time(ask(app, key="b0b")).headers["retry-after"] == "1"
     clock.now = 30.0
-    assert run(ask(app, key="b0b")).status == 200
+    assert run_in_virtual_time(ask(app, key="b0b")).status == 200
 
 
 def test_tokens_are_booked_on_the_key_that_used_them() -> None:
     clock = Clock()
     app = behind(costing(30, 90), keys=KEYS, clock=clock)
-    first = run(ask(app, key="b0b"))
+    first = run_in_virtual_time(ask(app, key="b0b"))
     assert [message["type"] for message in first.messages] == ["http.response.start", "http.response.body"]
     assert first.headers["x-ratelimit-remaining-tokens"] == "100"  # before its own cost was known
-    second = run(ask(app, key="b0b"))
+    second = run_in_virtual_time(ask(app, key="b0b"))
     assert (second.status, second.headers["retry-after"]) == (429, "13")  # 21 of 100 a minute
     assert (second.headers["x-ratelimit-limit-tokens"], second.headers["x-ratelimit-remaining-tokens"]) == ("100", "0")
-    assert "x-ratelimit-limit-tokens" not in run(ask(app, key="al1ce")).headers
+    assert "x-ratelimit-limit-tokens" not in run_in_virtual_time(ask(app, key="al1ce")).headers
     clock.now = 12.7
-    assert run(ask(app, key="b0b")).status == 200
+    assert run_in_virtual_time(ask(app, key="b0b")).status == 200
 
 
 def test_without_keys_the_rates_hold_for_all_clients_together() -> None:
     app = behind(echo, clock=Clock(), requests_per_minute=2)
-    assert [run(ask(app)).status for _ in range(3)] == [200, 200, 429]
+    assert [run_in_virtual_time(ask(app)).status for _ in range(3)] == [200, 200, 429]
 
 
 def test_tokens_of_a_failed_request_count_too() -> None:
@@ -113,5 +114,5 @@ def test_tokens_of_a_failed_request_count_too() -> None:
 
     guard = behind(app, keys=KEYS, clock=Clock())
     with pytest.raises(RuntimeError, match="broken"):
-        run(ask(guard, key="b0b"))
-    assert run(ask(guard, key="b0b")).status == 429
+        run_in_virtual_time(ask(guard, key="b0b"))
+    assert run_in_virtual_time(ask(guard, key="b0b")).status == 429

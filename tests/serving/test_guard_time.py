@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.serving.guard_support import Slow, ask, behind, read_body, run
+from tests.serving.guard_support import Slow, ask, behind, read_body
+from tests.waiting import run_in_virtual_time
 
 
 @pytest.mark.parametrize("waiting", [False, True])
@@ -25,7 +26,7 @@ def test_a_late_request_is_504_and_its_work_cancelled(waiting: bool) -> None:
         slow.go_on.set()
         assert (await ask(app)).status == 200
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 @pytest.mark.parametrize("kind", [b"text/event-stream; charset=utf-8", b"text/plain"])
@@ -41,7 +42,7 @@ def test_a_late_stream_ends_with_an_error_event(kind: bytes) -> None:
             ended.append(True)
             await send({"type": "http.response.body", "body": b"data: late\n\n", "more_body": True})
 
-    answer = run(ask(behind(app, request_timeout_s=0.1)))
+    answer = run_in_virtual_time(ask(behind(app, request_timeout_s=0.1)))
     assert answer.status == 200
     assert ended
     if kind == b"text/plain":  # nothing can be added to it: the server sees a response without end, and hangs up
@@ -72,7 +73,7 @@ def test_what_a_late_request_leaves_behind_hears_of_the_end(waiting: bool) -> No
         assert [message["type"] for message in await asyncio.gather(*listening)] == ["http.disconnect"] * len(listening)
         assert len(listening) >= (1 if waiting else 2)  # the place of the first may go to the second in its last moment
 
-    run(test())
+    run_in_virtual_time(test())
 
 
 def test_an_app_that_ignores_being_cancelled_is_late_all_the_same() -> None:
@@ -80,7 +81,7 @@ def test_an_app_that_ignores_being_cancelled_is_late_all_the_same() -> None:
         with pytest.raises(asyncio.CancelledError):
             await asyncio.sleep(60)
 
-    assert run(ask(behind(app, request_timeout_s=0.1))).status == 504
+    assert run_in_virtual_time(ask(behind(app, request_timeout_s=0.1))).status == 504
 
 
 def test_a_timeout_of_the_apps_own_stays_its_own() -> None:
@@ -88,4 +89,4 @@ def test_a_timeout_of_the_apps_own_stays_its_own() -> None:
         raise TimeoutError("its own")
 
     with pytest.raises(TimeoutError, match="its own"):
-        run(ask(behind(app, request_timeout_s=10)))
+        run_in_virtual_time(ask(behind(app, request_timeout_s=10)))

@@ -20,15 +20,28 @@ from raylm.serving.gateway.relay import EngineReplica
 from raylm.serving.plan import DIRECT, PlannedModel, ServePlan
 from raylm.serving.proxy import http_proxy
 from raylm.serving.running import run_application
-from tests.serving.admission_support import access_lines, eventually
-from tests.serving.servers import free_port
+from tests.ports import free_port
+from tests.serving.admission_support import access_lines
+from tests.waiting import wait_until
 
 COUNT = 12
 
 
-def classes(begun: Path) -> tuple[type, type]:
-    """Returns an engine for a gateway, and a replica that clients reach directly. They are defined in a function,
-    because workers cannot import tests/. begun: folder that gets a file for each request."""
+def classes(begun: Path) -> tuple[type, type, type]:
+    """Returns a gateway, an engine for it, and a replica that clients reach directly. They are defined in a function,
+    because workers cannot import tests/. begun: folder that gets a file for each request whose tokens have reached
+    admission control."""
+
+    def report_usage(inner: Any) -> Any:
+        async def outer(scope: Any, receive: Any, send: Any) -> None:
+            async def send_and_report(message: Any) -> None:
+                await send(message)
+                if message["type"] == "raylm.usage":
+                    (begun / str(uuid4())).touch()
+
+            await inner(scope, receive, send_and_report)
+
+        return outer
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         """Reads a prompt of 3 tokens, and generates until the client disconnects."""
@@ -39,9 +52,13 @@ def classes(begun: Path) -> tuple[type, type]:
             return
         await receive()
         await send({"type": "raylm.usage", "model": "m", "prompt_tokens": 3, "completion_tokens": 1})
-        (begun / str(uuid4())).touch()
         while (await receive())["type"] != "http.disconnect":
             pass
+
+    class ReportingGateway(Gateway):
+        async def __serve_build_asgi_app__(self) -> Any:
+            self._app = report_usage(self._app)
+            return await super().__serve_build_asgi_app__()
 
     class Engine(EngineReplica):
         async def __init__(self) -> None:  # type: ignore[misc]
@@ -58,9 +75,9 @@ def classes(begun: Path) -> tuple[type, type]:
             from raylm.serving.admission.access_log import write_beside_the_replica_log
 
             write_beside_the_replica_log()
-            return Guard(app, GuardSettings())
+            return Guard(report_usage(app), GuardSettings())
 
-    return Engine, Direct
+    return ReportingGateway, Engine, Direct
 
 
 @pytest.fixture(scope="module")
@@ -74,11 +91,11 @@ def port(request: pytest.FixtureRequest, ray_cluster: Any, begun: Path) -> Itera
     from ray import serve
 
     config = load_config(ServeConfig, {"model": "m", "port": free_port(), "proxy": request.param})
-    engine, direct = classes(begun)
+    reporting, engine, direct = classes(begun)
     options: dict[str, Any] = {"ray_actor_options": {"num_cpus": 0}, "graceful_shutdown_timeout_s": 1, **_COMMON}
     with http_proxy(config):
         bound = serve.deployment(engine, name="engine-m", **options).bind()
-        gateway = serve.deployment(serve.ingress()(Gateway), name="gateway", **options)
+        gateway = serve.deployment(serve.ingress()(reporting), name="gateway", **options)
         routes = [EngineRoute("engine-m", ("m",))]
         serve.run(serve.deployment(serve.ingress()(direct), **options).bind(), name="direct", route_prefix="/direct")
         serve.run(gateway.bind(routes, {"engine-m": bound}, GuardSettings(), {}), name="raylm", route_prefix="/")
@@ -105,15 +122,14 @@ def test_a_client_that_leaves_before_a_whole_answer_ends_its_request(
             connection.sendall(body)
         else:
             connection.sendall(head.encode() + body)
-    assert eventually(lambda: len(list(begun.iterdir())) == before + COUNT)
-    time.sleep(0.5)  # until the proxies have heard of the tokens
+    wait_until(lambda: len(list(begun.iterdir())) == before + COUNT, "all requests have begun")
     for connection in connections:
         connection.close()
 
     def ended() -> list[dict[str, Any]]:
         return [line for line in access_lines() if line["request_id"] in ids]
 
-    assert eventually(lambda: len(ended()) == COUNT), f"{COUNT - len(ended())} of {COUNT} go on"
+    wait_until(lambda: len(ended()) == COUNT, "all requests have ended", timeout_s=60)
     for line in ended():
         assert (line["status"], line["outcome"]) == (499, "disconnect")
         assert (line["prompt_tokens"], line["completion_tokens"]) == (3, 1)

@@ -1,15 +1,17 @@
-"""Metrics and traces that exist only with certain options: speculation, adapters, OpenTelemetry."""
+"""One server with options that the shared one lacks: speculation, a single adapter, OpenTelemetry."""
 
 import threading
-import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
+from tests.serving.adapter_support import greedy, merged_model
 from tests.serving.request_table import completion
-from tests.serving.servers import Running, running_server
+from tests.serving.servers import MODEL, Running, running_server
+from tests.serving.test_adapter_server import COMMON, TOKENS, agree, ask
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -50,12 +52,12 @@ def collector() -> Iterator[Collector]:
 
 @pytest.fixture(scope="module")
 def observed(
-    served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory, collector: Collector
+    served_model_dir: Path, two_versions: Path, tmp_path_factory: pytest.TempPathFactory, collector: Collector
 ) -> Iterator[Running]:
     settings = [
         "dtype=float32",
         "engine.speculative_config={method: ngram, num_speculative_tokens: 3, prompt_lookup_max: 3}",
-        "engine.enable_lora=true",
+        f"adapter={two_versions / 'v1'}",
         f"engine.otlp_traces_endpoint=http://127.0.0.1:{collector.server_port}/v1/traces",
     ]
     variables = {"OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "http/protobuf", "OTEL_BSP_SCHEDULE_DELAY": "500"}
@@ -71,6 +73,15 @@ def test_metrics_of_speculation_add_up(observed: Running) -> None:
     accepted = metrics["vllm:spec_decode_num_accepted_tokens_total"]
     assert metrics["vllm:spec_decode_num_draft_tokens_total"] >= accepted > 0
     assert metrics["vllm:spec_decode_num_accepted_tokens_per_pos_total"] == accepted
+
+
+def test_one_adapter_is_served_next_to_its_base(observed: Running, served_model_dir: Path, two_versions: Path) -> None:
+    """The completions are those of PEFT's merged model, and of the base model."""
+    base = greedy(merged_model(served_model_dir, None), COMMON, TOKENS)
+    adapted = greedy(merged_model(served_model_dir, two_versions / "v1"), COMMON, TOKENS)
+    assert base[0] != adapted[0]
+    assert agree(ask(observed, f"{MODEL}:v1")[0], adapted)
+    assert agree(ask(observed, MODEL)[0], base)
 
 
 def test_a_request_is_a_span_of_the_clients_trace_without_its_prompt(observed: Running, collector: Collector) -> None:
@@ -89,8 +100,5 @@ def test_a_request_is_a_span_of_the_clients_trace_without_its_prompt(observed: R
             for span in scope.spans
         ]
 
-    deadline = time.monotonic() + 60
-    while ("llm_request", TRACE_ID) not in spans():
-        assert time.monotonic() < deadline, spans()
-        time.sleep(0.2)
+    wait_until(lambda: ("llm_request", TRACE_ID) in spans(), "the collector has the span")
     assert not any(SENTINEL.encode() in body for body in collector.bodies)

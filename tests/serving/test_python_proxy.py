@@ -6,8 +6,7 @@ test_guard_queue.py and test_guard_time.py the limits, and test_leaving.py a rep
 
 import json
 import ssl
-import threading
-import time
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +18,8 @@ from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.serving.build import replica_environment
 from raylm.serving.endpoint import serve
 from tests.conftest import engine_processes
-from tests.serving.admission_support import becomes_idle, self_signed
-from tests.serving.servers import free_port
+from tests.ports import free_port
+from tests.serving.admission_support import self_signed, wait_until_idle
 from tests.serving.test_endpoint import greedy_chat
 from tests.vllm_programs import VllmPrograms
 
@@ -54,27 +53,24 @@ def test_the_python_proxy_on_a_ray_that_runs_already(
 
 
 def check_queue_and_time_limit(http: httpx.Client) -> None:
-    """Two run, one waits, a fourth is sent away at once; the three are late, and leave the engine idle."""
+    """Two run, one waits, a fourth is sent away first; the three are late, and leave the engine idle."""
     endless = {"model": "tiny", "prompt": ["hello"] * 8, "max_tokens": 250, "n": 16, "temperature": 1}
     endless |= {"ignore_eos": True, "logprobs": 5}
-    late: list[httpx.Response] = []
-    threads = []
-    for stream in (False, True, False):
-        body = {**endless, "stream": stream}
-        threads.append(threading.Thread(target=lambda body=body: late.append(http.post("/v1/completions", json=body))))
-        threads[-1].start()
-        time.sleep(0.5)
-    sent_away = http.post("/v1/completions", json={**endless, "n": 1})
-    assert late == []
+    with (
+        http.stream("POST", "/v1/completions", json={**endless, "stream": True}) as stream,  # it runs: it has headers
+        ThreadPoolExecutor(3) as threads,
+    ):
+        requests = [threads.submit(http.post, "/v1/completions", json=endless) for _ in range(3)]
+        first = next(as_completed(requests)).result()
+        last_event = stream.read().decode().split("data: ")[-2]
+    sent_away, *late = sorted((request.result() for request in requests), key=lambda response: response.status_code)
+    assert sent_away is first
     assert (sent_away.status_code, sent_away.json()["error"]["code"]) == (429, "queue_full")
     assert int(sent_away.headers["retry-after"]) >= 1
-    for thread in threads:
-        thread.join()
-    assert sorted(answer.status_code for answer in late) == [200, 504, 504]
-    for answer in late:
-        last = answer.text if answer.status_code == 504 else answer.text.split("data: ")[-2]
-        assert json.loads(last)["error"]["code"] == "request_timeout"
-    assert becomes_idle(http, "tiny")
+    assert [response.status_code for response in (stream, *late)] == [200, 504, 504]
+    for text in (last_event, *(response.text for response in late)):
+        assert json.loads(text)["error"]["code"] == "request_timeout"
+    wait_until_idle(http, "tiny")
     assert http.post("/v1/completions", json={**endless, "n": 1, "max_tokens": 3}).status_code == 200
 
 

@@ -1,13 +1,13 @@
 """Forwarding of ASGI messages, with small apps in place of the engine's."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
 
 from raylm.serving.admission.asgi import Message, Receive, Send
 from raylm.serving.gateway.relay import messages_of, request_of
+from tests.waiting import run_in_virtual_time
 
 START = {"type": "http.response.start", "status": 200, "headers": []}
 SCOPE: Message = {
@@ -20,10 +20,6 @@ SCOPE: Message = {
     "extensions": {"http.response.trailers": {}},
     "app": object(),
 }
-
-
-def run(steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(steps(), 10))
 
 
 def body(text: bytes, *, more: bool = True) -> Message:
@@ -58,7 +54,7 @@ def test_the_app_gets_the_request_and_the_caller_its_answer() -> None:
     async def steps() -> None:
         assert await collected(app, b"text") == [[START, body(b"TEXT", more=False)]]
 
-    run(steps)
+    run_in_virtual_time(steps())
 
 
 def test_the_first_message_is_not_held_back_and_late_ones_come_together() -> None:
@@ -77,7 +73,7 @@ def test_the_first_message_is_not_held_back_and_late_ones_come_together() -> Non
         go.set()
         assert [message async for batch in messages for message in batch] == late
 
-    run(steps)
+    run_in_virtual_time(steps())
 
 
 @pytest.mark.parametrize("how", ["closed", "cancelled"])
@@ -110,7 +106,7 @@ def test_a_call_that_ends_early_cancels_the_app_and_what_it_left_behind(how: str
         assert ended == ["app"]
         assert (await listening[0])["type"] == "http.disconnect"
 
-    run(steps)
+    run_in_virtual_time(steps())
 
 
 def test_what_the_app_raises_comes_after_what_it_sent() -> None:
@@ -124,4 +120,4 @@ def test_what_the_app_raises_comes_after_what_it_sent() -> None:
         with pytest.raises(ValueError, match="no"):
             await anext(messages)
 
-    run(steps)
+    run_in_virtual_time(steps())

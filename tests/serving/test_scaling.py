@@ -1,7 +1,5 @@
 """Routing by prefix with two replicas, and scaling to zero and back."""
 
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,15 +9,17 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.serving.endpoint import serve
-from tests.serving.servers import exported_metrics, free_port
+from tests.ports import free_port
+from tests.serving.servers import exported_metrics
 from tests.tiny import build_tiny_model
+from tests.waiting import wait_until
 
 BLOCK = 32
 pytestmark = pytest.mark.slow
 
 
 def ask(url: str, body: dict[str, Any]) -> dict[str, Any]:
-    answer = httpx.post(f"{url}/v1/completions", json=body, timeout=120, trust_env=False)
+    answer = httpx.post(f"{url}/v1/completions", json=body, timeout=300, trust_env=False)
     assert answer.status_code == 200, answer.text
     return dict(answer.json())
 
@@ -32,13 +32,6 @@ def by_replica(model: str, counter: str) -> dict[str, float]:
             replica = sample.labels["ReplicaId"]
             values[replica] = values.get(replica, 0) + sample.value
     return values
-
-
-def eventually(holds: Callable[[], bool], seconds: float) -> bool:
-    deadline = time.monotonic() + seconds
-    while not (held := holds()) and time.monotonic() < deadline:
-        time.sleep(0.5)
-    return held
 
 
 def test_a_conversation_comes_back_to_the_replica_that_has_its_beginning(ray_cluster: Any, tmp_path: Path) -> None:
@@ -55,7 +48,7 @@ def test_a_conversation_comes_back_to_the_replica_that_has_its_beginning(ray_clu
                 expected += (len(head) + BLOCK * (turn - 1)) // BLOCK * BLOCK if turn else 0
                 ask(server.url, {"prompt": prompt, "max_tokens": 1})
         total = 3 * len(conversations) + 2  # each replica asks its engine for one token before any client does
-        assert eventually(lambda: sum(by_replica("turns", "request_success").values()) == total, 30)
+        wait_until(lambda: sum(by_replica("turns", "request_success").values()) == total, "Ray has counted all")
         requests = by_replica("turns", "request_success")
         assert sum(by_replica("turns", "prefix_cache_hits").values()) == expected
         assert len(requests) == 2
@@ -76,7 +69,7 @@ def test_a_model_without_work_goes_to_sleep_and_wakes(ray_cluster: Any, served_m
 
     with serve(load_config(ServeConfig, {**settings, **scaled})) as server:
         before = ask(server.url, {"prompt": [5, 6, 7], "max_tokens": 4, "temperature": 0})
-        assert eventually(lambda: replicas() == 0, 120)
+        wait_until(lambda: replicas() == 0, "the replica has stopped", interval_s=0.5)
         if gateway == "always":  # answers by itself; without a gateway any request wakes the model
             assert httpx.get(f"{server.url}/health", trust_env=False, timeout=60).status_code == 200
             cards = httpx.get(f"{server.url}/v1/models", trust_env=False, timeout=60).json()["data"]

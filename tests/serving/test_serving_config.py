@@ -148,18 +148,3 @@ def test_speculation_without_gpu_brings_the_repair_of_its_sampling() -> None:
     args = ServeArgs.model_validate({"model": "a/b", "speculation": {"method": "ngram"}})
     assert "raylm.engines.cpu.CpuRepair" in command_line(args, "a/b", on_cpu=True, native_bf16=False)
     assert "--worker-extension-cls" not in command_line(args, "a/b", on_cpu=False, native_bf16=False)
-
-
-def test_two_servers_on_a_machine_share_no_port_of_haproxy() -> None:
-    """This matters most for the fallback proxy. With Ray's default port, one server would answer for the other."""
-    from raylm.serving.proxy import controller_environment
-
-    ports = [
-        value
-        for _ in range(2)
-        for name, value in controller_environment("haproxy", "scratch").items()
-        if name.endswith("_PORT")
-    ]
-    assert len(ports) == len(set(ports)) == 8
-    assert not {"8500", "9500"} & set(ports)
-    assert not any(name.endswith("_PORT") for name in controller_environment("python", "scratch"))

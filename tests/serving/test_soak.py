@@ -14,10 +14,10 @@ ALLOWED_MIB = 25
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1000)
+@pytest.mark.timeout(1200)
 def test_memory_stays_flat_under_load() -> None:
     done = subprocess.run(
-        [sys.executable, str(SCRIPT), "--minutes", str(MINUTES)], capture_output=True, text=True, timeout=900
+        [sys.executable, str(SCRIPT), "--minutes", str(MINUTES)], capture_output=True, text=True, timeout=1100
     )
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout.splitlines()[-1])

@@ -13,6 +13,7 @@ from fastapi import FastAPI, Request
 from raylm.config.limits import LimitsSection
 from raylm.serving.admission.guard import Guard, GuardSettings
 from raylm.serving.usage import Metered, watch
+from tests.waiting import run_in_virtual_time
 
 
 class Engine:
@@ -112,7 +113,7 @@ def test_a_cancelled_request_is_counted_and_ends_in_the_engine(engine: Engine) -
         await asyncio.wait(left_behind)
         assert left_behind[0].cancelled()
 
-    asyncio.run(test())
+    run_in_virtual_time(test())
     assert total(sent) == (6, 5)
     assert sorted(engine.aborted) == ["0_b", "1_b"]
     processor = engine.output_processor
@@ -173,7 +174,7 @@ def test_a_route_of_vllm_that_ends_early_ends_in_the_engine(engine: Engine, how:
         others = asyncio.all_tasks() - {asyncio.current_task()}
         assert not others  # nothing listens or works for a request that is over
 
-    asyncio.run(test())
+    run_in_virtual_time(test())
     if how == "disconnect":  # vLLM's own way: the handler is cancelled, and AsyncLLM.generate aborts
         assert handlers[0].cancelled()
     else:
@@ -204,7 +205,7 @@ def test_requests_beside_each_other_are_counted_apart(engine: Engine) -> None:
     async def test() -> list[int]:
         return await asyncio.gather(*(one(number) for number in range(1, 20)))
 
-    assert asyncio.run(test()) == list(range(1, 20))
+    assert run_in_virtual_time(test()) == list(range(1, 20))
 
 
 @pytest.mark.parametrize(("lora", "model"), [(None, "base"), ("law@2024@abc", "base:law@2024")])

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import torch
 
@@ -26,6 +27,9 @@ class Ranks:
     def __init__(self) -> None:
         self._pipes: list[Any] = []
         self._processes: list[Any] = []
+        # Outlives the calls: a rank closes its FileStore after it has answered. If the folder is deleted at that
+        # moment, PyTorch waits five minutes for the file to appear.
+        self._stores = tempfile.TemporaryDirectory()
 
     def _start(self) -> None:
         context = multiprocessing.get_context("forkserver")
@@ -44,7 +48,7 @@ class Ranks:
         try:
             results = self._answers(world_size, function, arguments)
         except (OSError, EOFError):  # a process has died or hangs: the next test gets new ones
-            self.close()
+            self._kill()
             raise
         for _, error, trace in results:
             if error is not None:
@@ -53,18 +57,22 @@ class Ranks:
         return [result for result, _, _ in results]
 
     def _answers(self, world_size: int, function: Callable[..., Any], arguments: tuple[Any, ...]) -> list[Any]:
-        with tempfile.TemporaryDirectory() as folder:
-            for rank, pipe in enumerate(self._pipes[:world_size]):
-                pipe.send((f"{folder}/store", rank, world_size, function, arguments))
-            answers = []
-            for rank, pipe in enumerate(self._pipes[:world_size]):
-                if not pipe.poll(TIMEOUT_S):
-                    raise TimeoutError(f"rank {rank} does not answer")
-                answers.append(pipe.recv())
+        store = f"{self._stores.name}/{uuid4()}"
+        for rank, pipe in enumerate(self._pipes[:world_size]):
+            pipe.send((store, rank, world_size, function, arguments))
+        answers = []
+        for rank, pipe in enumerate(self._pipes[:world_size]):
+            if not pipe.poll(TIMEOUT_S):
+                raise TimeoutError(f"rank {rank} does not answer")
+            answers.append(pipe.recv())
         return answers
 
     def close(self) -> None:
         """Ends the processes."""
+        self._kill()
+        self._stores.cleanup()
+
+    def _kill(self) -> None:
         for process in self._processes:
             process.kill()
             process.join()

@@ -8,8 +8,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks.heartbeat import EXIT_CODE, Heartbeat, RankStatus, describe_stuck_ranks, read_statuses
+from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 
@@ -42,6 +45,7 @@ def run_of(folder: Path, rank: int, world_size: int, timeout_s: float) -> Any:
     )
 
 
+@pytest.mark.integration
 def test_a_rank_that_moves_is_left_alone_and_one_that_does_not_gives_up(tmp_path: Path) -> None:
     gave_up = threading.Event()
     found: list[str] = []
@@ -51,9 +55,9 @@ def test_a_rank_that_moves_is_left_alone_and_one_that_does_not_gives_up(tmp_path
             found.append(problem)
             gave_up.set()
 
-    heartbeat, run = Recorder(), run_of(tmp_path, 0, 2, 1.0)
+    heartbeat, run = Recorder(), run_of(tmp_path, 0, 2, 3.0)
     heartbeat.start(run)
-    for _ in range(8):
+    for _ in range(16):  # for longer than the limit
         run.beat("computes")
         time.sleep(0.25)
     assert not found
@@ -65,22 +69,25 @@ def test_a_rank_that_moves_is_left_alone_and_one_that_does_not_gives_up(tmp_path
     assert "rank 1 has written no status" in found[0]
     status = read_statuses(run.job.run.ranks, 1)[0]
     assert status is not None
-    assert (status.pid, status.progress) == (os.getpid(), 9)
+    assert (status.pid, status.progress) == (os.getpid(), 17)
 
 
 def test_workers_of_a_lost_node_end_when_newer_ones_have_started(tmp_path: Path) -> None:
-    ended = threading.Event()
+    """Not because of the time limit, which comes with a description of the problem."""
+    problems: list[str] = []
 
     class Recorder(Heartbeat):
         def end_process(self, run: Any, problem: str) -> None:
-            ended.set()
+            problems.append(problem)
 
     older, newer = Recorder(), Heartbeat()
-    older.start(run_of(tmp_path, 0, 1, 2.0))
-    newer.start(run_of(tmp_path, 0, 1, 2.0))
-    assert ended.wait(20)
-    older.close(run_of(tmp_path, 0, 1, 2.0))
-    newer.close(run_of(tmp_path, 0, 1, 2.0))
+    older_run, newer_run = run_of(tmp_path, 0, 1, 10.0), run_of(tmp_path, 0, 1, 600.0)
+    older.start(older_run)
+    newer.start(newer_run)
+    wait_until(lambda: problems, "the older worker ends")
+    older.close(older_run)
+    newer.close(newer_run)
+    assert problems == [""]
 
 
 STUCK = """
@@ -104,6 +111,7 @@ for step in range(10_000):
 """
 
 
+@pytest.mark.integration
 def test_a_frozen_process_is_found_by_the_one_that_waits_for_it(tmp_path: Path) -> None:
     """A collective that never ends: rank 1 is stopped. Rank 0 waits for it, names rank 1 in the log and exits."""
     ranks = [

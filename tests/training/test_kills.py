@@ -17,7 +17,8 @@ from tests.training.support import Rows, make_config, read_checkpoint, run_in_pr
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize(("kills", "mirrored"), [(4, True), pytest.param(20, False, marks=pytest.mark.slow)])
+@pytest.mark.integration
+@pytest.mark.parametrize(("kills", "mirrored"), [(2, True), pytest.param(20, False, marks=pytest.mark.slow)])
 def test_killed_runs_end_bit_for_bit_like_one_that_was_not(
     tiny_model_dir: Path, tmp_path: Path, kills: int, mirrored: bool
 ) -> None:

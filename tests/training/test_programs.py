@@ -4,16 +4,22 @@ import asyncio
 import json
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from raylm.config.rollout import RolloutSection
 from raylm.errors import ConfigError
 from raylm.training.rollouts.environments import load_environment
 from raylm.training.rollouts.programs import Outcome, Programs
+from tests.conftest import is_running
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration  # each test starts Python with transformers
 
 SHOP = '''
 import os, pathlib, re, time
@@ -129,7 +135,7 @@ def test_a_bad_tool_costs_only_its_own_conversation(address: str, tmp_path: Path
 
 
 AGENTS = """
-import asyncio, os, re, subprocess, time
+import asyncio, pathlib, re, subprocess
 from openai import AsyncOpenAI
 
 async def solve(row):
@@ -138,7 +144,7 @@ async def solve(row):
     return len(reply.choices[0].message.content) + row["bonus"]
 
 def hang(row):
-    subprocess.Popen(["sleep", "1234"])
+    pathlib.Path(__file__ + ".pid").write_text(str(subprocess.Popen(["sleep", "1234"]).pid))
     re.match(r"(a+)+$", "a" * 40 + "b")
 
 def fail(row):
@@ -162,12 +168,12 @@ def test_an_agent_gets_its_row_and_the_address_of_the_model(address: str, tmp_pa
 
 
 def test_an_agent_that_never_ends_is_stopped_with_all_its_processes(address: str, tmp_path: Path) -> None:
-    import psutil
-
     (tmp_path / "agents.py").write_text(AGENTS)
-    (hung,) = run(address, [{}], agent=f"{tmp_path}/agents.py:hang", timeout_s=1)
-    assert f"did not end within 1 s ({tmp_path}/agents.py, line 12, in hang)" in hung.problem
-    assert not [process for process in psutil.process_iter(["cmdline"]) if process.info["cmdline"] == ["sleep", "1234"]]
+    (hung,) = run(address, [{}], agent=f"{tmp_path}/agents.py:hang", timeout_s=3)
+    assert f"did not end within 3 s ({tmp_path}/agents.py, line 12, in hang)" in hung.problem
+    with suppress(psutil.NoSuchProcess):
+        child = psutil.Process(int((tmp_path / "agents.py.pid").read_text()))
+        wait_until(lambda: not is_running(child), "the agent's child process has ended", timeout_s=60)
 
 
 def test_an_agent_can_be_a_command(address: str, tmp_path: Path) -> None:

@@ -92,7 +92,8 @@ def score(source: str, *texts: str, **settings: Any) -> list[float]:
         rewards.close()
 
 
-def test_a_function_can_use_signals_and_global_variables(functions: Path) -> None:
+def test_a_function_can_use_signals_and_global_variables(functions: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.training.rollouts.rewards._PATIENCE_S", 600)  # then a second process would start
     assert sorted(score(f"{functions}:limited", *"abcd")) == [1, 2, 3, 4]
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -96,17 +97,19 @@ def test_who_is_told_to_stop_need_not_be_let_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_the_first_signal_asks_for_a_stop_and_the_second_one_ends(tmp_path: Path, number: signal.Signals) -> None:
+def test_the_first_signal_asks_for_a_stop_and_the_second_one_ends(
+    tmp_path: Path, number: signal.Signals, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`timeout` sends the signal twice, so the handler pauses before it allows the second one."""
+    in_pause: list[Any] = []
+    pause = SimpleNamespace(time=time.time, sleep=lambda _: in_pause.append(signal.getsignal(number)))
+    monkeypatch.setattr("raylm.runs.stopping.time", pause)
     former = [signal.getsignal(one) for one in (signal.SIGTERM, signal.SIGINT)]
     with stop_on_signals(tmp_path):
         assert not (tmp_path / STOP_FILE).exists()
-        soon_after: list[Any] = []
-        timer = threading.Timer(0.1, lambda: soon_after.append(signal.getsignal(number)))
-        timer.start()
         os.kill(os.getpid(), number)
         assert (tmp_path / STOP_FILE).exists()
-        timer.join()  # `timeout` sends the signal twice
-        assert soon_after[0] not in (signal.SIG_DFL, signal.default_int_handler)
+        assert in_pause[0] not in (signal.SIG_DFL, signal.default_int_handler)
         assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
         with pytest.raises(KeyboardInterrupt):
             os.kill(os.getpid(), signal.SIGINT)

@@ -77,7 +77,6 @@ def test_a_tracker_that_fails_does_not_fail_a_trial(
     settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(follow, "POLL_S", 0.02)
-    monkeypatch.setattr(follow, "CLOSING_S", 2.0)
     monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")
     settings["base"]["metrics"] = {"sinks": ["mlflow"], "mlflow": {"tracking_uri": "http://127.0.0.1:9"}}
     found = session(settings)

@@ -2,7 +2,6 @@
 
 import csv
 import json
-import time
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from raylm.runs.checkpoint import open_state, read_meta
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.tuning.journal import read_journal
 from tests.conftest import PAIRS
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 
@@ -88,22 +88,20 @@ def test_a_sweep_with_a_failing_trial_keeps_the_best_model(settings: dict[str, A
 
 def _check_cleanup(ray: Any) -> None:
     """Checks that no placement group and no CPU is in use. Ray needs a moment to notice killed processes."""
-    deadline = time.monotonic() + 30
-    while time.monotonic() < deadline:
+
+    def is_free() -> bool:
         groups = ray.util.placement_group_table().values()
-        if all(group["state"] == "REMOVED" for group in groups) and ray.available_resources().get("CPU") == 6:
-            return
-        time.sleep(0.2)
-    raise AssertionError((ray.available_resources(), list(groups)))
+        return all(group["state"] == "REMOVED" for group in groups) and ray.available_resources().get("CPU") == 6
+
+    wait_until(is_free, "no placement group and no CPU is in use")
 
 
 def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(settings: dict[str, Any]) -> None:
-    started = time.monotonic()
     with pytest.raises(ClusterError, match="1 worker with 1 CPU and 1 GPU each"):
         raylm.sweep(settings, {"resources.gpus_per_worker": 1})
     with pytest.raises(ClusterError, match="can only run 3 trials at a time, not 9"):
         raylm.sweep(settings, {"concurrency": 9})
-    assert time.monotonic() - started < 30
+    assert not read_journal(Path(settings["dir"])).trials
 
 
 def test_a_resumed_sweep_must_have_the_same_configuration(settings: dict[str, Any], tmp_path: Path) -> None:

@@ -1,0 +1,98 @@
+"""From data to server with the real components, by the commands that a user types. The only test of `make test` that
+starts Ray or vLLM."""
+
+import json
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psutil
+import pytest
+import yaml
+from openai import OpenAI
+
+from raylm.data.store import SMALL_BYTES
+from raylm.runs.metrics import read_events
+from tests.conftest import command_line, is_running
+from tests.ports import free_port
+from tests.tiny import build_tiny_model
+from tests.waiting import wait_until
+
+RAYLM = str(Path(sys.executable).with_name("raylm"))
+COMPLETIONS = {"who are you?": "the answer is yes.", "hello": "hello world"}
+NUM_ROWS = 12_000
+
+
+@pytest.fixture
+def ray_dir(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Ray's temporary folder for the commands. Its sockets need a shorter path than `tmp_path`."""
+    with tempfile.TemporaryDirectory(prefix="rl") as folder:
+        monkeypatch.setenv("RAY_TMPDIR", folder)
+        monkeypatch.delenv("RAY_ADDRESS", raising=False)
+        yield Path(folder)
+
+
+def write_training(folder: Path) -> Path:
+    """Writes a model, a dataset that is large enough for Ray Data, and the configuration, whose path is returned."""
+    rows = [
+        {"messages": [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]}
+        for prompt, completion in COMPLETIONS.items()
+    ]
+    data = folder / "data.jsonl"
+    data.write_text("".join(json.dumps(rows[number % len(rows)]) + "\n" for number in range(NUM_ROWS)))
+    assert data.stat().st_size > SMALL_BYTES
+    config = {
+        "model": {"path": str(build_tiny_model(folder / "model", hidden_size=128))},
+        "data": {"train": str(data), "max_seq_len": 256},
+        "run": {"dir": str(folder / "run")},
+        "training": {"strategy": "deepspeed", "max_steps": 40, "global_batch_size": 2, "precision": "fp32"},
+        "deepspeed": {"stage": 3},
+        "optimizer": {"learning_rate": 5e-3},
+        "cluster": {"num_workers": 2, "cpus_per_worker": 1},
+    }
+    (folder / "train.yaml").write_text(yaml.safe_dump(config))
+    return folder / "train.yaml"
+
+
+def complete(client: OpenAI, prompt: str) -> tuple[str | None, str]:
+    """Returns the greedy completion of a prompt, and why it ended."""
+    messages: list[Any] = [{"role": "user", "content": prompt}]
+    response = client.chat.completions.create(model="tuned", messages=messages, temperature=0, max_tokens=16)
+    return response.choices[0].message.content, response.choices[0].finish_reason
+
+
+@pytest.mark.timeout(900)
+def test_a_server_answers_what_two_workers_with_zero_3_have_trained(tmp_path: Path, ray_dir: Path) -> None:
+    """The model begins with random weights, so only the exported ones can give these completions."""
+    done = subprocess.run([RAYLM, "train", str(write_training(tmp_path)), "--json"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr[-3000:]
+    result = json.loads(done.stdout.splitlines()[-1])
+    assert (result["steps"], result["data"]["used"]) == (40, NUM_ROWS)
+    assert any("MapBatches" in log.read_text() for log in ray_dir.glob("ray/session_2*/logs/ray-data/*.log"))
+    assert {event["workers"] for event in read_events(tmp_path / "run") if "workers" in event} == {2}
+    assert "<tr><th>strategy</th><td>deepspeed" in Path(result["report"]).read_text()
+
+    port = free_port()
+    log = tmp_path / "serve.log"
+    command = [RAYLM, "serve", result["export_dir"], "name=tuned", f"port={port}", "kv_cache_gib=0.1", "dtype=float32"]
+    with log.open("w") as output:
+        server = subprocess.Popen(command, stdout=output, stderr=output)
+    try:
+        wait_until(lambda: "is served at" in log.read_text() or server.poll() is not None, "it serves", timeout_s=600)
+        assert server.poll() is None, log.read_text()
+        http = httpx.Client(trust_env=False, timeout=120)
+        with OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="none", max_retries=0, http_client=http) as client:
+            for prompt, completion in COMPLETIONS.items():
+                assert complete(client, prompt) == (completion, "stop")
+        processes = psutil.Process(server.pid).children(recursive=True)
+        for name in ("ray::ServeReplica", "VLLM::EngineCore"):
+            assert any(name in command_line(process) for process in processes), name
+    finally:
+        server.send_signal(signal.SIGINT)
+        server.wait(timeout=300)
+    assert not [command_line(process) for process in processes if is_running(process)]

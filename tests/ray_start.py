@@ -1,0 +1,84 @@
+"""A cluster of one node that `ray start` has started, as an operator would."""
+
+import os
+import secrets
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import httpx
+import psutil
+
+from tests.conftest import is_running
+from tests.ports import free_port
+from tests.waiting import wait_until
+
+BIN = Path(sys.executable).parent
+_AGENT_PORTS = ("dashboard-agent-listen-port", "dashboard-agent-grpc-port", "runtime-env-agent-port")
+_OTHER_PORTS = ("ray-client-server-port", "metrics-export-port")
+
+
+@dataclass(frozen=True)
+class HeadNode:
+    """address: `HOST:PORT` for drivers. dashboard_url: for `ray job submit`. environment: for clients, with the
+    token."""
+
+    address: str
+    dashboard_url: str
+    environment: dict[str, str]
+
+
+@contextmanager
+def head_node(*, num_cpus: int) -> Iterator[HeadNode]:
+    """Runs a head node that requires a token. It has its own folder and ports, so other clusters can run next to it."""
+    port = free_port()
+    dashboard_port = free_port()
+    with tempfile.TemporaryDirectory(prefix="rl") as folder:  # Ray's sockets need a short path
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+        environment |= {
+            "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
+            "RAY_TMPDIR": folder,
+            "RAY_AUTH_MODE": "token",
+            "RAY_AUTH_TOKEN": secrets.token_hex(32),
+            "RAY_worker_niceness": "0",  # by default, the other test process would slow workers down
+        }
+        command = [str(BIN / "ray"), "start", "--head", "--block", "--disable-usage-stats", f"--num-cpus={num_cpus}"]
+        command += [f"--port={port}", f"--dashboard-port={dashboard_port}"]
+        command += [f"--{name}={free_port()}" for name in (*_AGENT_PORTS, *_OTHER_PORTS)]
+        log = Path(folder, "start.log")
+        with log.open("w") as output:
+            process = subprocess.Popen(
+                command, stdout=output, stderr=output, env=environment | {"PYTHONUNBUFFERED": "1"}
+            )
+        head = HeadNode(f"127.0.0.1:{port}", f"http://127.0.0.1:{dashboard_port}", environment)
+        try:
+            wait_until(lambda: "--block" in log.read_text() or process.poll() is not None, "the head node has started")
+            assert process.poll() is None, log.read_text()
+            wait_until(lambda: _accepts_jobs(head), "the head node accepts jobs")
+            yield head
+        finally:
+            _stop(process)
+
+
+def _accepts_jobs(head: HeadNode) -> bool:
+    headers = {"authorization": f"Bearer {head.environment['RAY_AUTH_TOKEN']}"}
+    try:
+        return httpx.get(f"{head.dashboard_url}/api/jobs/", headers=headers, trust_env=False).status_code == 200
+    except httpx.TransportError:
+        return False
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    """Kills the processes of this node. `ray stop` would stop every Ray on the machine."""
+    if process.poll() is not None:
+        return
+    members = [psutil.Process(process.pid), *psutil.Process(process.pid).children(recursive=True)]
+    for member in members:
+        with suppress(psutil.NoSuchProcess):
+            member.kill()
+    process.wait()
+    wait_until(lambda: not any(map(is_running, members)), "the head node has ended")

@@ -1,0 +1,123 @@
+"""A pytest plugin that sorts tests into suites by what they start, and distributes them to the test processes.
+
+Most of the time of a test goes into starting Ray, vLLM or Python with PyTorch. So a test that uses one of `STARTS` is
+an integration test, and the files that use the same cluster or server run one after the other in one process, which
+starts it once. The cost: a test process cannot take over a part of such a group when it has nothing else to do.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+T = TypeVar("T")
+
+SHARED = ("ray_cluster", "shared_server", "vllm")
+"""Fixtures whose processes several files share. A file that uses more than one is in the group of the first."""
+STARTS = (*SHARED, "job_cluster", "hosts", "pool")
+"""Fixtures that start processes with Ray, vLLM or PyTorch."""
+MARKED_SUITES = ("gpu", "slow", "integration")
+"""Suites that have a marker. The first one that a test has is its suite; without any, the suite is `fast`."""
+SLOW_TIMEOUT_S = 1200
+
+
+class SharedProcesses:
+    """The clusters and servers of the current group. They stop with it, because an idle Ray uses a quarter of a
+    core."""
+
+    def __init__(self) -> None:
+        self._stack = ExitStack()
+        self._running: dict[str, Any] = {}
+
+    def get(self, name: str, start: Callable[[], AbstractContextManager[T]]) -> T:
+        """Returns the value of the context with this name. Enters it if this group has not needed it before."""
+        if name not in self._running:
+            self._running[name] = self._stack.enter_context(start())
+        return self._running[name]
+
+    def close(self) -> None:
+        """Leaves all contexts."""
+        self._running.clear()
+        self._stack.close()
+
+
+_PROCESSES = pytest.StashKey[SharedProcesses]()
+_GROUP = pytest.StashKey[str]()
+
+
+@pytest.fixture(scope="session")
+def shared_processes(pytestconfig: pytest.Config) -> SharedProcesses:
+    """For the fixtures in `SHARED`, which must have the scope of a module."""
+    return pytestconfig.stash[_PROCESSES]
+
+
+def suite_of(item: pytest.Item) -> str:
+    """Returns `fast`, or one of `MARKED_SUITES`."""
+    for name in MARKED_SUITES:
+        if item.get_closest_marker(name):
+            return name
+    return "integration" if _fixtures(item) & set(STARTS) else "fast"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--suite", choices=["fast", *MARKED_SUITES], help="run only this suite (default: all tests)")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "integration: starts Ray, vLLM or PyTorch, or takes seconds")
+    config.addinivalue_line("markers", "slow: kills, several hosts, soak, real models, and long tables")
+    config.addinivalue_line("markers", "gpu: needs a CUDA device")
+    config.stash[_PROCESSES] = SharedProcesses()
+
+
+@pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Selects the suite, and sorts its groups so that the longest start first."""
+    if suite := config.getoption("--suite"):
+        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
+        items[:] = [item for item in items if suite_of(item) == suite]
+    used: dict[Path, set[str]] = defaultdict(set)
+    for item in items:
+        used[item.path] |= _fixtures(item)
+    groups: dict[str, list[pytest.Item]] = defaultdict(list)
+    for item in items:
+        group = next((name for name in SHARED if name in used[item.path]), item.nodeid.partition("::")[0])
+        groups[group].append(item)
+        item.stash[_GROUP] = group
+        item.add_marker(pytest.mark.xdist_group(group))
+        if suite_of(item) == "slow" and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
+    order = sorted(groups, key=lambda name: (name in SHARED, max(map(_timeout_s, groups[name]))), reverse=True)
+    items[:] = [item for name in order for item in groups[name]]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, None, None]:
+    """Stops the shared processes after the last test of a group."""
+    try:
+        return (yield)
+    finally:
+        if nextitem is None or nextitem.stash[_GROUP] != item.stash[_GROUP]:
+            item.config.stash[_PROCESSES].close()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_sessionfinish(session: pytest.Session) -> Generator[None, None, None]:
+    """Stops the shared processes of a session that ends early, by ctrl-c or `-x`."""
+    try:
+        return (yield)
+    finally:
+        session.config.stash[_PROCESSES].close()
+
+
+def _fixtures(item: pytest.Item) -> set[str]:
+    return set(getattr(item, "fixturenames", ()))
+
+
+def _timeout_s(item: pytest.Item) -> float:
+    """Returns the time limit that a test declares, as an estimate of its length, or 0."""
+    marker = item.get_closest_marker("timeout")
+    return marker.args[0] if marker else 0
