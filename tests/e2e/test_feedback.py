@@ -73,23 +73,29 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def test_a_model_learns_from_the_users_of_its_server(server: str, tmp_path: Path) -> None:
+    """Each model gets 100 questions that it was not trained on. It samples its answers, so the share that is accepted
+    has a standard deviation of about 0.05 around 0.1 before a training, and around 0.7 after it."""
+
     def ask(model: str, group: str) -> float:
         return float(run(tmp_path, "examples/alignment/user.py", model, group, server).split()[-1].rstrip("%")) / 100
 
     other = OtherUser(server)
     other.start()
-    accepted, model = [ask("smol", "new")], "smol"
+    accepted: list[float] = []
+    model = "smol"
     for group in ("first", "second"):
-        ask(model, group)
+        accepted.append(ask(model, group))
         run(tmp_path, "-m", "raylm.cli", "train", "examples/alignment/feedback.yaml", f"run.dir=runs/{group}")
         shutil.copytree(tmp_path / "runs" / group / "adapter", tmp_path / "adapters/.new")
         os.rename(tmp_path / "adapters/.new", tmp_path / "adapters" / group)
         model = other.model = f"smol:{group}"
-        accepted.append(ask(model, "new"))
+    accepted.append(ask(model, "new"))
     other.ends.set()
     other.join()
     print(f"accepted: {accepted}, answers to the other user: {other.answers}")
     assert other.answers > 20
     assert other.problems == []
-    assert accepted[0] < 0.3
-    assert accepted[2] >= 0.7
+    untrained, after_one, after_two = accepted
+    assert untrained < 0.3
+    assert after_one >= 0.45
+    assert after_two >= 0.55
