@@ -48,11 +48,7 @@ def pytest_configure() -> None:
 def pytest_collection_finish() -> None:
     """Exempts the imported modules from garbage collections, each of which would stop a test for up to a second."""
     gc.freeze()
-
-
-def pytest_sessionfinish() -> None:
-    """Undoes the exemption. Otherwise, Triton reports at the end of the process that its objects have leaked."""
-    gc.unfreeze()
+    atexit.register(gc.unfreeze)  # otherwise, Triton reports at the end that its objects have leaked
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
