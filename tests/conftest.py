@@ -161,6 +161,15 @@ def ray_cluster(shared_processes: SharedProcesses) -> Any:
     return shared_processes.get("ray_cluster", lambda: ray_session(None, num_cpus=6))
 
 
+@pytest.fixture
+def ray_dir(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Ray's temporary folder for the commands that a test starts. Its sockets need a shorter path than `tmp_path`."""
+    with tempfile.TemporaryDirectory(prefix="rl") as folder:
+        monkeypatch.setenv("RAY_TMPDIR", folder)
+        monkeypatch.delenv("RAY_ADDRESS", raising=False)
+        yield Path(folder)
+
+
 @pytest.fixture(scope="session")
 def s3_server() -> Iterator[str]:
     """Address of a local S3 server (moto)."""

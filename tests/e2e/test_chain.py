@@ -5,8 +5,6 @@ import json
 import signal
 import subprocess
 import sys
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,15 +24,6 @@ from tests.waiting import wait_until
 RAYLM = str(Path(sys.executable).with_name("raylm"))
 COMPLETIONS = {"who are you?": "the answer is yes.", "hello": "hello world"}
 NUM_ROWS = 12_000
-
-
-@pytest.fixture
-def ray_dir(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Ray's temporary folder for the commands. Its sockets need a shorter path than `tmp_path`."""
-    with tempfile.TemporaryDirectory(prefix="rl") as folder:
-        monkeypatch.setenv("RAY_TMPDIR", folder)
-        monkeypatch.delenv("RAY_ADDRESS", raising=False)
-        yield Path(folder)
 
 
 def write_training(folder: Path) -> Path:

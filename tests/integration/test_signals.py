@@ -62,7 +62,7 @@ def test_sigterm_while_ray_starts_is_one_line(commands: dict[str, list[str]], co
 
 
 @pytest.fixture
-def training(commands: dict[str, list[str]], tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
+def training(commands: dict[str, list[str]], tmp_path: Path, ray_dir: Path) -> Iterator[subprocess.Popen[str]]:
     """A training without end that has taken a step, below `timeout`."""
     options = ["training.max_steps=99999", "training.num_epochs=99999"]
     driver = subprocess.Popen(
@@ -90,9 +90,12 @@ def test_a_run_below_timeout_stops_with_a_checkpoint(training: subprocess.Popen[
     assert newest_checkpoint(tmp_path / "run" / "checkpoints")
 
 
-def test_sigterm_that_reaches_ray_too_ends_a_run_soon(training: subprocess.Popen[str], tmp_path: Path) -> None:
+def test_sigterm_that_reaches_ray_too_ends_a_run_soon(
+    training: subprocess.Popen[str], tmp_path: Path, ray_dir: Path
+) -> None:
     """systemd sends SIGTERM to all processes of a unit. Without raylm's handling, Ray's driver would wait for a
-    minute. A short step and its checkpoint can be finished before Ray has ended."""
+    minute. A short step and its checkpoint can be finished before Ray has ended. If the driver uses the object store
+    after that has ended, Ray's core exits with code 1, which Python cannot prevent."""
     for process in psutil.Process(training.pid).children(recursive=True):
         with suppress(psutil.NoSuchProcess):  # ended with its parent
             process.terminate()
@@ -100,6 +103,11 @@ def test_sigterm_that_reaches_ray_too_ends_a_run_soon(training: subprocess.Popen
     if training.returncode == 0:
         assert "it was asked to stop." in said
         assert newest_checkpoint(tmp_path / "run" / "checkpoints")
+        return
+    if training.returncode == 1:
+        (log,) = ray_dir.glob("ray/session_latest/logs/python-core-driver-*.log")
+        assert "Terminate the process" in log.read_text(), said
+        assert "Traceback" not in said
         return
     assert training.returncode == 128 + signal.SIGTERM, said
     assert said.splitlines()[-1].startswith("terminated: the local Ray has ended.")
