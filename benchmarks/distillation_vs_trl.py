@@ -57,6 +57,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.callbacks import Callback
+    from raylm.training.callbacks.load import pickle_callbacks
     from raylm.training.hardware import keep_freed_memory
     from raylm.training.job import WorkerData, WorkerJob
     from raylm.training.rollouts.rounds import ROUND_SCHEMA, RoundMaker
@@ -95,7 +96,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     }
     config = load_config(TrainConfig, settings)
     maker = RoundMaker(config, run.rounds, None, None, ())
-    job = WorkerJob(config, run, steps, (steps,), {}, None, callbacks=(Clock(),))
+    job = WorkerJob(config, run, steps, (steps,), {}, None, callbacks=pickle_callbacks([Clock()]))
     run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
     return {"seconds": seconds, **{name: [line[f"train/{name}"] for line in lines] for name in ("loss", "grad_norm")}}

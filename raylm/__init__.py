@@ -102,12 +102,12 @@ def train(
     config: a YAML file, a mapping or a TrainConfig. overrides: settings by dotted key, such as
     `["training.max_steps=10"]`. callbacks: objects that run your code around training steps (docs/training.md); each
     worker gets a pickled copy. Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local
-    Ray. Raises RaylmError.
+    Ray. Workers are always other processes. Raises RaylmError.
     """
-    resolved = _load("tree:TrainConfig", config, overrides)
+    loaded = _load("tree:TrainConfig", config, overrides)
     from raylm.training.run import run_training
 
-    return run_training(resolved, callbacks)
+    return run_training(loaded, callbacks)
 
 
 def export(run_dir: str | Path, step: int | str | None = None) -> "ExportResult":
@@ -198,18 +198,20 @@ def plan(
     all ranks. utilization: MFU to assume if there is no measured speed. memory_gib: memory of each rank. Raises
     RaylmError.
     """
-    resolved = _load("tree:TrainConfig", config, overrides)
+    loaded = _load("tree:TrainConfig", config, overrides)
     from raylm.runs.run_dir import check_run_dir
-    from raylm.training.before_start import check_before_start, with_absolute_paths
+    from raylm.training.before_start import check_before_start
+    from raylm.training.resolve import resolve
 
-    checked = with_absolute_paths(resolved)
+    resolved = resolve(loaded)
+    checked = resolved.config
     # Results of another run in the directory do not matter for a plan.
     check_run_dir(checked.model_copy(update={"run": checked.run.model_copy(update={"overwrite": True})}))
-    source = check_before_start(checked)
+    check_before_start(resolved)
     from raylm.planning.plan import plan_training
 
     return plan_training(
-        checked, source, tokens_per_second=tokens_per_second, utilization=utilization, memory_gib=memory_gib
+        checked, resolved.tokenizer, tokens_per_second=tokens_per_second, utilization=utilization, memory_gib=memory_gib
     )
 
 

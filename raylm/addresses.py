@@ -6,7 +6,9 @@ addresses with secrets, because their trials read settings from files.
 """
 
 import re
+import shlex
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Any
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
@@ -18,12 +20,22 @@ _ADDRESS = re.compile(
 )
 _HARMLESS = re.compile(r"\?((endpoint_override|region|scheme|enable_tls|retry_limit_seconds)=[^&]*(&|$))+")
 """Options of object storage that contain no secrets."""
+_COMMANDS = ("agent", "rollout.agent")
+_SECRET_NAME = r"[\w.-]*(token|key|secret|password|passwd|pass|pwd|auth|authorization|credentials?|cookie)"
+_SECRET_OPTION = re.compile(rf"-{_SECRET_NAME}", re.IGNORECASE)
+_SECRET_VALUE = re.compile(rf"({_SECRET_NAME}[\"']?\s*[=:]\s*).+", re.IGNORECASE | re.DOTALL)
+_KNOWN_KEY = re.compile(r"\b(sk-|hf_|ghp_|xox[bp]-)[\w-]{8,}")
+"""Keys of OpenAI and similar services, Hugging Face, GitHub and Slack."""
 
 
 def hide_secrets(value: Any) -> Any:
-    """Removes queries and passwords from all addresses in a JSON value. Other strings do not change."""
+    """Removes queries and passwords from all addresses in a JSON value, and secrets from the command of an agent. Other
+    strings do not change."""
     if isinstance(value, Mapping):
-        return {key: hide_secrets(inner) for key, inner in value.items()}
+        return {
+            key: hide_arguments(inner) if key in _COMMANDS and isinstance(inner, str) else hide_secrets(inner)
+            for key, inner in value.items()
+        }
     if isinstance(value, list | tuple):
         return type(value)(hide_secrets(inner) for inner in value)
     match = _ADDRESS.fullmatch(value) if isinstance(value, str) else None
@@ -38,6 +50,33 @@ def hide_secrets(value: Any) -> Any:
     if query and (on_web or not _HARMLESS.fullmatch(query)):
         query = f"?{_HIDDEN}"
     return f"{match['scheme']}://{f'{user}@' if user else ''}{location}{query}"
+
+
+def hide_arguments(command: str) -> str:
+    """Removes secrets from a command line: values of options and variables with names such as `--token` or `API_KEY`,
+    keys of well-known services, and secrets in addresses."""
+    try:
+        words = shlex.split(command)
+    except ValueError:  # an open quote
+        words = command.split()
+    if len(words) == 1:  # a function, such as tools.auth:solve
+        return command
+    hidden = []
+    for previous, word in pairwise(["", *words]):
+        if _SECRET_OPTION.fullmatch(previous) and not word.startswith("--"):
+            hidden.append(_HIDDEN)
+        elif address := _ADDRESS.search(word):
+            hidden.append(word[: address.start()] + hide_secrets(address[0]))
+        elif ".py:" in word:  # a function, whose file can have any name
+            hidden.append(word)
+        else:
+            hidden.append(_KNOWN_KEY.sub(_HIDDEN, _SECRET_VALUE.sub(rf"\g<1>{_HIDDEN}", word)))
+    return command if hidden == words else shlex.join(hidden)
+
+
+def has_hidden_argument(command: str) -> bool:
+    """Returns whether `hide_arguments` has removed a part of a command line."""
+    return re.search(rf"\b{_HIDDEN}\b", command) is not None
 
 
 def has_hidden_part(address: str) -> bool:

@@ -26,6 +26,12 @@ LOCAL_ENVIRONMENT = {
     "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",  # would start a process per run to watch for preemption
     _USAGE: "0",
 }
+WORKER_ENVIRONMENT = {
+    "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
+    "PYTORCH_ALLOC_CONF": "expandable_segments:True",  # packed rows differ in length, which fragments GPU memory
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of transformers
+}
+"""Variables of a process that trains. They take effect only if they are set before PyTorch is imported."""
 _IMPORT_ENVIRONMENT = {
     # Ray prints this message on stdout if a machine has few cores and runs several trainings.
     "RAY_DEDUP_LOGS_SKIP_REGEX": "PYTHON worker processes have been started on node",

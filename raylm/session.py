@@ -1,15 +1,19 @@
 """`raylm.Session`: your own training loop, with the workers, strategies and engines of raylm (docs/sessions.md).
 
-The workers run in the background as in `raylm.train`, and wait for calls. A thread waits for their end.
+The workers run in the background as in `raylm.train`, and wait for calls. They are other processes, so they share
+no random generators with the user's code. A thread waits for their end.
 """
 
 import asyncio
+import atexit
 import json
-import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+import logging
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -17,8 +21,9 @@ import numpy as np
 
 from raylm.config.data import SourceSection
 from raylm.config.load import load_config
-from raylm.config.objective import ANSWERS, PAIRS
+from raylm.config.objective import ANSWERS, PAIRS, ROW_KINDS
 from raylm.config.rollout import RolloutSection
+from raylm.config.space import flat_overrides
 from raylm.config.tree import TrainConfig
 from raylm.data.online_prompts import PromptReader
 from raylm.data.pack import IGNORE_INDEX, best_fit
@@ -27,19 +32,26 @@ from raylm.data.report import make_table
 from raylm.data.sources import SourceFile
 from raylm.data.store import raw_table, row_tokenizer
 from raylm.data.stream import MicroBatch
+from raylm.data.table import TokenTable
 from raylm.errors import ConfigError, DataError, TrainingError
 from raylm.optim.table import optimizer_row
-from raylm.ray_session import ray_session, results_of, start_actor
+from raylm.ray_session import results_of, start_actor
 from raylm.runs.checkpoint import checkpoint_name
-from raylm.runs.progress import OPEN_END, watch_run
-from raylm.runs.run_dir import begin_run, open_run_dir
-from raylm.training.before_start import check_processor, check_run
+from raylm.runs.metrics import EventsWriter
+from raylm.runs.progress import OPEN_END
+from raylm.runs.sinks.follow import send_metrics
+from raylm.training.before_start import check_run
+from raylm.training.job import Outcome
+from raylm.training.run import write_end
+from raylm.training.start import StartedRun, start_run
+from raylm.training.user_code import pickle_for_workers
+from raylm.words import join_names
 
 if TYPE_CHECKING:
-    from torch import Tensor
-
     from raylm.training.rollouts.engine import Answer
-    from raylm.training.session import PackResult
+    from raylm.training.session import Loss, PackResult
+
+logger = logging.getLogger(__name__)
 
 Row = Mapping[str, Any] | Sequence[int]
 """A row of any dataset format (docs/data.md), or token ids, all of which are trained."""
@@ -52,13 +64,42 @@ _DEFAULTS = {
     "checkpoint.asynchronous": False,
     "cluster.max_failures": 0,
 }
+_YOUR_LOOP = "your loop takes the steps, and ends the training"
+_NO_EVALUATION = "it does not evaluate. Call `forward` on your evaluation rows"
+_NO_LENGTH = "its number of steps is unknown. Pass learning_rate to `optimizer_step`"
+_REFUSED = {
+    "data.eval": _NO_EVALUATION,
+    "data.eval_share": _NO_EVALUATION,
+    "evaluation": _NO_EVALUATION,
+    "training.early_stopping_patience": _NO_EVALUATION,
+    "training.max_steps": _YOUR_LOOP,
+    "training.num_epochs": _YOUR_LOOP,
+    "training.max_time_s": _YOUR_LOOP,
+    "checkpoint.saves_per_epoch": "it has no epochs. Call `save`",
+    "schedule.warmup_ratio": _NO_LENGTH,
+}
+"""Settings that ask for something that a session does not do -> the reason."""
+_UNUSED = (
+    "data.train",
+    "data.max_rows",
+    "data.sample",
+    "data.shuffle",
+    "data.window_tokens",
+    "data.on_bad_row",
+    "data.max_bad_share",
+    "training.global_batch_size",
+    "training.micro_batch_size",
+)
+"""Settings that select and order the rows of `raylm train`. A session that continues a run may have them."""
+_ENGINE_SETTINGS = ("temperature", "max_tokens", "num_engines", "engine")
+"""Keys of section `rollout` that a session uses."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
     """loss: in nats, the mean over all tokens with loss, over pairs, or over rows with a function of your own.
-    log_probs: of the trained tokens in nats, (tokens,) fp32 for each answer in the order of the rows; a pair has two.
-    Empty for other objectives than `sft`."""
+    log_probs: of the trained tokens in nats, (tokens,) fp32 for each row in their order; a pair has two. Empty for
+    other objectives than `sft`."""
 
     loss: float
     log_probs: list[np.ndarray]
@@ -103,7 +144,8 @@ class Session:
     """A model that you train with your own loop.
 
     The gradients of all calls of `forward_backward` are added until `optimizer_step`. Use it as a context manager, or
-    call `close`. All methods raise RaylmError. If a worker is lost, the error names the last saved state.
+    call `close`; else it is closed when Python exits. All methods raise RaylmError. If a worker is lost, the error
+    names the last saved state.
     """
 
     def __init__(self, model: str | Path, settings: Mapping[str, Any] | None = None) -> None:
@@ -115,49 +157,53 @@ class Session:
         self._config, self._sampling = _read_settings(model, settings or {})
         self._gradients: PackResult | None = None
         self._num_samples, self._saved = 0, ""
-        self._workers: Future[Any] = Future()
+        self._workers: Future[Outcome] = Future()
         with ExitStack() as stack:
             self._start(stack)
             self._open = stack.pop_all()
+        atexit.register(self.close)
 
     def _start(self, stack: ExitStack) -> None:
-        from raylm.training.identity import check_settings, settings_identity
-        from raylm.training.job import WorkerJob
-        from raylm.training.nodes import find_resources
-        from raylm.training.ray_trainer import TrainData, fit
-        from raylm.training.run import resume_point
-
-        config, source = check_run(self._config)
-        self._config, section = config, config.data
-        self._rows = row_tokenizer([_FILE], section, source)
-        self._prompts = PromptReader([_FILE], section, source, max_tokens=section.max_seq_len - 1)
-        self._run = run = stack.enter_context(open_run_dir(config))
-        if start_from := resume_point(config, run):
-            check_settings(start_from, config)
-        stack.enter_context(watch_run(run.path))
-        cpus = max(os.cpu_count() or 1, config.cluster.max_workers * (config.cluster.cpus_per_worker or 1) + 1)
-        ray = stack.enter_context(ray_session(config.cluster.address, num_cpus=cpus))
-        sampling = config.model_copy(update={"rollout": self._sampling})
-        resources = find_resources(sampling, run)
-        check_processor(config, on_gpu=resources.use_gpu)
-        begin_run(config, run)
-        node = ray.get_runtime_context().get_node_id()
-        self._channel = start_actor(node, Channel, config.cluster.max_workers)
-        job = WorkerJob(config, run, OPEN_END, (OPEN_END,), settings_identity(config), start_from)
-        data = TrainData(None, ray.put((None, None)), session=(self._channel, sampling))
-        thread = stack.enter_context(ThreadPoolExecutor(1, "raylm-session"))
-        self._workers = thread.submit(fit, job, data, resources)
+        resolved = check_run(self._config)
+        self._config = config = resolved.config
+        max_tokens = config.data.max_seq_len - 1
+        self._rows = row_tokenizer([_FILE], config.data, resolved.tokenizer)
+        self._prompts = PromptReader([_FILE], config.data, resolved.tokenizer, max_tokens=max_tokens)
+        started = stack.enter_context(start_run(resolved, engines=self._sampling))
+        self._run = started.job.run
+        self._saved = str(started.job.start_from or "")
+        stack.enter_context(send_metrics(config, self._run.path))
+        self._start_workers(started)
         stack.callback(self._end_workers)
         self._call("discard")  # waits until the workers are ready
+        stack.callback(self._wait_for_workers)  # not before, because they may wait for resources for a long time
 
-    def forward_backward(
-        self, rows: Iterable[Row], loss: "Callable[[list[Tensor], Mapping[str, Any]], Tensor] | None" = None
-    ) -> Result:
+    def _start_workers(self, started: StartedRun) -> None:
+        import ray
+
+        from raylm.training.ray_trainer import TrainData, fit
+
+        node = ray.get_runtime_context().get_node_id()
+        self._channel = start_actor(node, Channel, self._config.cluster.max_workers)
+        with_engines = self._config.model_copy(update={"rollout": self._sampling})
+        data = TrainData(None, ray.put((None, None)), session=(self._channel, with_engines))
+
+        def run_workers() -> None:
+            try:
+                self._workers.set_result(fit(started.job, data, started.resources))
+            except BaseException as error:  # the next call raises it
+                self._workers.set_exception(error)
+
+        EventsWriter(self._run.path).write("starting the workers")
+        # A daemon, because Python waits for all other threads before it calls `close` at its exit.
+        threading.Thread(target=run_workers, name="raylm-session", daemon=True).start()
+
+    def forward_backward(self, rows: Iterable[Row], loss: "Loss | None" = None) -> Result:
         """Computes the loss of some rows, and adds its gradients to those since the last step.
 
         loss: your own loss for a row, in place of the objective of the settings. It gets the log-probabilities of the
-        trained tokens, (tokens,) fp32 for each answer, and the row, and returns a tensor without dimensions. It runs in
-        the workers.
+        trained tokens, as a list with one (tokens,) fp32 tensor, or two for a pair, and the row. It returns a tensor
+        without dimensions, and runs in the workers.
         """
         result, total = self._compute(rows, loss, trains=True)
         self._gradients = _add([self._gradients, total]) if self._gradients else total
@@ -218,6 +264,7 @@ class Session:
 
     def close(self) -> None:
         """Ends the workers and engines. Changes since the last `save` are lost."""
+        atexit.unregister(self.close)
         self._open.close()
 
     def __enter__(self) -> Self:
@@ -229,6 +276,11 @@ class Session:
     def _end_workers(self) -> None:
         if not self._workers.done():
             self._channel.call.remote("end", {})
+
+    def _wait_for_workers(self) -> None:
+        self._end_workers()
+        if self._workers.exception() is None:
+            write_end(self._run, self._workers.result())
 
     def _call(self, name: str, **arguments: Any) -> list[Any]:
         """Returns the results of all workers. Raises their errors."""
@@ -254,28 +306,41 @@ class Session:
             "session", f"the workers have ended: {reason or 'the session is closed'}", remedy
         ) from reason
 
-    def _compute(self, rows: Iterable[Row], loss: Any, *, trains: bool) -> "tuple[Result, PackResult]":
+    def _compute(self, rows: Iterable[Row], loss: "Loss | None", *, trains: bool) -> "tuple[Result, PackResult]":
         """Returns the result for the user, and the sums over all rows."""
         from raylm.training.session import Pack
 
-        given = [row if isinstance(row, Mapping) else {"input_ids": list(row)} for row in rows]
-        table, section = self._tokenize(given, for_objective=trains and loss is None), self._config.data
-        capacity = max(self._config.row_tokens, *table.lengths) if section.packing else 1
-        members = best_fit(np.minimum(table.lengths, capacity), capacity)
-        sent = [[given[table.rows[one]] for one in some] if loss else [] for some in members]
-        packs = [Pack(MicroBatch(table, np.array(some)), own) for some, own in zip(members, sent, strict=True)]
-        parts = self._call("compute", packs=packs, function=loss, trains=trains)
+        rows = [row if isinstance(row, Mapping) else {"input_ids": list(row)} for row in rows]
+        table = self._tokenize(rows, for_objective=trains and loss is None)
+        members = self._pack(table, keeps_rows_together=loss is not None)
+        packs = []
+        for sequences in members:
+            numbers, counts = np.unique(table.rows[sequences], return_counts=True)
+            rows_of_loss = [rows[number] for number in numbers] if loss else []
+            packs.append(Pack(MicroBatch(table, sequences), rows_of_loss, counts.tolist()))
+        remedy = "Create such values within the function."
+        function = loss and pickle_for_workers(loss, "the loss function", remedy=remedy)
+        parts = self._call("compute", packs=packs, function=function, trains=trains)
         results = [parts[number % len(parts)][number // len(parts)] for number in range(len(packs))]
-        log_probs: dict[int, list[np.ndarray]] = {}
-        for some, result in zip(members, results, strict=True):
-            size = len(result.log_probs) // len(some)
-            log_probs |= {one: result.log_probs[size * at : size * (at + 1)] for at, one in enumerate(some)}
         total = _add(results)
-        each = [values.copy() for one in sorted(log_probs) for values in log_probs[one]]  # Ray's are read-only
-        return Result(total.sums[0] / max(1, total.units), each), total
+        return Result(total.sums[0] / max(1, total.units), _log_probs_by_row(table, members, results)), total
 
-    def _tokenize(self, rows: Sequence[Mapping[str, Any]], *, for_objective: bool) -> Any:
-        """Returns the TokenTable of rows. Raises DataError for the first one that cannot be used."""
+    def _pack(self, table: TokenTable, *, keeps_rows_together: bool) -> list[np.ndarray]:
+        """Returns the stored sequences of each micro-batch, in ascending order. A row has several if its chat template
+        changes earlier turns, or with `data.truncation=split`. Raises DataError."""
+        groups = np.arange(len(table.lengths))
+        if keeps_rows_together:
+            groups = table.rows
+        if not self._config.data.packing and len(np.unique(groups)) < len(groups):
+            number = int(groups[np.flatnonzero(np.diff(groups) == 0)[0]])
+            problem = "has several sequences, which your loss needs in one micro-batch."
+            raise DataError(f"rows: row {number}", problem, "Set data.packing=true.")
+        lengths = np.bincount(groups, table.lengths).astype(int)
+        capacity = max(self._config.row_tokens, *lengths) if self._config.data.packing else 1
+        return [np.flatnonzero(np.isin(groups, packed)) for packed in best_fit(np.minimum(lengths, capacity), capacity)]
+
+    def _tokenize(self, rows: Sequence[Any], *, for_objective: bool) -> TokenTable:
+        """Returns the tokens of rows. Raises DataError for the first one that cannot be used."""
         import ray
 
         found = self._rows.table(_raw_table(rows))
@@ -286,6 +351,9 @@ class Session:
             raise DataError("rows", "are empty.")
         if for_objective:
             report.check_kind("rows", self._config.objective)
+        if len(report.kinds) > 1:
+            kinds = join_names([ROW_KINDS[kind] for kind in report.kinds])
+            raise DataError("rows", f"contain {kinds}.", "Pass each kind in a call of its own.")
         return replace(table, refs=[ray.put(found)])
 
     def _prompt(self, prompt: "str | Row") -> list[int]:
@@ -301,9 +369,11 @@ class Session:
 
 def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[TrainConfig, RolloutSection]:
     """Returns the configuration of the workers, and that of the engines. Raises ConfigError."""
-    engines = {key.removeprefix("rollout."): value for key, value in settings.items() if key.startswith("rollout.")}
-    others = {key: value for key, value in settings.items() if not key.startswith("rollout.")}
-    config = load_config(TrainConfig, {"model.path": str(model), **_DEFAULTS}, others)
+    flat = flat_overrides(dict(settings))
+    assert isinstance(flat, dict)
+    engines = {key.removeprefix("rollout."): value for key, value in flat.items() if key.startswith("rollout.")}
+    others = {key: value for key, value in flat.items() if not key.startswith("rollout.")}
+    config = load_config(TrainConfig, {"model.path": str(model), **_DEFAULTS}, _without_unused(others))
     objective, training, optimizer = config.objective, config.training, config.optimizer
     unsupported = {
         f"objective.name={objective.name}": objective.row.rows not in (ANSWERS, PAIRS) or objective.distills,
@@ -312,12 +382,31 @@ def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[Trai
         "training.precision=fp16": training.precision == "fp16",
         "training.sequence_parallel_size": training.sequence_parallel_size > 1,
         "cluster.num_workers=[min, max]": config.cluster.is_elastic,
+        f"schedule.name={config.schedule.name}": config.schedule.name not in ("constant", "inverse_sqrt"),
         "run.storage_path with an address": "://" in (config.run.storage_path or ""),
     }
     for setting, is_used in unsupported.items():
         if is_used:
             raise ConfigError(setting, "cannot be used in a session.", "See docs/sessions.md.")
-    return config, load_config(RolloutSection, {"max_tokens": config.data.max_seq_len, **engines})
+    for key in engines:
+        if key.partition(".")[0] not in _ENGINE_SETTINGS:
+            raise ConfigError(f"rollout.{key}", "cannot be used in a session.", "See docs/sessions.md.")
+    return config, load_config(RolloutSection, {"max_tokens": config.data.max_seq_len}, engines)
+
+
+def _without_unused(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings that a session uses, and warns of the others. Raises ConfigError for those that ask for
+    something that it does not do."""
+    for key, value in settings.items():
+        reason = _REFUSED.get(key) or _REFUSED.get(key.partition(".")[0])
+        if reason and value:
+            raise ConfigError(key, f"cannot be used in a session: {reason}.", "Remove it.")
+    if unused := [key for key in _UNUSED if key in settings and settings[key] not in (None, [])]:
+        logger.warning("A session does not use %s, because its rows come from your calls", join_names(unused))
+    used = {key: value for key, value in settings.items() if key not in _UNUSED}
+    num_workers = used.get("cluster.num_workers", 1)
+    # Any number of workers can share the rows of a call.
+    return {**used, "training.global_batch_size": num_workers} if isinstance(num_workers, int) else used
 
 
 def _raw_table(rows: Sequence[Mapping[str, Any]]) -> Any:
@@ -330,6 +419,22 @@ def _as_list(value: Any) -> Any:
     if hasattr(value, "tolist"):
         return value.tolist()
     raise TypeError(f"a row contains {type(value).__name__}, which JSON does not support")
+
+
+def _log_probs_by_row(
+    table: TokenTable, members: Sequence[np.ndarray], results: "Sequence[PackResult]"
+) -> list[np.ndarray]:
+    """Returns `Result.log_probs`. members: the stored sequences of each result, of which a pair is one."""
+    stored: dict[int, list[np.ndarray]] = {}
+    for sequences, result in zip(members, results, strict=True):
+        size = len(result.log_probs) // len(sequences)
+        for position, sequence in enumerate(sequences):
+            stored[int(sequence)] = result.log_probs[size * position : size * (position + 1)]
+    log_probs = []
+    for _, sequences_of_row in groupby(sorted(stored), key=table.rows.__getitem__):
+        sides = zip(*(stored[sequence] for sequence in sequences_of_row), strict=True)
+        log_probs += [np.concatenate(parts) for parts in sides]  # a copy, because Ray's arrays are read-only
+    return log_probs
 
 
 def _add(results: "Sequence[PackResult]") -> "PackResult":

@@ -59,3 +59,21 @@ def test_a_configuration_read_back_asks_for_the_full_address(tmp_path: Path) -> 
     again = load_config(TrainConfig, tmp_path / "config.yaml")
     with pytest.raises(DataError, match=r"a\.jsonl: has no query, .* Set the full address again"):
         list_files(again.data.train)
+
+
+@pytest.mark.parametrize(
+    ("command", "stored"),
+    [
+        ("python agent.py --token abc --max-tokens 50", "python agent.py --token REMOVED --max-tokens 50"),
+        ("python agent.py --api-key=abc", "python agent.py --api-key=REMOVED"),
+        ("env MY_PASSWORD=abc ./agent", "env MY_PASSWORD=REMOVED ./agent"),
+        ("agent -H 'Authorization: Bearer abc'", "agent -H 'Authorization: REMOVED'"),
+        ("agent -k sk-abcdefghijkl", "agent -k REMOVED"),
+        ("agent --url=https://me:abc@host/x", "agent --url=https://REMOVED@host/x"),
+        ('agent --no-auth --name "a b"', 'agent --no-auth --name "a b"'),
+        ("tools.auth:solve", "tools.auth:solve"),
+    ],
+)
+def test_the_command_of_an_agent_is_stored_without_secrets(command: str, stored: str) -> None:
+    assert hide_secrets({"rollout": {"agent": command}}) == {"rollout": {"agent": stored}}
+    assert hide_secrets({"rollout.agent": command, "data.system": command})["rollout.agent"] == stored

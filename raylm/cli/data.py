@@ -44,7 +44,7 @@ def _load(options: Any, command: str) -> Any:
     from raylm.config.load import load_config
     from raylm.config.tree import TrainConfig
     from raylm.data.remote import shown
-    from raylm.training.before_start import with_absolute_inputs
+    from raylm.training.resolve import with_absolute_inputs
 
     if options.config.endswith((".yaml", ".yml")):
         return with_absolute_inputs(load_config(TrainConfig, options.config, options.overrides))

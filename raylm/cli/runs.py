@@ -9,6 +9,7 @@ from typing import Any
 import raylm
 from raylm.cli.arguments import add_command, add_overrides
 from raylm.errors import ConfigError, nearest
+from raylm.ray_session import WORKER_ENVIRONMENT, environment_variables
 
 
 def add(commands: Any) -> None:
@@ -124,7 +125,10 @@ def _explain(options: Any) -> None:
 def _replay(options: Any) -> int:
     from raylm.words import align_columns
 
-    found = raylm.replay(options.run_dir, options.step, options.overrides)
+    with environment_variables(WORKER_ENVIRONMENT):
+        from raylm.training.replay import replay
+
+        found = replay(Path(options.run_dir).expanduser(), options.step, options.overrides, may_use_driver=True)
     if options.json:
         print(json.dumps(dataclasses.asdict(found)))
     else:

@@ -14,9 +14,11 @@ from typing import Any
 import raylm
 from raylm.addresses import hide_secrets
 from raylm.cli.arguments import add_command, add_group, add_overrides
-from raylm.config.load import read_yaml
+from raylm.config.load import dump_yaml, load_config, read_yaml
+from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.folder import has_score_head, read_json
+from raylm.ray_session import WORKER_ENVIRONMENT, environment_variables
 from raylm.runs.run_dir import CONFIG_FILE
 
 
@@ -74,8 +76,11 @@ def _clean_exit() -> Iterator[None]:
 
 
 def _train(options: Any) -> None:
-    with _clean_exit():
-        result = raylm.train(options.config, options.overrides)
+    config = load_config(TrainConfig, options.config, options.overrides)
+    with _clean_exit(), environment_variables(WORKER_ENVIRONMENT):
+        from raylm.training.run import run_training
+
+        result = run_training(config, may_use_driver=True)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return
@@ -130,7 +135,6 @@ def _plan(options: Any) -> int:
 def sweep_overrides(overrides: Sequence[str]) -> list[str]:
     """Returns overrides of a sweep. Those of training settings apply to all of its trials."""
     from raylm.config.sweep import SweepConfig
-    from raylm.config.tree import TrainConfig
 
     sections = TrainConfig.model_fields.keys() - SweepConfig.model_fields.keys()
     return [f"set.{item}" if item.partition(".")[0] in sections else item for item in overrides]
@@ -169,7 +173,6 @@ def _sweep(options: Any) -> int:
 
 
 def _outline(source: Any, overrides: list[str], *, as_json: bool) -> None:
-    from raylm.config.load import load_config
     from raylm.config.sweep import SweepConfig
 
     if source is None:
@@ -191,8 +194,6 @@ def _outline(source: Any, overrides: list[str], *, as_json: bool) -> None:
 
 
 def _show(options: Any) -> None:
-    from raylm.config.load import dump_yaml, load_config
-    from raylm.config.tree import TrainConfig
 
     config = load_config(TrainConfig, options.config, options.overrides)
     print(

@@ -146,3 +146,8 @@ def fingerprint(path: str) -> str:
         file.seek(max(_SAMPLE_BYTES, status.st_size - _SAMPLE_BYTES))
         digest.update(file.read(_SAMPLE_BYTES))
     return f"{status.st_size}:{status.st_mtime_ns}:{digest.hexdigest()}"
+
+
+def strip_time(version: str) -> str:
+    """Returns a `fingerprint` without the modification time of a local file, so that a copy has the same one."""
+    return re.sub(r"^(\d+):\d+:([0-9a-f]{64})$", r"\1:\2", version)

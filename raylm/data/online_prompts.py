@@ -110,11 +110,12 @@ def read_prompts(
     *,
     max_tokens: int,
     seed: int,
+    files: Sequence[SourceFile] = (),
 ) -> tuple[TokenTable, DataReport]:
     """Reads and tokenizes the prompts of datasets. Needs an initialized Ray. See `tokenize_files`."""
     import ray
 
-    files = list_files(sources)
+    files = files or list_files(sources)
     reader = PromptReader(files, section, source, max_tokens=max_tokens)
     blocks = [reader.table(raw) for raw in read_files(range(len(files)), files, section, seed)]
     table, report = make_table(blocks, files, sources)

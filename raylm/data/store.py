@@ -24,7 +24,6 @@ from raylm.config.data import DataSection, SourceSection
 from raylm.data.cache import Cache, cache_root
 from raylm.data.files import num_bytes
 from raylm.data.readers import RawRow, read_rows
-from raylm.data.remote import shown
 from raylm.data.report import DataReport, make_table
 from raylm.data.sources import SourceFile, list_files, version_of_rows
 from raylm.data.table import TokenTable
@@ -37,7 +36,7 @@ from raylm.ray_session import uses_local_ray
 
 logger = logging.getLogger(__name__)
 
-STAGE_VERSION = 12
+STAGE_VERSION = 13
 """Part of the cache keys. Increase it with every change after which rows have other tokens."""
 READ_ROWS = 1024
 READ_BYTES = 8 * 2**20
@@ -104,16 +103,21 @@ def _templates(
 
 
 def tokenize_files(
-    sources: Sequence[SourceSection], section: DataSection, source: TokenizerSource, *, seed: int = 0
+    sources: Sequence[SourceSection],
+    section: DataSection,
+    source: TokenizerSource,
+    *,
+    seed: int = 0,
+    files: Sequence[SourceFile] = (),
 ) -> tuple[TokenTable, DataReport]:
     """Reads, renders and tokenizes datasets with Ray Data, in file order, or reads the result from the cache.
 
-    Needs an initialized Ray. seed: selects the rows of `data.sample`. Problems of rows are in the report. Raises
-    DataError if a file is missing.
+    Needs an initialized Ray. seed: selects the rows of `data.sample`. files: those of the datasets, if they are
+    already listed. Problems of rows are in the report. Raises DataError if a file is missing.
     """
     import ray
 
-    files = list_files(sources)
+    files = files or list_files(sources)
     tokenizer = source.load()
     cache = find_cache(files, section, source, tokenizer, seed, num_nodes=sum(node["Alive"] for node in ray.nodes()))
     blocks = None
@@ -159,14 +163,6 @@ def find_cache(
         seed if section.sample < 1 else 0,
     ]
     return Cache(root, hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:40])
-
-
-def file_versions(section: DataSection) -> dict[str, str]:
-    """Returns the training files in order, each with a string that changes when the file changes; empty for datasets
-    that are read in windows, which can have thousands of files."""
-    return {
-        shown(file.path): "" if section.window_tokens else version_of_rows(file) for file in list_files(section.train)
-    }
 
 
 def _fetch_heads(refs: list[Any]) -> tuple[list[Any], list[pa.Table]]:

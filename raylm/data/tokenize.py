@@ -118,7 +118,9 @@ class RowTokenizer:
             }
             for part in kept:
                 length = len(part.input_ids) or (problem.num_tokens if problem else 0)
-                heads.append({**shared, **_columns(part, first, value), "length": length, "omitted": omitted or None})
+                heads.append(
+                    {**shared, **_columns(part, first, kind, value), "length": length, "omitted": omitted or None}
+                )
                 omitted = []
             tokens += kept
         offsets = pa.array(np.cumsum([len(part.input_ids) for part in tokens]), pa.int64())
@@ -364,17 +366,22 @@ def _with_images(tokens: Tokens, segments: Sequence[Segment]) -> Tokens:
     return replace(tokens, images=images) if images else tokens
 
 
-def _columns(tokens: Tokens, first: int, value: float | None) -> dict[str, Any]:
+def _columns(tokens: Tokens, first: int, kind: str | None, value: float | None) -> dict[str, Any]:
     """Returns the columns that depend on the tokens, without these.
 
     The digest includes the digests of images. For two sequences that are stored as one, it includes everything that
-    training uses.
+    training uses. Of a labeled answer, its last 32 bits cover only the row's own sequence, not the answer of another
+    row that is stored with it, so that `raylm explain` can check a single row.
     """
     extra = b"".join((tokens.loss_mask.tobytes(), first.to_bytes(4, "little"), np.float32(value or 0).tobytes()))
+    digest = digest_of(tokens.input_ids.tobytes() + (extra if first else b""), tokens.images)
+    if kind == LABELED:
+        own_digest = digest_of(tokens.input_ids[:first].tobytes() + np.float32(value or 0).tobytes())
+        digest += own_digest % 2**32 - digest % 2**32
     return {
         "loss_tokens": int(tokens.loss_mask.sum()),
         "num_images": len(tokens.images),
-        "digest": digest_of(tokens.input_ids.tobytes() + (extra if first else b""), tokens.images),
+        "digest": digest,
         "images": tokens.images or None,
     }
 

@@ -58,12 +58,16 @@ def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool 
         ),
     )
     # Initialize again: PEFT has rounded the values to the data type of the base, which depends on the strategy.
-    torch.manual_seed(seed)
-    for layer in adapted.modules():
-        if isinstance(layer, LoraLayer):
-            layer.reset_lora_parameters(adapted.active_adapter, True)
-            if section.use_dora:  # also the norms of the base
-                layer.lora_variant[adapted.active_adapter].init(layer, adapter_name=adapted.active_adapter)
+    devices = sorted({parameter.device.index for parameter in adapted.parameters() if parameter.is_cuda})
+    with torch.random.fork_rng(devices):  # checks and exports call this in the process of the user
+        torch.default_generator.manual_seed(seed)
+        for index in devices:
+            torch.cuda.default_generators[index].manual_seed(seed)
+        for layer in adapted.modules():
+            if isinstance(layer, LoraLayer):
+                layer.reset_lora_parameters(adapted.active_adapter, True)
+                if section.use_dora:  # also the norms of the base
+                    layer.lora_variant[adapted.active_adapter].init(layer, adapter_name=adapted.active_adapter)
     return adapted
 
 

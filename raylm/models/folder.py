@@ -134,6 +134,15 @@ def downloaded_commit(path: str, revision: str | None = None) -> str | None:
     return Path(config).parent.name if isinstance(config, str) else revision
 
 
+def resolve_commit(path: str, revision: str | None = None) -> str | None:
+    """Returns the commit that a revision of a hub model names now, and downloads its configuration. Returns `revision`
+    for other models, and if the download fails."""
+    if locate(path).kind != "hub":
+        return revision
+    folder_with(["config.json"], path, revision)
+    return downloaded_commit(path, revision)
+
+
 def model_content(path: str, revision: str | None = None, *, with_weights: bool = True) -> str:
     """Returns a text that changes with the content of a model, but not with its folder or the sharding of its weights.
 

@@ -12,7 +12,7 @@ import json
 import math
 import re
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,6 +22,7 @@ from raylm.config.reference import settings_of
 from raylm.config.settings import flatten
 from raylm.config.tree import TrainConfig
 from raylm.errors import CheckpointError
+from raylm.runs.attempts import Attempt
 from raylm.version import __version__
 
 if TYPE_CHECKING:
@@ -38,6 +39,18 @@ MAY_CHANGE = (
 """Prefixes of the settings that may change when a run resumes, because no tensor of a checkpoint depends on them."""
 CONTENT, ROWS, TOKENS = "model (its content)", "data (its rows)", "data (its tokens)"
 """Keys of the digests in the identity of a run. Those of version 0.1.0 have only ROWS."""
+SESSION = "session"
+"""Key in the identity of `raylm.Session`."""
+_DATA_ORDER = (
+    "data.max_seq_len",
+    "data.packing",
+    "data.shuffle",
+    "data.template (its content)",
+    "data.train (weights)",
+    "data.window_tokens",
+    "training.global_batch_size",
+)
+"""Keys of an identity that describe the order of the data. A session has none, so they may differ before and after."""
 
 
 def state_file(rank: int, world_size: int) -> str:
@@ -57,6 +70,7 @@ class CheckpointMeta:
     step: number of optimizer steps done. identity: settings that a resumed run must not change. eval_loss: nats per
     token, None if the step was not evaluated. files: name -> `bytes` and `sha256`. shapes: name of a tensor -> its full
     shape. score: the best checkpoint has the lowest one. metric: `checkpoint.metric`. version: that of raylm.
+    attempts: those that have taken its steps, in order, also in the run that this one has started from.
     """
 
     step: int
@@ -68,6 +82,7 @@ class CheckpointMeta:
     score: float | None = None
     metric: str | None = None
     version: str = __version__
+    attempts: Sequence[Attempt] = ()
 
 
 def checkpoint_folders(root: Path) -> list[Path]:
@@ -115,10 +130,17 @@ def read_meta(path: Path) -> CheckpointMeta:
         raise CheckpointError(str(path), "there is no such checkpoint.", "Set training.resume=auto or a step-… folder.")
     if not _is_complete(path):
         raise CheckpointError(str(path), "is not a complete checkpoint.", "Choose another with training.resume=PATH.")
-    raw = json.loads((path / META_FILE).read_text())
+    return parse_meta((path / META_FILE).read_bytes(), str(path))
+
+
+def parse_meta(content: bytes, where: str) -> CheckpointMeta:
+    """Parses checkpoint.json. where: the checkpoint, for messages. Raises CheckpointError for another format."""
+    raw = json.loads(content)
     if raw["format"] != FORMAT:
-        raise CheckpointError(str(path), f"has format {raw['format']}, this raylm reads {FORMAT}.")
-    return CheckpointMeta(**{"score": raw["eval_loss"], "version": "0.1.0", **raw})  # older checkpoints have neither
+        raise CheckpointError(where, f"has format {raw['format']}, this raylm reads {FORMAT}.")
+    older = {"score": raw["eval_loss"], "version": "0.1.0"}  # older checkpoints have neither
+    attempts = tuple(map(Attempt.from_json, raw.get("attempts", ())))
+    return CheckpointMeta(**{**older, **raw, "attempts": attempts})
 
 
 def open_state(path: Path, meta: CheckpointMeta, *, rank: int = 0, world_size: int = 1) -> "SavedState":
@@ -186,7 +208,9 @@ def _check_digests(path: Path, meta: CheckpointMeta, names: list[str]) -> None:
     for name in names:
         if sha256_of(path / name) != meta.files[name]["sha256"]:
             raise CheckpointError(
-                str(path), f"{name} is damaged: its SHA-256 differs.", "Delete the folder to use an older one."
+                str(path),
+                f"{name} is damaged: its SHA-256 differs.",
+                "Delete the folder, then training.resume=auto uses an older one.",
             )
 
 
@@ -210,37 +234,42 @@ def remove_checkpoint(path: Path) -> None:
     shutil.rmtree(hidden, ignore_errors=True)
 
 
-def check_identity(path: Path, meta: CheckpointMeta, identity: Mapping[str, Any]) -> list[str]:
-    """Compares the settings of a checkpoint with those of the run that resumes from it.
+def check_identity(
+    path: Path,
+    earlier: CheckpointMeta | Attempt,
+    identity: Mapping[str, Any],
+    *,
+    remedy: str = "Restore it, or choose a new run.dir.",
+    ignored: Collection[str] = (),
+) -> None:
+    """Raises CheckpointError if a run with this identity cannot continue a checkpoint or an attempt.
 
-    A setting that is newer than the checkpoint had its default. Files and the base model may have moved to another
-    folder. Returns a message for each changed setting. Raises CheckpointError if another setting has changed.
+    A setting that is newer than `earlier` had its default. Files and the base model may have moved to another folder.
+    path: for the message. ignored: keys that may differ in addition to MAY_CHANGE.
     """
-    before, now = flatten(meta.identity), flatten(identity)
+    before = flatten(earlier.identity)
+    now = flatten(identity)
     defaults = {one.key: one.default or "null" for one in settings_of(TrainConfig) if one.type != "section"}
     for name, value in OBJECTIVES[now.get("objective.name", "sft")].settings.items():
         defaults[f"objective.{name}"] = json.dumps(value)
-    may_change = (*MAY_CHANGE, "model.path") if CONTENT in before else MAY_CHANGE
-    changes = []
+    may_change: tuple[str, ...] = (*MAY_CHANGE, "model.path") if CONTENT in before else MAY_CHANGE
+    if SESSION in before or SESSION in now:
+        may_change += _DATA_ORDER
     for key in dict.fromkeys([*now, *before]):
         is_setting = any(f"{key}.".startswith(f"{name}.") for name in defaults)
         if not is_setting and not (key in before and key in now):
-            continue  # only one of the two versions of raylm knows it
+            continue  # only one of the two versions of raylm knows it, or the data are not tokenized yet
         old = json.dumps(before[key]) if key in before else defaults.get(re.sub(r"\.\d+\.", "[].", key), "null")
         new = json.dumps(now.get(key))
-        if old == new:
-            continue
         has_moved = old.startswith('"/') and new.startswith('"/') and old.split("/")[-1] == new.split("/")[-1]
-        if not key.startswith(may_change) and not has_moved:
-            remedy = "Restore it, or choose a new run.dir."
-            if key in (ROWS, TOKENS) and meta.version != __version__:
-                remedy = (
-                    f"If the data are the same, raylm {__version__} tokenizes them differently: continue with raylm "
-                    f"{meta.version}, or train the exported model in a new run.dir."
-                )
-            raise CheckpointError(str(path), f"was made with {key}={old}, the configuration says {new}.", remedy)
-        changes.append(f"{key} was {old} and is now {new}")
-    return changes
+        if old == new or has_moved or key.startswith(may_change) or key in ignored:
+            continue
+        if key in (ROWS, TOKENS) and earlier.version != __version__:
+            remedy = (
+                f"If the data are the same, raylm {__version__} tokenizes them differently: continue with raylm "
+                f"{earlier.version}, or train the exported model in a new run.dir."
+            )
+        raise CheckpointError(str(path), f"was made with {key}={old}, the configuration says {new}.", remedy)
 
 
 def _is_complete(path: Path) -> bool:

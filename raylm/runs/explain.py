@@ -4,6 +4,8 @@ Needs the run directory and the data files, but no Ray and no model.
 """
 
 import json
+import math
+import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -14,8 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from raylm.config.load import load_config
-from raylm.config.objective import LABELED, PAIRS
+from raylm.config.objective import PAIRS
 from raylm.config.tree import TrainConfig
 from raylm.data.preview import mark_trained, token_texts
 from raylm.data.readers import read_rows
@@ -24,7 +25,9 @@ from raylm.data.sources import list_files
 from raylm.data.store import TokenizerSource, raw_table, row_tokenizer
 from raylm.errors import DataError, RunDirError
 from raylm.models.folder import as_folder
-from raylm.runs.rows import loudest_rows, row_names, row_numbers, trained_rows
+from raylm.runs.attempts import read_attempts
+from raylm.runs.metrics import read_metrics
+from raylm.runs.rows import list_stages, loudest_rows, row_files, row_names, row_numbers, sort_by_loss, trained_rows
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 
 _ROW = re.compile(r": (?:(?:instance|row) (\d+))?(?: ?\(?line (\d+)\)?)?$")
@@ -38,7 +41,7 @@ class ExplainedRow:
     step: from 1. row: file and line, such as `data.jsonl:57`; the number of the row if the file has no lines, or only
     one. loss: in nats, the mean over its labels, or that of the pair; None if it was not trained. text: as the model
     saw it, with ⟦ ⟧ around the trained tokens. copies: number of rows with the same tokens. reward: of an answer in
-    online training.
+    online training; None if it has none.
     """
 
     step: int
@@ -53,15 +56,28 @@ def explain(run_dir: Path, *, step: int | None = None, row: str | None = None, c
     """Explains a step, a row or the whole run. See `raylm.explain`."""
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
-    run, config = RunDir(run_dir), load_config(TrainConfig, run_dir / CONFIG_FILE)
+    run = RunDir(run_dir)
+    stages = [stage for stage in list_stages(run) if not stage.attempt.is_session]
     records = trained_rows(run)
-    if not len(records):
-        raise RunDirError(str(run_dir), "has no record of its rows.", "Runs of raylm 0.1.0 have none.")
-    last = int(records["step"][-1])
-    if step is not None and not 1 <= step <= last:
-        raise RunDirError(str(run_dir), f"has no step {step}.", f"It has the steps 1 to {last}.")
+    has_session = any(attempt.is_session for attempt in read_attempts(run_dir))
+    if has_session and (not stages or (step is not None and step not in records["step"])):
+        problem = "has no record of these rows, because the rows of a session come from your program."
+        raise RunDirError(str(run_dir), problem, "`Session.forward` returns the log-probabilities of any rows.")
+    if not stages:
+        raise RunDirError(
+            str(run_dir), "has no record of its rows.", "It has taken no step, or is of an older version."
+        )
+    config = stages[-1].attempt.load_config()
+    # A step of online training has no records if all its answers have the same reward.
+    steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run_dir) if "train/loss" in line)]
+    if not steps:
+        raise RunDirError(str(run_dir), "has taken no step yet.")
+    if step is not None and not min(steps) <= step <= max(steps):
+        raise RunDirError(str(run_dir), f"has no step {step}.", f"It has the steps {min(steps)} to {max(steps)}.")
     if config.objective.is_online:
-        found = _explain_answers(run, records, step, row, count)
+        assert config.rollout is not None
+        rounds = RunDir(Path(config.rollout.replay or run_dir)).rounds
+        found = _explain_answers(_read_answers(rounds, records), step, row, count)
     else:
         found = _explain_rows(run, config, records, step, row, count)
     if not found:
@@ -72,19 +88,19 @@ def explain(run_dir: Path, *, step: int | None = None, row: str | None = None, c
 def _explain_rows(
     run: RunDir, config: TrainConfig, records: np.ndarray, step: int | None, row: str | None, count: int
 ) -> list[ExplainedRow]:
-    paths = list(json.loads(run.files.read_text()))
+    paths = row_files(run)
     places = records["row"]
     copies = [1] * len(records)
     if row is not None:
         name, _, number = row.rpartition(":")
-        files = [place for place, path in enumerate(paths) if path.endswith(name)]
+        files = [place for place, path in enumerate(paths) if _names_file(name, path)]
         if not files or not number.isdecimal():
             (example,) = row_names(run, places[:1])
             raise DataError(row, "is not a row of this run.", f"Write FILE:LINE, such as {example}.")
         chosen = records[np.isin(places["file"], files) & (row_numbers(places) == int(number))]
     elif step is not None:
         chosen = records[records["step"] == step]
-        chosen = chosen[np.argsort(-chosen["loss"])][:count]
+        chosen = sort_by_loss(chosen)[:count]
     else:
         loudest = loudest_rows(records, count)
         chosen, copies = np.array([one.record for one in loudest]), [one.copies for one in loudest]
@@ -119,8 +135,7 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
                 break
         for line in rows_of.table(raw_table(number, found)).to_pylist():
             for one in wanted[wanted["index"] == line["index"]]:
-                # A labeled answer is stored with the answer of a row next to it, so its digest can differ.
-                if one["digest"] == line["digest"] % 2**32 or line["kind"] == LABELED:
+                if one["digest"] == line["digest"] % 2**32:
                     parts = [
                         slice(line["first"] or None),
                         *([slice(line["first"], None)] if line["kind"] == PAIRS else []),
@@ -132,39 +147,65 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     return texts
 
 
-def _explain_answers(
-    run: RunDir, records: np.ndarray, step: int | None, row: str | None, count: int
-) -> list[ExplainedRow]:
-    """Explains online training, from its recorded rounds. A whole run is explained by the prompts with the lowest mean
-    rewards."""
-    places = (one["row"] for one in records)
-    losses = dict(zip(((int(one["file"]), int(one["index"])) for one in places), records["loss"].tolist(), strict=True))
-    answers = [
-        ExplainedRow(
+def _names_file(name: str, path: str) -> bool:
+    """Returns whether a name that the user has typed means a file: its path, or the last parts of its path."""
+    if name and path in (name, str(Path(name).expanduser().resolve())):
+        return True
+    return path.endswith(f"/{os.path.normpath(name)}")
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    """A recorded answer. path, number: file and number of its prompt."""
+
+    path: str
+    number: int
+    explained: ExplainedRow
+
+
+def _read_answers(rounds: Path, records: np.ndarray) -> list[_Answer]:
+    """Returns the answers of all recorded rounds. records: see `trained_rows`."""
+    places = zip(records["row"]["file"].tolist(), records["row"]["index"].tolist(), strict=True)
+    losses = dict(zip(places, records["loss"].tolist(), strict=True))
+    answers = []
+    for line in _round_lines(rounds):
+        path, _, number = _ROW.sub(_number, line["place"]).rpartition(":")
+        explained = ExplainedRow(
             step=line["step"] + 1,
-            row=_ROW.sub(_number, line["place"].rpartition("/")[2]),
+            row=f"{path.rpartition('/')[2]}:{number}",
             loss=losses.get((line["step"], line["number"])),
             text=f"{_prompt_of(line['prompt'])}\n⟦{line['text']}⟧",
-            reward=line["reward"],
+            reward=line["reward"] if math.isfinite(line["reward"]) else None,
         )
-        for line in _round_lines(run)
-    ]
+        answers.append(_Answer(path, int(number), explained))
+    return answers
+
+
+def _explain_answers(answers: Sequence[_Answer], step: int | None, row: str | None, count: int) -> list[ExplainedRow]:
+    """Explains online training. A whole run is explained by the prompts with the lowest mean rewards, after those whose
+    answers never got one."""
     if step is not None:
-        return [answer for answer in answers if answer.step == step][:count]
+        return [answer.explained for answer in answers if answer.explained.step == step][:count]
     if row is not None:
-        return [answer for answer in answers if answer.row.endswith(row)]
-    prompts: dict[str, list[ExplainedRow]] = {}
+        name, _, number = row.rpartition(":")
+        return [
+            answer.explained for answer in answers if str(answer.number) == number and _names_file(name, answer.path)
+        ]
+    prompts: dict[tuple[str, int], list[ExplainedRow]] = {}
     for answer in answers:
-        prompts.setdefault(answer.row, []).append(answer)
-    means = [replace(some[-1], reward=fmean(one.reward or 0.0 for one in some)) for some in prompts.values()]
-    return sorted(means, key=lambda answer: answer.reward or 0.0)[:count]
+        prompts.setdefault((answer.path, answer.number), []).append(answer.explained)
+    means = []
+    for explained in prompts.values():
+        rewards = [answer.reward for answer in explained if answer.reward is not None]
+        means.append(replace(explained[-1], reward=fmean(rewards) if rewards else None))
+    return sorted(means, key=lambda prompt: -math.inf if prompt.reward is None else prompt.reward)[:count]
 
 
-def _round_lines(run: RunDir) -> Iterator[dict[str, Any]]:
+def _round_lines(rounds: Path) -> Iterator[dict[str, Any]]:
     """Yields the answers of all steps. `number`: of the row in its step."""
     from pyarrow import feather
 
-    for file in sorted(run.rounds.glob("round-*.feather")):
+    for file in sorted(rounds.glob("round-*.feather")):
         table = feather.read_table(file, columns=["step", "group", "sample", "place", "prompt", "text", "reward"])
         numbers, known = Counter[int](), set[tuple[int, int]]()
         for line in table.to_pylist():

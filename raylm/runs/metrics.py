@@ -69,15 +69,19 @@ class MetricsWriter:
 
 
 class EventsWriter:
-    """Appends the phases of a run to events.jsonl."""
+    """Appends the phases of a run, and messages of its workers, to events.jsonl."""
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / EVENTS_FILE
 
     def write(self, phase: str, **details: Any) -> None:
         """Appends a line for a phase that begins now."""
+        self.write_message(phase=phase, **details)
+
+    def write_message(self, **details: Any) -> None:
+        """Appends a line that does not change the phase, such as one with the key `warning`."""
         with self._path.open("a") as file:
-            file.write(json.dumps({"phase": phase, "time": round(time.time(), 3), **details}) + "\n")
+            file.write(json.dumps({**details, "time": round(time.time(), 3)}) + "\n")
 
 
 class Tail:
@@ -116,8 +120,12 @@ def read_metrics(run_dir: Path) -> list[dict[str, Any]]:
 
 
 def read_events(run_dir: Path) -> list[dict[str, Any]]:
-    """Returns the lines of events.jsonl."""
-    return Tail(run_dir / EVENTS_FILE, from_start=True).read()
+    """Returns the lines of events.jsonl. A message gets the phase in which it was written."""
+    events = Tail(run_dir / EVENTS_FILE, from_start=True).read()
+    phase = "starting"
+    for event in events:
+        phase = event.setdefault("phase", phase)
+    return events
 
 
 def dataset_losses(lines: Iterable[Mapping[str, Any]]) -> list[str]:

@@ -16,8 +16,15 @@ from typing import Any
 
 from raylm.data.remote import inner_path, scheme_of, shown
 from raylm.errors import CheckpointError, RaylmError, RunDirError
-from raylm.runs.checkpoint import META_FILE, list_checkpoints, open_state, read_meta, remove_checkpoint
-from raylm.runs.metrics import EventsWriter, read_events
+from raylm.runs.checkpoint import (
+    META_FILE,
+    CheckpointMeta,
+    list_checkpoints,
+    open_state,
+    parse_meta,
+    read_meta,
+    remove_checkpoint,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -66,9 +73,7 @@ class Mirror:
             self._copy_all(path)
         except (OSError, RaylmError) as error:
             self._problem = str(error)
-            logger.warning(warning := f"{path.name} is not in {shown(self._address)} yet: {error}")
-            if events := read_events(self._root.parent):  # the driver logs them; Ray hides the logs of workers
-                EventsWriter(self._root.parent).write(events[-1]["phase"], warning=warning)
+            logger.warning("%s is not in %s yet: %s", path.name, shown(self._address), error)
 
     def close(self) -> None:
         """Called at the end of the run. Raises CheckpointError if the newest checkpoint could not be copied."""
@@ -124,6 +129,29 @@ def is_copy(path: Path, address: str) -> bool:
             return path in list_checkpoints(path.parent) and source.read() == (path / META_FILE).read_bytes()
     except FileNotFoundError:
         return False
+
+
+def read_mirrored_meta(address: str) -> CheckpointMeta:
+    """Reads checkpoint.json of a checkpoint in a mirror. Raises CheckpointError."""
+    try:
+        system, base = _resolve(address)
+        with system.open_input_stream(f"{base}/{META_FILE}") as source:
+            return parse_meta(source.read(), shown(address))
+    except FileNotFoundError:
+        raise CheckpointError(shown(address), "is not a complete checkpoint.", "Choose another one.") from None
+    except OSError as error:
+        raise CheckpointError(shown(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
+
+
+def is_stored(address: str) -> bool:
+    """Returns whether object storage has a file. Raises CheckpointError."""
+    from pyarrow import fs
+
+    try:
+        system, path = _resolve(address)
+        return bool(system.get_file_info(path).type == fs.FileType.File)
+    except OSError as error:
+        raise CheckpointError(shown(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
 
 
 def fetch(address: str, root: Path) -> Path:

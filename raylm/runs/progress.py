@@ -16,6 +16,7 @@ from typing import Any, TextIO
 
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, Tail
 from raylm.runs.run_dir import RunDir
+from raylm.runs.worker_log import WorkerLog
 from raylm.words import clock
 
 logger = logging.getLogger(__name__)
@@ -80,6 +81,7 @@ class _RunProgress:
     def __init__(self, run_dir: Path) -> None:
         self._events, self._metrics = (Tail(run_dir / name, from_start=False) for name in (EVENTS_FILE, METRICS_FILE))
         self._start = Tail(RunDir(run_dir).start / EVENTS_FILE, from_start=True)
+        self._worker_log = WorkerLog()
         self._started = time.monotonic()
         self._ended: float | None = None
         self._phase, self._num_steps, self._model = "starting", 0, ""
@@ -95,13 +97,14 @@ class _RunProgress:
         """Returns the progress in one line. Logs evaluation results as they arrive."""
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
         for event in [*self._start.read(), *self._events.read()]:
+            self._worker_log.show(event)
+            if "phase" not in event:
+                continue
             self._phase = event["phase"]
             self._num_steps = event.get("num_steps", self._num_steps)
             self._takes_steps = event.get("step", self._num_steps) < self._num_steps
             self._model = event.get("model") or ""
             self._ended = time.monotonic() if "model" in event else None  # the last event of a run
-            if "warning" in event:
-                logger.warning("%s", event["warning"])
             if "workers" in event:
                 self._shown = {"train/loss": event["step"], "eval/loss": event["step"] or -1}
         for line in metrics:

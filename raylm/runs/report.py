@@ -21,7 +21,7 @@ from raylm.runs.checkpoint import best_checkpoint, list_checkpoints, read_meta
 from raylm.runs.environment import read_hosts
 from raylm.runs.metrics import dataset_losses, read_events, read_metrics
 from raylm.runs.page import TEMPLATES, new_figure, write_page
-from raylm.runs.rows import loudest_rows, row_names, sudden_steps, trained_rows
+from raylm.runs.rows import loudest_rows, row_names, sort_by_loss, sudden_steps, trained_rows
 from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
 from raylm.words import clock
 
@@ -133,13 +133,13 @@ def _checkpoints(run: RunDir) -> list[dict[str, Any]]:
 
 def _conspicuous(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Returns the rows that have raised the loss most, and the steps that stand out with their worst rows."""
-    if not run.files.is_file():
-        return {}
     records = trained_rows(run)
+    if not len(records):
+        return {}
     loudest, steps = loudest_rows(records, 5), sudden_steps(metrics)
     for step in steps:
         rows = records[records["step"] == step["step"]]
-        step["rows"] = ", ".join(row_names(run, rows[np.argsort(-rows["loss"])][:3]["row"]))
+        step["rows"] = ", ".join(row_names(run, sort_by_loss(rows)[:3]["row"]))
     names = row_names(run, np.array([one.record["row"] for one in loudest], ROW))
     rows = [
         {

@@ -16,8 +16,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from raylm.config.load import dump_yaml
+from raylm.addresses import hide_secrets
+from raylm.config.load import to_yaml
 from raylm.config.tree import TrainConfig
 from raylm.data.remote import scheme_of, shown
 from raylm.errors import RunDirError
@@ -25,9 +27,11 @@ from raylm.files import write_whole
 from raylm.locks import lock_file
 from raylm.models.folder import model_files, user_cache
 from raylm.ray_session import inside_ray_job
+from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.checkpoint import checkpoint_folders
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
-from raylm.runs.mirror import check_unused, check_writable, join_address
+from raylm.runs.mirror import check_unused, check_writable, is_stored, join_address
+from raylm.runs.stopping import HOLD_FILE, STOP_FILE
 
 CONFIG_FILE = "config.yaml"
 MARKER = ".raylm-run"
@@ -69,8 +73,8 @@ class RunDir:
     """Folder of the exported LoRA adapter."""
     reference = _Path("reference")
     """Folder with log-probabilities of the reference model."""
-    files = _Path("files.json")
-    """Training files in the order of their numbers: path -> version."""
+    saved_step = _Path("saved_step.txt")
+    """File with the step of the last checkpoint that was written. It stays if the user deletes the checkpoints."""
     rows = _Path("rows")
     """Folder with the rows of each step and their losses (runs/rows.py)."""
     rounds = _Path("rounds")
@@ -106,12 +110,14 @@ _RESULTS = (*_MODEL_FOLDERS, *_CHECKPOINT_FOLDERS, METRICS_FILE)
 """Results of a run. A run without them took no step, so a new run may replace it without `run.overwrite`."""
 _NAMES = (
     *(value.name for value in vars(RunDir).values() if isinstance(value, _Path)),
+    ATTEMPTS_FILE,
     CONFIG_FILE,
     EVENTS_FILE,
     METRICS_FILE,
     "curves.png",
     "data-eval.json",
     "data.json",
+    "files.json",  # of earlier versions
     "hold",
     "hosts",
     "mlflow-artifacts",
@@ -250,6 +256,18 @@ def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
                 )
 
 
+def find_lasting_result(run: RunDir) -> str | None:
+    """Describes a result that shows that a run has had a checkpoint, such as its exported model. None if it has
+    none."""
+    results = {"export/config.json": "an exported model", "adapter/adapter_config.json": "an exported adapter"}
+    if run.address:  # the folder of a node can be that of an older run
+        results[METRICS_FILE] = "metrics"  # which are copied at the end
+        return next((text for name, text in results.items() if is_stored(join_address(run.address, name))), None)
+    if run.saved_step.is_file():
+        results[run.saved_step.name] = f"trained at least up to step {run.saved_step.read_text()}"
+    return next((text for name, text in results.items() if (run.path / name).is_file()), None)
+
+
 @contextmanager
 def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir]:
     """Creates or reopens the run directory and locks it until the block ends. An earlier run stays as it is.
@@ -266,6 +284,9 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
             check_writable(config.checkpoint.mirror)
             if not config.training.resume:
                 check_unused(config.checkpoint.mirror)
+        if run.address and not (config.training.resume or config.run.overwrite) and find_lasting_result(run):
+            remedy = "Choose another run.dir, or replace it with run.overwrite=true."
+            raise RunDirError(shown(run.address), "contains another run.", remedy)
         _delete([run.start, *run.ranks.glob("session-*")])
         run.start.mkdir()
         run.ranks.mkdir(exist_ok=True)
@@ -274,14 +295,23 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
 
 
 def begin_run(config: TrainConfig, run: RunDir) -> None:
-    """Deletes the earlier run, unless this one resumes it, and writes config.yaml. Called after all checks."""
+    """Deletes the earlier run, unless this one resumes it, and requests to stop it. Writes config.yaml. Called after
+    all checks."""
     if not config.training.resume:
         delete_run(run.path, keep=("ranks", run.start.name))
-    for file in (run.failure, run.stopped, run.stuck):
+    for file in (run.failure, run.stopped, run.stuck, run.path / STOP_FILE, run.path / HOLD_FILE):
         file.unlink(missing_ok=True)
     for file in run.start.iterdir():
         with (run.path / file.name).open("ab" if file.name == EVENTS_FILE else "wb") as target:
             target.write(file.read_bytes())
     _delete([run.start])
-    section = config.run.model_copy(update={"overwrite": False})  # else training with config.yaml would delete the run
-    write_whole(run.path / CONFIG_FILE, dump_yaml(config.model_copy(update={"run": section})))
+    write_whole(run.path / CONFIG_FILE, to_yaml(lasting_settings(config)))
+
+
+def lasting_settings(config: TrainConfig) -> dict[str, Any]:
+    """Returns the settings that a run stores: without secrets, and without the switches of a single command. With
+    these, training with the run's config.yaml would replace its results."""
+    settings: dict[str, Any] = hide_secrets(config.model_dump(mode="json"))
+    settings["run"]["overwrite"] = False
+    settings["training"]["resume"] = None
+    return settings

@@ -76,10 +76,7 @@ def on_first_signal(act: Callable[[], None]) -> Iterator[None]:
 
 @contextmanager
 def stop_on_signals(run_dir: Path) -> Iterator[None]:
-    """Within the block, the first SIGTERM or ctrl-c asks the run to stop after the current step, with a checkpoint.
-    Requests from a previous session are deleted."""
-    (run_dir / STOP_FILE).unlink(missing_ok=True)
-    hold(run_dir, None)
+    """Within the block, the first SIGTERM or ctrl-c asks the run to stop after the current step, with a checkpoint."""
 
     def stop() -> None:
         (run_dir / STOP_FILE).touch()

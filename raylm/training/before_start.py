@@ -1,141 +1,32 @@
-"""Checks a run before it starts, and makes its paths absolute.
+"""Checks a run before it starts.
 
-`check_run` makes all checks that need neither Ray nor weights. It starts with `check_settings`, which imports no heavy
+`check_run` makes all checks that need neither Ray nor weights. It starts with `resolve`, which imports no heavy
 package, so most errors are raised within a second. `check_processor` runs after Ray has assigned CPUs or GPUs.
 """
 
-import os
-import re
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from raylm.config.data import SourceSection
-from raylm.config.deepspeed import deepspeed_config, read_deepspeed_json
-from raylm.config.training import CheckpointSection
+from raylm.config.deepspeed import deepspeed_config
 from raylm.config.tree import TrainConfig
-from raylm.data.recorded import for_objective
-from raylm.data.remote import scheme_of
-from raylm.data.rows import check_first_rows
-from raylm.data.sources import SourceFile, list_files
 from raylm.errors import ConfigError, DataError, ModelError, nearest
-from raylm.models.adapter_files import adopt_settings
-from raylm.models.folder import as_folder, downloaded_commit, exported_model, locate
-from raylm.optim.checks import check_optimizer_use
-from raylm.runs.checkpoint import read_meta
-from raylm.runs.metrics import metrics_of
-from raylm.runs.mirror import join_address
-from raylm.runs.run_dir import check_run_dir, locate_run_dir, storage_address
-from raylm.runs.sinks.follow import check_sinks
-from raylm.training.callbacks.load import load_callback
-from raylm.training.user_code import load_function
-
-if TYPE_CHECKING:
-    from raylm.data.store import TokenizerSource
+from raylm.ray_session import check_address
+from raylm.runs.run_dir import check_run_dir
+from raylm.training.resolve import ResolvedRun, resolve
 
 
-def check_run(config: TrainConfig) -> "tuple[TrainConfig, TokenizerSource]":
-    """Makes all checks that need neither Ray nor weights. Returns the configuration with absolute paths and the commit
-    of a hub model, and the source of the tokenizer for the workers. Raises RaylmError."""
-    config = with_absolute_paths(config)
-    check_run_dir(config)
-    source, model = check_before_start(config), config.model
-    model = model.model_copy(update={"revision": downloaded_commit(model.path, model.revision)})
-    return config.model_copy(update={"model": model}), source
+def check_run(config: TrainConfig) -> ResolvedRun:
+    """Resolves a configuration, and makes all checks that need neither Ray nor weights. Raises RaylmError."""
+    check_address(config.cluster.address)
+    resolved = resolve(config)
+    check_run_dir(resolved.config)
+    check_before_start(resolved)
+    return resolved
 
 
-def with_absolute_paths(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration for workers on any node: `with_absolute_inputs`, and the locations of the run directory
-    and of its checkpoints in object storage. Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
-    address = storage_address(config)
-    sections: dict[str, Any] = {"run": config.run.model_copy(update={"dir": str(locate_run_dir(config))})}
-    if address:
-        sections["checkpoint"] = config.checkpoint.model_copy(update={"mirror": join_address(address, "checkpoints")})
-    return with_absolute_inputs(config).model_copy(update=sections)
-
-
-def with_absolute_inputs(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with absolute paths of the files that a run reads, the content of the DeepSpeed JSON
-    file, and the LoRA settings of `lora.adapter`. For callers that do not use the run directory."""
-    data = config.data
-    rows = config.objective.row.rows
-    sources = [tuple(for_objective(_at_absolute_path(one), rows) for one in some) for some in (data.train, data.eval)]
-    changes: dict[str, dict[str, Any]] = {
-        "data": {
-            "train": sources[0],
-            "eval": sources[1],
-            "template": _absolute_yaml(data.template),
-        },
-        "model": {"path": _absolute(config.model.path)},
-        "training": {"callbacks": tuple(map(_absolute, config.training.callbacks))},
-        "objective": {
-            "function": _absolute(config.objective.function),
-            "teacher": (teacher := config.objective.teacher) and _absolute(exported_model(teacher)),
-        },
-    }
-    if (zero := config.deepspeed) is not None and isinstance(zero.config, str):
-        changes["deepspeed"] = {"config": read_deepspeed_json(zero.config)}
-    if (rollout := config.rollout) is not None:
-        rewards = tuple(one.model_copy(update={"path": _absolute(one.path)}) for one in rollout.rewards)
-        given = rollout.environment
-        environment = tuple(map(_absolute, given)) if isinstance(given, tuple) else _absolute(given)
-        others = {key: _absolute(getattr(rollout, key)) for key in ("replay", "agent")}
-        changes["rollout"] = {"rewards": rewards, "environment": environment, **others}
-    if (tasks := config.evaluation) is not None:
-        names = tuple(map(_absolute_yaml, tasks.tasks))
-        changes["evaluation"] = {"tasks": names, "task_data": _absolute(tasks.task_data)}
-    sections = {name: getattr(config, name).model_copy(update=update) for name, update in changes.items()}
-    lora = adopt_settings(config.lora) if config.lora and config.lora.adapter else config.lora
-    return config.model_copy(update={**sections, "lora": lora})
-
-
-def _absolute(path: str | None) -> str | None:
-    """Makes the path of an existing file or folder absolute, also in `file.py:Name`."""
-    file, mark, name = (path or "").partition(".py:")
-    local = Path(f"{file}.py" if mark else file).expanduser()
-    return f"{local.resolve()}{mark[3:]}{name}" if path and local.exists() else path
-
-
-def _absolute_yaml(setting: str) -> str:
-    return str(Path(setting).expanduser().resolve()) if setting.endswith((".yaml", ".yml")) else setting
-
-
-def _at_absolute_path(source: SourceSection) -> SourceSection:
-    """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
-    path, local = source.path, Path(source.path).expanduser()
-    is_local = not scheme_of(path) and (local.exists() or any(sign in path for sign in "*?["))
-    template = source.template and _absolute_yaml(source.template)
-    return source.model_copy(update={"path": os.path.abspath(local) if is_local else path, "template": template})
-
-
-def check_settings(config: TrainConfig) -> list[list[SourceFile]]:
-    """Checks settings, files and the first rows of the data. Returns the files of `data.train` and of `data.eval`."""
-    check_sinks(config.metrics)
-    metric, known = config.checkpoint.metric, metrics_of(config)
-    is_default = metric == CheckpointSection().metric
-    if not is_default and metric not in known and not (config.evaluation and re.fullmatch("eval/.+/accuracy", metric)):
-        raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", nearest(metric, known))
-    for name in config.callbacks:
-        load_callback(name).check(config)
-    if config.objective.function:
-        load_function(config.objective.function, "objective.function")
-    resume = config.training.resume
-    if resume not in (None, "auto") and not scheme_of(str(resume)):
-        read_meta(Path(str(resume)).expanduser().resolve())
-    files = [list_files(config.data.train, "data.train"), list_files(config.data.eval, "data.eval")]
-    check_optimizer_use(config)
-    locate(config.model.path)
-    for dataset_files in files if not config.objective.is_online else []:
-        check_first_rows(dataset_files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
-    return files
-
-
-def check_before_start(config: TrainConfig) -> "TokenizerSource":
-    """Makes the checks of `check_run` except that of the run directory, which a sweep has already locked.
-
-    config: with absolute paths. Returns the source of the tokenizer for the workers.
-    """
-    files = check_settings(config)
-    from raylm.data.store import TokenizerSource, row_tokenizer
+def check_before_start(resolved: ResolvedRun) -> None:
+    """Makes the checks of `check_run` that need the configuration and the tokenizer of the model."""
+    config = resolved.config
+    from raylm.data.store import row_tokenizer
     from raylm.data.templates.table import chat_template
     from raylm.models.export import check_files
     from raylm.models.generation import check_generation_config
@@ -162,9 +53,7 @@ def check_before_start(config: TrainConfig) -> "TokenizerSource":
         from raylm.training.rollouts.rewards import check_rewards
 
         check_rewards(config.rollout)
-    source = TokenizerSource(
-        as_folder(section.path, section.revision), section.path, section.revision, section.trust_remote_code
-    )
+    source = resolved.tokenizer
     tokenizer = source.load()
     if config.rollout and config.rollout.environment:
         from raylm.training.rollouts.endpoint import template_and_parser
@@ -176,7 +65,7 @@ def check_before_start(config: TrainConfig) -> "TokenizerSource":
             raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
     if config.objective.teacher:
         check_teacher(config.objective.teacher, tokenizer)
-    for dataset_files in files:
+    for dataset_files in (resolved.train_files, resolved.eval_files):
         row_tokenizer(dataset_files, config.data, source, tokenizer)
     if config.data.template_kwargs:
         template = chat_template(config.data.template, tokenizer, section.path)
@@ -188,7 +77,6 @@ def check_before_start(config: TrainConfig) -> "TokenizerSource":
     _check_tokens(config, tokenizer, model_config.get_text_config().vocab_size)
     if config.export.enabled:
         check_files(section.path, model_config.save_pretrained, tokenizer.save_pretrained)
-    return source
 
 
 def _check_tokens(config: TrainConfig, tokenizer: Any, num_rows: int) -> None:

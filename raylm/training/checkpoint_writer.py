@@ -59,10 +59,12 @@ class CheckpointWriter:
         keep_best: bool = False,
         mirror: Mirror | None = None,
         send: Callable[[Path], None] | None = None,
+        step_file: Path | None = None,
     ) -> None:
         """token: a new random text, the same on all ranks. durable: whether checkpoints must survive this process, and
         have digests. keep_last: number of checkpoints to keep, None for all. send: moves a file to the node of rank 0,
-        if this rank does not share a folder with it."""
+        if this rank does not share a folder with it. step_file: gets the step of each complete checkpoint."""
+        self._step_file = step_file
         self._send, self._durable = send, durable
         self._root, self._rank, self._world_size, self._token = root, rank, world_size, token
         self._asynchronous, self._keep_last, self._keep_best = asynchronous, keep_last, keep_best
@@ -111,6 +113,8 @@ class CheckpointWriter:
             self._write_own(scratch, tensors, shapes)
             if self._rank == 0:
                 self._complete(scratch, target, meta)
+                if self._step_file is not None:
+                    write_whole(self._step_file, str(meta.step))
                 if self._keep_last is not None:
                     prune(self._root, keep_last=self._keep_last, keep_best=self._keep_best)
                 if self._mirror is not None:

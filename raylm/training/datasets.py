@@ -18,16 +18,17 @@ from raylm.data.pack import EpochPlan, Weights, plan_epoch
 from raylm.data.plan import RunPlan, plan_run
 from raylm.data.remote import shown
 from raylm.data.report import DataReport
-from raylm.data.sources import list_files
+from raylm.data.sources import SourceFile
 from raylm.data.split import evaluation_sequences, write_held_out
 from raylm.errors import DataError
 from raylm.files import write_whole
-from raylm.models.folder import adapter_digest, model_content
+from raylm.models.folder import model_content
 from raylm.runs.run_dir import RunDir
+from raylm.training.identity import reference_adapter
+from raylm.training.resolve import ResolvedRun
 from raylm.words import counted
 
 if TYPE_CHECKING:
-    from raylm.data.store import TokenizerSource
     from raylm.data.survey import Survey
     from raylm.data.table import TokenTable
     from raylm.data.windows import WindowedData
@@ -57,15 +58,16 @@ class PreparedData:
     prompts: "TokenTable | None" = None
 
 
-def prepare_data(config: TrainConfig, source: "TokenizerSource", folder: Path) -> PreparedData:
+def prepare_data(resolved: ResolvedRun, folder: Path) -> PreparedData:
     """Tokenizes the datasets of a run, or reads them from the cache. Writes the rejected rows to `folder`.
 
     Ray must be connected. Raises DataError.
     """
+    config = resolved.config
     section = config.data
     if section.window_tokens:
-        return _prepare_windows(config, source, folder)
-    store, report = _tokenize(config, "data.train", source, folder / "rejected.jsonl")
+        return _prepare_windows(resolved, folder)
+    store, report = _tokenize(resolved, "data.train", folder / "rejected.jsonl")
     if section.eval_share:
         chosen = evaluation_sequences(store, section.eval_share, seed=config.run.seed)
         if chosen.all():
@@ -77,21 +79,21 @@ def prepare_data(config: TrainConfig, source: "TokenizerSource", folder: Path) -
         sets = np.zeros(int(chosen.sum()), np.int32)
         data = PreparedData(store.take(~chosen), replace(report, for_evaluation=num_rows))
         return _with_evaluation(config, data, store.take(chosen), sets)
-    return _read_evaluation(config, source, folder, PreparedData(store, report))
+    return _read_evaluation(resolved, folder, PreparedData(store, report))
 
 
-def _tokenize(
-    config: TrainConfig, where: str, source: "TokenizerSource", rejected: Path
-) -> "tuple[TokenTable, DataReport]":
+def _tokenize(resolved: ResolvedRun, where: str, rejected: Path) -> "tuple[TokenTable, DataReport]":
     """Tokenizes the datasets of a setting, and checks the result. rejected: file for the rejected rows."""
+    config = resolved.config
     section = config.data
     sources = section.train if where == "data.train" else section.eval
+    files = resolved.train_files if where == "data.train" else resolved.eval_files
     if config.objective.is_online:
-        table, report = _read_prompts(config, sources, source)
+        table, report = _read_prompts(resolved, sources, files)
     else:
         from raylm.data.store import tokenize_files
 
-        table, report = tokenize_files(sources, section, source, seed=config.run.seed)
+        table, report = tokenize_files(sources, section, resolved.tokenizer, seed=config.run.seed, files=files)
     report.write_rejected(rejected)
     report.check(where, on_bad_row=section.on_bad_row, max_bad_share=section.max_bad_share)
     report.check_kind(where, config.objective)
@@ -100,22 +102,25 @@ def _tokenize(
 
 
 def _read_prompts(
-    config: TrainConfig, sources: Sequence[SourceSection], source: "TokenizerSource"
+    resolved: ResolvedRun, sources: Sequence[SourceSection], files: Sequence[SourceFile]
 ) -> "tuple[TokenTable, DataReport]":
     """Reads the rows of datasets as prompts. Raises ConfigError if they lack an argument of a reward function."""
     from raylm.data.online_prompts import read_prompts
     from raylm.training.rollouts.rewards import check_arguments
     from raylm.training.rollouts.rounds import read_prompts_at
 
+    config = resolved.config
     assert config.rollout is not None
     limit = config.data.max_seq_len - config.rollout.max_tokens
-    table, report = read_prompts(sources, config.data, source, max_tokens=limit, seed=config.run.seed)
+    table, report = read_prompts(
+        sources, config.data, resolved.tokenizer, max_tokens=limit, seed=config.run.seed, files=files
+    )
     if len(table.lengths):
         check_arguments(config.rollout, read_prompts_at(table, [0])[0].row)
     return table, report
 
 
-def _prepare_windows(config: TrainConfig, source: "TokenizerSource", folder: Path) -> PreparedData:
+def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
     """Checks the first rows of each file, and estimates the proportions of the datasets. The run reads all rows in
     windows, until `training.max_steps`."""
     import ray
@@ -123,7 +128,10 @@ def _prepare_windows(config: TrainConfig, source: "TokenizerSource", folder: Pat
     from raylm.data.survey import survey
     from raylm.data.windows import WindowedData
 
-    section, training = config.data, config.training
+    config = resolved.config
+    source = resolved.tokenizer
+    section = config.data
+    training = config.training
     # Without the cache, because a resumed run needs the same estimate, and the cache can have changed.
     without_cache = section.model_copy(update={"cache": False})
     sample = survey(section.train, without_cache, source, seed=config.run.seed, where="data.train")
@@ -134,7 +142,7 @@ def _prepare_windows(config: TrainConfig, source: "TokenizerSource", folder: Pat
     about = f"about {counted(steps_per_epoch[0], 'step')}" if is_known else "an unknown number of steps"
     logger.info("data.train: an epoch has %s, the run has %s", about, f"{training.max_steps:,}")
     windows = WindowedData(
-        files=list_files(section.train),
+        files=list(resolved.train_files),
         section=section,
         objective=config.objective,
         source=source,
@@ -147,15 +155,16 @@ def _prepare_windows(config: TrainConfig, source: "TokenizerSource", folder: Pat
         steps_per_epoch=steps_per_epoch if is_known else (training.max_steps,),
         node=ray.get_runtime_context().get_node_id(),
     )
-    return _read_evaluation(config, source, folder, PreparedData(sample.table, sample.report, windows=windows))
+    return _read_evaluation(resolved, folder, PreparedData(sample.table, sample.report, windows=windows))
 
 
-def _read_evaluation(config: TrainConfig, source: "TokenizerSource", folder: Path, data: PreparedData) -> PreparedData:
+def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) -> PreparedData:
     """Adds the rows of `data.eval`. Warns of those that are also training rows."""
-    section, training = config.data, data.store
-    if not section.eval:
+    config = resolved.config
+    training = data.store
+    if not resolved.eval_files:
         return data
-    eval_store, eval_report = _tokenize(config, "data.eval", source, folder / "rejected-eval.jsonl")
+    eval_store, eval_report = _tokenize(resolved, "data.eval", folder / "rejected-eval.jsonl")
     write_whole(folder / "data-eval.json", json.dumps(eval_report.summary(), indent=1))
     # A labeled answer is stored with the answer of another row, so its copies differ.
     ours, known = (t.digests if config.objective.row.rows == ANSWERS else t.prompts for t in (eval_store, training))
@@ -163,7 +172,7 @@ def _read_evaluation(config: TrainConfig, source: "TokenizerSource", folder: Pat
         found = f"{copies} of {len(ours)} {'sequences' if ours is eval_store.digests else 'prompts'}"
         logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", found)
     if config.rollout and not config.objective.is_online:
-        prompts, report = _read_prompts(config, section.eval, source)
+        prompts, report = _read_prompts(resolved, config.data.eval, resolved.eval_files)
         if not len(prompts.lengths):
             raise DataError("data.eval", f"no row can be answered: {report.describe()}", "Remove the section rollout.")
         data = replace(data, prompts=prompts)
@@ -183,12 +192,6 @@ def reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
     key = "reference-" + hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:40]
     root = cache_root(config.data.cache, num_nodes=sum(node["Alive"] for node in ray.nodes()))
     return Cache(str(run.reference), key), *([Cache(root, key)] if root else [])
-
-
-def reference_adapter(config: TrainConfig) -> str | None:
-    """Returns a digest of `lora.adapter` if it is part of the reference model, else None."""
-    adapter = config.lora_or_default.adapter if config.method.adapter else None
-    return adapter_digest(Path(adapter)) if adapter and config.objective.row.needs_reference else None
 
 
 def _with_evaluation(config: TrainConfig, data: PreparedData, table: "TokenTable", sets: np.ndarray) -> PreparedData:

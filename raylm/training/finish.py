@@ -23,11 +23,11 @@ from raylm.models.load import load_for_sharding
 from raylm.models.probe import Probe, log_probs_in_folder, log_probs_of, make_prompts
 from raylm.models.shards import merged_tensors, unique_tensors
 from raylm.runs.card import write_card
-from raylm.runs.checkpoint import find_checkpoint, newest_checkpoint, open_state, read_meta
+from raylm.runs.checkpoint import CheckpointMeta, find_checkpoint, newest_checkpoint, open_state, read_meta
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.training.callbacks.averages import averaged_weights, restore_averages, trained_weight
-from raylm.training.identity import check_settings
+from raylm.training.identity import check_checkpoint
 from raylm.training.job import WorkerJob
 from raylm.training.module import LossModule
 from raylm.training.prepare import prepare_model
@@ -70,7 +70,7 @@ def export_run(run_dir: Path, step: int | str | None = None) -> ExportResult:
     checkpoint = find_checkpoint(run.checkpoints, "last" if step is None else step)
     if step is None:
         checkpoint = _best_if_asked(config, run, checkpoint)
-    check_settings(checkpoint, config)
+    check_checkpoint(checkpoint, config)
     return export_checkpoint(config, run, checkpoint)
 
 
@@ -80,11 +80,10 @@ def export_at_end(job: WorkerJob, strategy: Strategy) -> ExportResult:
     newest = newest_checkpoint(job.run.checkpoints) or job.start_from
     assert newest is not None, "a run ends with a checkpoint"
     checkpoint = _best_if_asked(job.config, job.run, newest)
-    step = read_meta(checkpoint).step
     if checkpoint != newest or not strategy.has_full_weights or job.config.method.merges:
         return export_checkpoint(job.config, job.run, checkpoint)
     with averaged_weights(strategy, job.config):
-        return export(job.config, job.run, strategy.module.model, step=step)
+        return export(job.config, job.run, strategy.module.model, read_meta(checkpoint))
 
 
 def _best_if_asked(config: TrainConfig, run: RunDir, last: Path) -> Path:
@@ -119,17 +118,20 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: Path) -> Exp
     trainable = LossModule(model).trainable()
     if not config.method.merges:
         check_weights({name: parameter.shape for name, parameter in trainable}, state)
-        return export(config, run, model, step=meta.step, state=state)
+        return export(config, run, model, meta, state=state)
     for _, parameter in trainable:
         parameter.data = parameter.data.float()  # modules_to_save has the data type of the base
     restore_weights(trainable, state)
     restore_averages(trainable, state, config)
-    return export(config, run, model, step=meta.step)
+    return export(config, run, model, meta)
 
 
-def export(config: TrainConfig, run: RunDir, model: Any, *, step: int, state: State | None = None) -> ExportResult:
-    """Writes a model, and its adapter if the method has one. step: the step of its weights. state: checkpoint with
+def export(
+    config: TrainConfig, run: RunDir, model: Any, meta: CheckpointMeta, *, state: State | None = None
+) -> ExportResult:
+    """Writes a model, and its adapter if the method has one. meta: describes its weights. state: checkpoint with
     weights that replace those of the model."""
+    step = meta.step
     causal = base_of(model)
     weights = merged_tensors(model) if config.method.merges else _trained(causal, state or {}, config)
     is_scorer = config.objective.row.scores  # rounding to bf16 would change scores noticeably
@@ -137,17 +139,17 @@ def export(config: TrainConfig, run: RunDir, model: Any, *, step: int, state: St
     tokenizer, end_tokens = tokenizer_and_end(config)
     if getattr(causal.config, "quantization_config", None):
         export_adapter(model, tokenizer, run.adapter)
-        write_card(config, run, run.adapter, step=step)
+        write_card(config, run, run.adapter, meta)
         return ExportResult(step, None, str(run.adapter))
     try:
         if config.method.adapter:
             export_adapter(model, tokenizer, run.adapter)
-            write_card(config, run, run.adapter, step=step)
+            write_card(config, run, run.adapter, meta)
     finally:  # the merged model is written even if the adapter cannot be written
         stored_as = storage_dtype(dtype, config.model)
         export_model(causal, tokenizer, run.export, dtype=stored_as, end_tokens=end_tokens, weights=weights)
         write_whole(run.exported_step, str(step))
-    write_card(config, run, run.export, step=step)
+    write_card(config, run, run.export, meta)
     if not is_scorer:
         try:
             _write_probes(config, run, model, tokenizer, step)

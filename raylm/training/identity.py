@@ -1,10 +1,12 @@
 """The identity of a run: the settings and the data that determine its steps.
 
-Each checkpoint contains it, so that a run resumes only with the same one (`check_identity` in runs/checkpoint.py).
+Each attempt and each checkpoint contains it, so that a run resumes only with the same one (`check_identity` in
+runs/checkpoint.py).
 """
 
 import hashlib
-from datetime import UTC, date, datetime
+from collections.abc import Mapping
+from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +14,9 @@ from raylm.addresses import hide_secrets
 from raylm.config.objective import ANSWERS
 from raylm.config.tree import TrainConfig
 from raylm.data.recorded import is_recorded, time_text
-from raylm.models.folder import model_content
-from raylm.runs.checkpoint import CONTENT, ROWS, TOKENS, check_identity, read_meta, sha256_of
-from raylm.training.datasets import PreparedData, reference_adapter
+from raylm.data.table import TokenTable
+from raylm.models.folder import adapter_digest, model_content
+from raylm.runs.checkpoint import CONTENT, ROWS, SESSION, TOKENS, check_identity, read_meta, sha256_of
 
 _DATE = "data.date (in templates)"
 """Checkpoints of version 0.1.0 have no date."""
@@ -29,13 +31,13 @@ _SETTINGS: Any = {
 }
 
 
-def identity_of(config: TrainConfig, data: PreparedData) -> dict[str, Any]:
+def identity_of(config: TrainConfig, table: TokenTable, *, loss_tokens: int) -> dict[str, Any]:
     """Returns the settings and the digest of the data that determine the results of steps. A resumed run may change
-    only those in MAY_CHANGE (runs/checkpoint.py)."""
-    rows = hashlib.sha256(data.store.lengths.tobytes() + str(data.report.loss_tokens).encode())
+    only those in MAY_CHANGE (runs/checkpoint.py). table: the training rows. loss_tokens: number of their labels."""
+    rows = hashlib.sha256(table.lengths.tobytes() + str(loss_tokens).encode())
     if config.objective.row.rows != ANSWERS:  # pairs with swapped sides have the same lengths
-        rows.update(data.store.digests.tobytes())
-    tokens = hashlib.sha256(data.store.digests.tobytes())
+        rows.update(table.digests.tobytes())
+    tokens = hashlib.sha256(table.digests.tobytes())
     return {**settings_identity(config), ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}
 
 
@@ -53,6 +55,7 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
     return {
         **hide_secrets(config.model_dump(mode="json", include=_SETTINGS)),
         CONTENT: model_content(config.model.path, config.model.revision, with_weights=needs_base),
+        **({} if config.data.train else {SESSION: True}),
         _DATE: config.data.date.isoformat(),
         **({_UNTIL: max(until)} if until else {}),
         "data.template (its content)": [sha256_of(file) for file in files],
@@ -67,11 +70,17 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
     }
 
 
-def keep_time(checkpoint: Path | None, config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with the date of a checkpoint and the time until which recorded answers are used,
-    unless the user has set them. checkpoint: None for a new run, which uses the answers until now."""
-    known = read_meta(checkpoint).identity if checkpoint else {}
-    until = datetime.fromisoformat(known[_UNTIL]) if _UNTIL in known else datetime.now(UTC)
+def reference_adapter(config: TrainConfig) -> str | None:
+    """Returns a digest of `lora.adapter` if it is part of the reference model, else None."""
+    adapter = config.lora_or_default.adapter if config.method.adapter else None
+    return adapter_digest(Path(adapter)) if adapter and config.objective.row.needs_reference else None
+
+
+def keep_time(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -> TrainConfig:
+    """Returns the configuration with the date of the run's first start, and the time until which recorded answers are
+    used, unless the user has set them. known: identity of the run; empty for a new one, which uses those until
+    `now`."""
+    until = datetime.fromisoformat(known[_UNTIL]) if _UNTIL in known else now
     changes: dict[str, Any] = {}
     for name in ("train", "eval"):
         sources = getattr(config.data, name)
@@ -84,7 +93,6 @@ def keep_time(checkpoint: Path | None, config: TrainConfig) -> TrainConfig:
     return config.model_copy(update={"data": config.data.model_copy(update=changes)})
 
 
-def check_settings(checkpoint: Path, config: TrainConfig) -> None:
+def check_checkpoint(checkpoint: Path, config: TrainConfig) -> None:
     """Raises CheckpointError if a checkpoint was made with other settings or another base model."""
-    meta = read_meta(checkpoint)
-    check_identity(checkpoint, meta, {**meta.identity, **settings_identity(config)})
+    check_identity(checkpoint, read_meta(checkpoint), settings_identity(config))

@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.tree import TrainConfig
+from raylm.runs.attempts import Attempt
+from raylm.runs.checkpoint import read_meta
 from raylm.runs.run_dir import RunDir
 
 if TYPE_CHECKING:
@@ -14,6 +16,15 @@ if TYPE_CHECKING:
     from raylm.data.cache import Cache
     from raylm.training.batch import Batch
     from raylm.training.rollouts.rounds import RoundMaker
+    from raylm.training.user_code import Pickled
+
+
+@dataclass(frozen=True, slots=True)
+class ReplaySpan:
+    """Steps that `raylm replay` repeats, without evaluations and export. saves: whether a checkpoint follows them."""
+
+    last_step: int
+    saves: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,10 +39,29 @@ class WorkerJob:
     start_from: Path | None
     deadline: float | None = None
     """Unix time at which the run stops."""
-    callbacks: tuple[Any, ...] = ()
+    callbacks: "tuple[Pickled, ...]" = ()
     """Callbacks from the arguments of `raylm.train`."""
     reference_caches: "tuple[Cache, ...]" = ()
     """Caches of reference log-probabilities."""
+    attempts: tuple[Attempt, ...] = ()
+    """The attempts that have made `start_from`, and then this one."""
+    session_steps: int = 0
+    """Steps that sessions have taken before. They count in `num_steps`, but not in the data and in the schedule."""
+    replay: ReplaySpan | None = None
+
+    @property
+    def attempt_number(self) -> int:
+        """Number of this attempt."""
+        return self.attempts[-1].number if self.attempts else 0
+
+    @property
+    def num_planned_steps(self) -> int:
+        """Number of steps of the data and of the schedule."""
+        return self.num_steps - self.session_steps
+
+    def count_planned_steps(self, checkpoint: Path | None) -> int:
+        """Returns the number of steps of the data that a checkpoint has taken."""
+        return read_meta(checkpoint).step - self.session_steps if checkpoint else 0
 
 
 @dataclass(frozen=True, slots=True)

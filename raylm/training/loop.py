@@ -21,6 +21,8 @@ from raylm.training.scaling import LossScaler
 from raylm.training.sequence_parallel import split_rows
 from raylm.training.strategies.base import Strategy
 
+_LOWER_RATE = "Lower optimizer.learning_rate and continue with training.resume=auto."
+
 
 def run_loop(
     run: Run,
@@ -41,6 +43,7 @@ def run_loop(
             started_callbacks.callback(_call, callback.close, run)
         base_rates = [group["lr"] for group in strategy.optimizer.param_groups]
         strategy.module.train()
+        first_step = run.step
         while not run.is_over:
             started = time.perf_counter()
             run.beat(f"waits for the data of step {run.step + 1}")
@@ -48,7 +51,7 @@ def run_loop(
             data_seconds = time.perf_counter() - started
             for callback in callbacks:
                 _call(callback.before_step, run)
-            factor = learning_rate_factor(config.schedule, run.step, run.job.num_steps)
+            factor = learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
             for group, rate in zip(strategy.optimizer.param_groups, base_rates, strict=True):
                 group["lr"] = rate * factor
             # Dropout depends only on (seed, step, rank), so checkpoints need no generator state.
@@ -62,6 +65,7 @@ def run_loop(
                 beat=run.beat,
                 scaler=run.scaler,
                 record=run.record,
+                remedy=_describe_remedy(run) if run.step == first_step else _LOWER_RATE,
             )
             run.step, run.metrics = run.step + 1, {}
             seconds, rate = time.perf_counter() - started, strategy.optimizer.param_groups[0]["lr"]
@@ -74,6 +78,16 @@ def run_loop(
             if _agree_to_save(run):
                 for callback in callbacks:
                     _call(callback.save, run)
+
+
+def _describe_remedy(run: Run) -> str:
+    """Returns what to do if the first step of a start is not finite. No learning rate has had an effect on it."""
+    if run.job.start_from is None:
+        return "The base model gives these values: try training.precision=fp32, with training.resume=auto."
+    return (
+        f"{run.job.start_from} already has these weights. Lower optimizer.learning_rate, and delete this folder "
+        "to use an older one, or start again with run.overwrite=true training.resume=null."
+    )
 
 
 def _call(method: Callable[..., None], *arguments: Any) -> None:
@@ -109,6 +123,7 @@ def train_step(
     beat: Callable[[str], None] = lambda doing: None,
     scaler: LossScaler | None = None,
     record: Callable[[int, np.ndarray, Sequence[float]], None] = lambda step, rows, losses: None,
+    remedy: str = _LOWER_RATE,
 ) -> tuple[list[float], float, int, int]:
     """Takes one optimizer step on one global batch.
 
@@ -116,7 +131,7 @@ def train_step(
     labels of all ranks. Every label or pair has the same weight, however packing, accumulation and ranks split the
     batch. Raises TrainingError if the loss or the gradient is not finite; the weights are then not updated. With a
     scaler, a gradient that is not finite only skips the update. record: called with the step, and the rows of this rank
-    and their losses (objectives.py).
+    and their losses (objectives.py). remedy: for the error.
     """
     objective = strategy.module.objective
     counts = [(batch.num_tokens, batch.loss_tokens, objective.count(batch)) for batch in micro_batches]
@@ -144,7 +159,7 @@ def train_step(
         raise TrainingError(
             f"step {step}",
             f"the loss is {means[0]} and the gradient norm {grad_norm}; the weights were not updated.",
-            "Lower optimizer.learning_rate and set training.resume=auto, or check the data for damaged rows.",
+            f"{remedy} `raylm explain RUN` shows damaged rows, which need a new run.",
         )
     if grad_norm > max_grad_norm:
         strategy.clip_gradients(max_grad_norm, norm)

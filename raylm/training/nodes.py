@@ -17,6 +17,7 @@ from raylm.errors import ClusterError, RaylmError, first_line
 from raylm.ray_session import call_on_nodes, other_nodes
 from raylm.runs.mirror import check_writable
 from raylm.runs.run_dir import RunDir
+from raylm.training.code_digests import list_code_files
 from raylm.words import counted, join_names
 
 logger = logging.getLogger(__name__)
@@ -126,8 +127,10 @@ def inputs_of_workers(config: TrainConfig) -> list[str]:
 
     sources = [source.path for source in (*config.data.train, *config.data.eval)]
     sources = [path for path in sources if not os.path.isfile(path) or os.path.getsize(path) > SMALL_BYTES]
-    callbacks = [name.rpartition(":")[0] for name in config.training.callbacks]
-    names = [config.model.path, config.lora_or_default.adapter, config.training.resume, *sources, *callbacks]
+    rewards = [source.path for source in config.rollout.rewards] if config.rollout else []
+    rounds = config.rollout.replay if config.rollout else None
+    models = [config.model.path, config.lora_or_default.adapter, config.objective.teacher, *rewards]
+    names = [*models, config.training.resume, rounds, *sources, *map(str, list_code_files(config))]
     paths = [os.path.abspath(os.path.expanduser(name)) for name in names if name]
     return [path for path in paths if os.path.exists(path)]  # others are addresses, hub ids or patterns
 

@@ -8,6 +8,8 @@ from raylm.errors import TrainingError
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
 _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")
 """Messages of torch, C++, the operating system and Ray. Ray ends workers before the memory of a node is full."""
+_OF_IDENTITY = ("data.", "training.method")
+"""Prefixes of the settings below that a resumed run cannot change."""
 
 
 def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: str) -> TrainingError | None:
@@ -27,9 +29,18 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
         remedy = "The checkpoint is complete: run `raylm export` on a machine with more memory."
     else:
         settings = memory_saving_settings(config, phase=phase, on_gpu=kind == "GPU")
-        remedy = f"Settings that need less: {', '.join(settings)}." if settings else f"Use more {kind} memory."
+        remedy = _describe_settings(settings) if settings else f"Use more {kind} memory."
         remedy += " `raylm plan` estimates the memory of a configuration."
     return TrainingError(where, f"out of {kind} memory while {phase}: {amounts}.", remedy)
+
+
+def _describe_settings(settings: list[str]) -> str:
+    """Names the settings with which the run can continue first, then those that change its steps."""
+    of_new_run = [setting for setting in settings if setting.startswith(_OF_IDENTITY)]
+    of_same_run = [setting for setting in settings if setting not in of_new_run]
+    parts = [f"{', '.join(of_same_run)} (continue with training.resume=auto)"] if of_same_run else []
+    parts += [f"in a new run, {', '.join(of_new_run)}"] if of_new_run else []
+    return f"Settings that need less: {'; '.join(parts)}."
 
 
 def memory_saving_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> list[str]:

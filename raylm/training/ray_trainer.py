@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.tree import TrainConfig
 from raylm.errors import ClusterError, RaylmError, TrainingError, first_line
 from raylm.locks import lock_file
-from raylm.ray_session import start_actor, uses_local_ray
-from raylm.runs.checkpoint import list_checkpoints, newest_checkpoint, read_meta, remove_checkpoint
+from raylm.ray_session import WORKER_ENVIRONMENT, start_actor, uses_local_ray
+from raylm.runs.checkpoint import list_checkpoints, newest_checkpoint, remove_checkpoint
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.mirror import fetch, is_copy, join_address, name_in, newest_in_mirror
 from raylm.runs.run_dir import RunDir
+from raylm.runs.worker_log import log_to_events
 from raylm.training.failures import describe_loss, explain, lasting_error
 from raylm.training.job import Outcome, SessionCalls, WorkerData, WorkerJob
 from raylm.training.nodes import Resources, check_connections, choose_interface, count_cpus, not_shared, open_port
@@ -52,24 +53,23 @@ class TrainData:
     """The actor that brings the calls of `raylm.Session` (session.py), and the configuration of its engines."""
 
 
-def fit(job: WorkerJob, data: TrainData, resources: Resources) -> Outcome:
+def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver: bool = False) -> Outcome:
     """Runs a job on Ray Train. If a worker is lost, all workers restart from the newest complete checkpoint.
 
-    A single worker without a GPU, on a Ray that raylm has started for this run, runs in this process: Ray Train's own
-    processes would take half of the time until the first step. Raises the error that ended the workers, or
-    TrainingError.
+    may_use_driver: whether a single worker without a GPU may run in this process, if raylm has started Ray for it. Ray
+    Train's own processes would take half of the time until the first step. Only the command line sets it: a worker
+    seeds the random generators of its process, and ends the process if a step hangs. Raises the error that ended the
+    workers, or TrainingError.
     """
-    import ray
     from ray.train import FailureConfig, RunConfig, ScalingConfig
 
     config = job.config
     if job.run.address:
         data = replace(data, driver=start_receiver(job.run))
-    runs_here = uses_local_ray() and not resources.use_gpu and config.strategy == "single"
-    runs_here = runs_here and ray.get_runtime_context().get_actor_id() is None  # else it is a trial of a sweep
+    runs_here = may_use_driver and uses_local_ray() and not resources.use_gpu and config.strategy == "single"
     trainer = _trainer_class()(
         _train_function,
-        train_loop_config={"job": job, "data": replace(data, resources=resources)},
+        train_loop_config={"job": job, "data": replace(data, resources=resources), "in_driver": runs_here},
         scaling_config=ScalingConfig(num_workers=0)  # Ray's local mode
         if runs_here
         else ScalingConfig(
@@ -82,15 +82,7 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources) -> Outcome:
         run_config=RunConfig(
             name=f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
             storage_path=str(job.run.ray),
-            # Waiting threads release their core. Busy waiting makes a shared machine many times slower.
-            # Packed rows differ in length, which fragments GPU memory without expandable segments.
-            worker_runtime_env={
-                "env_vars": {
-                    "OMP_WAIT_POLICY": "PASSIVE",
-                    "PYTORCH_ALLOC_CONF": "expandable_segments:True",
-                    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of transformers
-                }
-            },
+            worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=FailureConfig(max_failures=config.cluster.max_failures),
             callbacks=[_stop_on_lasting_errors(job), _limit_wait(job, resources)],
         ),
@@ -264,7 +256,11 @@ def _train_function(settings: dict[str, Any]) -> Outcome:
     rank, world_size = context.get_world_rank(), context.get_world_size()
     if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
         job.run.placement_group.write_text(group.id.hex())  # for `free_group`
-    with _explained_errors(job, f"rank {rank} on {socket.gethostname()}"), _files_of_node(job, data.driver):
+    with (
+        _explained_errors(job, f"rank {rank} on {socket.gethostname()}"),
+        _files_of_node(job, data.driver),
+        log_to_events(job.run.path, rank=rank, is_driver=settings["in_driver"]),
+    ):
         # Imported here, because the driver and Ray Train's controller import this file and need no model code.
         from raylm.training.hardware import check_gpu, keep_freed_memory
         from raylm.training.worker import run_worker
@@ -307,16 +303,16 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
 
         assert config.rollout is not None
         table, plan = ray.get(data.rows)
-        needs_engines = config.data.has_evaluation or not config.rollout.replay
+        needs_engines = prompts is not None or not config.rollout.replay
         use_gpu, share = data.resources.use_gpu, data.resources.engine_gpu_share
         engines = start_engines(config, use_gpu=use_gpu, gpu_share=share) if needs_engines else ()
-        return RoundMaker(config, job.run.rounds, table, plan, engines, prompts)
+        return RoundMaker(config, job.run.rounds, table, plan, engines, prompts, attempt=job.attempt_number)
 
     rollouts = make_rounds if config.rollout and rank == 0 else None
     if config.objective.is_online:
         return WorkerData(rollouts=rollouts)
     reader, size = BatchReader(config.model), config.training.micro_batch_size
-    start_step = read_meta(job.start_from).step if job.start_from else 0
+    start_step = job.count_planned_steps(job.start_from)
 
     def read(batches: "Iterable[MicroBatch]") -> Iterator[Any]:
         return reader.read(itertools.islice(batches, rank, None, world_size))
@@ -325,7 +321,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
         if windows:
             from raylm.data.windows import windowed_batches
 
-            return read(windowed_batches(windows, size, num_steps=job.num_steps, start_step=start_step))
+            return read(windowed_batches(windows, size, num_steps=job.num_planned_steps, start_step=start_step))
         table, plan = ray.get(data.rows)
         return read(planned_batches(table, plan, size, start_step=start_step))
 
@@ -411,7 +407,7 @@ def _start(
 
             _, windowed = ray.get(data.rows)
             windows = start_actor(windowed.node, WindowReader, windowed)
-            windows.prepare.remote(read_meta(start_from).step if start_from else 0)
+            windows.prepare.remote(job.count_planned_steps(start_from))
         if world_size == 1:
             return start_from, windows, None
         receiver = start_receiver(job.run) if job.run.address else None

@@ -17,12 +17,14 @@ from typing import Any
 
 from raylm.files import write_whole
 from raylm.ray_session import start_actor
+from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.runs.stopping import HOLD_FILE, STOP_FILE
 
 _INTERVAL_S = 1.0
 _REQUESTS = (HOLD_FILE, STOP_FILE)
+_FILES_OF_DRIVER = (ATTEMPTS_FILE, CONFIG_FILE, *_REQUESTS)
 _CHUNK_BYTES = 64 * 2**20
 
 
@@ -103,7 +105,7 @@ def _state(path: Path) -> tuple[int, int, int]:
 def changed_files(root: Path, sent: dict[str, tuple[int, int, int]]) -> Iterator[tuple[str, bool, bytes]]:
     """Yields the files that have changed since the last call, as `Receiver.write` needs them. Updates `sent`."""
     for path in [*root.iterdir(), *root.glob("hosts/*"), *root.glob("ranks/*"), *root.glob("rows/*/*")]:
-        if not path.is_file() or path.name.startswith(".") or path.name in (CONFIG_FILE, *_REQUESTS):
+        if not path.is_file() or path.name.startswith(".") or path.name in _FILES_OF_DRIVER:
             continue
         name, now, former = str(path.relative_to(root)), _state(path), sent.get(str(path.relative_to(root)))
         if now == former:

@@ -1,24 +1,31 @@
-"""`raylm replay`: repeats steps of a run, and compares the last one with its metrics."""
+"""`raylm replay`: repeats steps of a run, and compares the last one with its metrics.
 
-import json
+Each step is repeated with the settings of the attempt that has taken it, in a temporary run directory. If the settings
+have changed since the nearest checkpoint, the replay writes a checkpoint there and resumes, as the run did.
+"""
+
 import logging
+import math
 import tempfile
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from raylm.config.load import load_config
 from raylm.config.settings import flat_settings
 from raylm.config.tree import TrainConfig
-from raylm.errors import RaylmError, RunDirError
+from raylm.errors import RunDirError
+from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
 from raylm.runs.checkpoint import list_checkpoints, read_meta
 from raylm.runs.environment import read_hosts, this_host
 from raylm.runs.metrics import read_metrics
+from raylm.runs.rows import Stage, list_stages
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
-from raylm.training.callbacks import Callback
-from raylm.training.run import run_training
+from raylm.training.before_start import check_run
+from raylm.training.job import ReplaySpan
+from raylm.training.run import run_workers
+from raylm.training.start import start_run
 from raylm.words import counted
 
 logger = logging.getLogger(__name__)
@@ -52,70 +59,102 @@ class Replay:
         return self.difference <= TOLERANCE
 
 
-class _Repeated(RaylmError):
-    """Ends the run without a checkpoint."""
-
-
-class _End(Callback):
-    def __init__(self, step: int) -> None:
-        self._step = step
-
-    def after_step(self, run: Any, result: Any) -> None:
-        """See Callback."""
-        if run.step == self._step:
-            raise _Repeated(f"step {self._step}", "was repeated.")
-
-
-def replay(run_dir: Path, step: int, overrides: Mapping[str, Any] | Sequence[str] = ()) -> Replay:
-    """Repeats a step from the nearest checkpoint. See `raylm.replay`."""
+def replay(
+    run_dir: Path, step: int, overrides: Mapping[str, Any] | Sequence[str] = (), *, may_use_driver: bool = False
+) -> Replay:
+    """Repeats a step from the nearest checkpoint. See `raylm.replay`. may_use_driver: see `fit` in ray_trainer.py."""
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
-    run, config = RunDir(run_dir), load_config(TrainConfig, run_dir / CONFIG_FILE)
+    run = RunDir(run_dir.resolve())
+    before = _read_step(run.path, step)
+    checkpoints = {read_meta(path).step: str(path) for path in list_checkpoints(run.checkpoints)}
+    start = max((saved for saved in checkpoints if saved < step), default=0)
+    stages = _find_stages(run, start, step)
+    resume = checkpoints.get(start, stages[0].attempt.origin)
+    start = max(start, stages[0].first_step)
+    logger.info("repeating %s from %s", counted(step - start, "step"), f"step {start}" if start else "the beginning")
+    with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
+        for stage in stages:
+            original = _redirect(stage.attempt.load_config(), run, Path(folder) / "run", resume)
+            resolved = check_run(load_config(TrainConfig, original, overrides))
+            span = (
+                ReplaySpan(step, saves=False)
+                if stage is stages[-1]
+                else ReplaySpan(stage.last_step or step, saves=True)
+            )
+            with start_run(replace(resolved, eval_files=())) as started:
+                run_workers(replace(started, job=replace(started.job, replay=span)), may_use_driver=may_use_driver)
+            resume = "auto"
+        now = _read_step(Path(resolved.config.run.dir), step)
+        repeated = read_attempts(Path(resolved.config.run.dir))[-1]
+    gaps = [abs(now.get(key, math.inf) - value) / max(abs(value), _SMALL) for key, value in before.items()]
+    changes = _overridden(original, load_config(TrainConfig, original, overrides))
+    return Replay(step, start, before, now, max(gaps), changes + _changes(run, stages[-1].attempt, repeated))
+
+
+def _read_step(run_dir: Path, step: int) -> dict[str, float]:
+    """Returns the metrics of a step that are compared. Raises RunDirError."""
     lines = {line["step"]: line for line in read_metrics(run_dir) if "train/loss" in line}
     if step not in lines:
-        near = sorted(lines, key=lambda one: abs(one - step))[:2]
+        near = sorted(lines, key=lambda logged: abs(logged - step))[:2]
         raise RunDirError(str(run_dir), f"has no metrics of step {step}.", f"The nearest are of the steps {near}.")
-    checkpoints = {read_meta(path).step: path for path in list_checkpoints(run.checkpoints)}
-    start = max((one for one in checkpoints if one < step), default=0)
-    origin = None if config.training.resume == "auto" else config.training.resume
-    with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
-        repeated = load_config(
-            TrainConfig,
-            config,
-            {
-                "run.dir": f"{folder}/run",
-                "run.storage_path": None,
-                "training.resume": str(checkpoints[start]) if start else origin,
-                "training.max_time_s": None,
-                "metrics.sinks": [],
-                "metrics.log_interval_steps": 1,
-                "checkpoint.mirror": None,
-                "data.eval": [],
-                **({"rollout.replay": str(run_dir)} if config.objective.is_online else {}),
-            },
+    return {key: float(lines[step][key]) for key in _COMPARED if key in lines[step]}
+
+
+def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
+    """Returns the stages that have taken the steps after `start` up to `step`. Joins those whose attempts take the same
+    steps. Raises RunDirError if the steps cannot be repeated."""
+    stages: list[Stage] = []
+    for stage in list_stages(run):
+        if stage.first_step >= step or (stage.last_step is not None and stage.last_step <= start):
+            continue
+        if stage.attempt.is_session:
+            problem = f"step {step} cannot be repeated: a session has taken step {max(start, stage.first_step) + 1}."
+            raise RunDirError(
+                str(run.path), problem, "Its rows and its loss come from your program, so run that again."
+            )
+        if stages and stages[-1].attempt.takes_same_steps(stage.attempt):
+            former = stages.pop()
+            attempt = replace(stage.attempt, origin=former.attempt.origin)
+            stages.append(replace(stage, attempt=attempt, first_step=former.first_step))
+        else:
+            stages.append(stage)
+    if not stages or (stages[0].first_step > start and not stages[0].attempt.origin):
+        problem = (
+            f"step {step} cannot be repeated: the settings of the steps since the checkpoint before it are unknown."
         )
-        changed = load_config(TrainConfig, repeated, overrides)
-        logger.info(
-            "repeating %s from %s", counted(step - start, "step"), f"step {start}" if start else "the beginning"
-        )
-        with suppress(_Repeated):
-            run_training(changed, [_End(step)])
-        (line,) = [line for line in read_metrics(Path(folder) / "run") if line["step"] == step and "train/loss" in line]
-    before, now = ({key: float(one[key]) for key in _COMPARED if key in one} for one in (lines[step], line))
-    gaps = [abs(now.get(key, float("inf")) - value) / max(abs(value), _SMALL) for key, value in before.items()]
-    return Replay(step, start, before, now, max(gaps), [*_overridden(repeated, changed), *_changes(run, config)])
+        raise RunDirError(str(run.path), problem, "Choose a later step.")
+    return stages
+
+
+def _redirect(config: TrainConfig, run: RunDir, folder: Path, resume: str | None) -> TrainConfig:
+    """Returns the settings of an attempt with other places for its output. No setting that affects a step changes.
+
+    resume: the checkpoint to start from. Online training reads the rounds of `run`.
+    """
+    changes: dict[str, Any] = {
+        "run.dir": str(folder),
+        "run.storage_path": None,
+        "training.resume": resume,
+        "training.max_time_s": None,
+        "metrics": {"sinks": [], "wandb": None, "mlflow": None, "log_interval_steps": 1},
+        "checkpoint.mirror": None,
+    }
+    if config.rollout and config.objective.is_online:
+        changes["rollout.replay"] = config.rollout.replay or str(run.path)
+    return load_config(TrainConfig, config, changes)
 
 
 def _overridden(before: TrainConfig, now: TrainConfig) -> list[str]:
-    old, new = flat_settings(before), flat_settings(now)
+    old = flat_settings(before)
+    new = flat_settings(now)
     return [f"{key} was {old.get(key)} and is now {value}" for key, value in new.items() if old.get(key) != value]
 
 
-def _changes(run: RunDir, config: TrainConfig) -> list[str]:
-    """Returns the processors, versions and files that have changed since a run."""
-    from raylm.data.store import file_versions
-
-    now, changes = this_host(), []
+def _changes(run: RunDir, original: Attempt, repeated: Attempt) -> list[str]:
+    """Returns the processors, versions, files and code that have changed since an attempt."""
+    now = this_host()
+    changes = []
     for host in read_hosts(run.path)[:1]:
         names = [name for name in {**host, **now} if name not in ("name", "memory_gib", "platform")]
         changes += [
@@ -123,6 +162,7 @@ def _changes(run: RunDir, config: TrainConfig) -> list[str]:
             for name in names
             if host.get(name) != now.get(name)
         ]
-    files = json.loads(run.files.read_text()) if run.files.is_file() else {}
-    versions = file_versions(config.data)
-    return [*changes, *(f"{path} has changed" for path, version in versions.items() if files.get(path) != version)]
+    changes += [
+        f"{path} has changed" for path, version in repeated.files.items() if original.files.get(path) != version
+    ]
+    return changes + describe_code_changes(original.code, repeated.code)

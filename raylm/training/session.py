@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import repeat
+from itertools import islice, repeat
 from typing import Any
 
 import numpy as np
@@ -29,10 +29,11 @@ from raylm.training.job import SessionCalls
 from raylm.training.loop import add_gradients, run_loop, step_seed
 from raylm.training.losses import labeled_positions, token_log_probs
 from raylm.training.objectives import NextToken, sequence_of_labels
+from raylm.training.user_code import Pickled
 
 Loss = Callable[[list[Tensor], Mapping[str, Any]], Tensor]
-"""Function of the log-probabilities of the trained tokens of a row, (tokens,) fp32 for each of its answers, and of the
-row. Returns its loss, 0-d."""
+"""Function of the log-probabilities of the trained tokens of a row, (tokens,) fp32 or two of them for a pair, and of
+the row. Returns its loss, 0-d."""
 
 
 class SessionEnd(Exception):
@@ -41,10 +42,12 @@ class SessionEnd(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Pack:
-    """Sequences that are computed together. rows: the row of each stored sequence, for a Loss."""
+    """Sequences that are computed together. rows: their rows in order, for a Loss. num_stored: the number of stored
+    sequences of each row; a pair is stored as one."""
 
     batch: MicroBatch
     rows: Sequence[Mapping[str, Any]] = ()
+    num_stored: Sequence[int] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +75,9 @@ class Sampler(RatedAnswers):
         weights = self._publish(run)
 
         def answer(engines: Any) -> list[tuple[int, Any]]:
-            return sorted(engines.answer(weights, requests), key=lambda one: one[0])
+            answers = sorted(engines.answer(weights, requests), key=lambda one: one[0])
+            engines.rest()
+            return answers
 
         return [answers for _, answers in self._wait(run, self._submit(answer), "generates answers")]
 
@@ -138,37 +143,35 @@ class SessionSteps:
         answers = self._sampler.answer(self._run, requests)
         return answers if self._run.strategy.rank == 0 else []
 
-    def compute(self, packs: Sequence[Pack], function: Loss | None, *, trains: bool) -> list[PackResult]:
+    def compute(self, packs: Sequence[Pack], function: Pickled | None, *, trains: bool) -> list[PackResult]:
         """Returns the results of this rank's packs: every `world_size`-th one. trains: whether to add the gradients of
-        the summed loss to those since the last step."""
+        the summed loss to those since the last step. function: a Loss."""
         run, strategy = self._run, self._run.strategy
         own = packs[strategy.rank :: strategy.world_size]
-        batches = list(self._reader.read(pack.batch for pack in own))
-        if function is None and self._initial is not None:
+        loss: Loss | None = function.load() if function else None
+        # All ranks make the same number of passes, which are collectives.
+        missing = math.ceil(len(packs) / strategy.world_size) - len(own)
+        batches = [*self._reader.read(pack.batch for pack in own), *(empty_batch() for _ in range(missing))]
+        if loss is None and self._initial is not None:
             run.micro_batches = batches
             self._initial.before_step(run)
             run.micro_batches = ()
-        rows = iter([pack.rows for pack in own])
+        remaining = iter(own)
         results: list[PackResult] = []
 
         def compute(causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
-            given = next(rows, ())
-            sums, units, log_probs = (
-                self._objective(causal, hidden, batch)
-                if function is None
-                else _own_loss(function, causal, hidden, batch, given)
-            )
+            if loss is None:
+                sums, units, log_probs = self._objective(causal, hidden, batch)
+            else:
+                sums, units, log_probs = _own_loss(loss, causal, hidden, batch, next(remaining, None))
             tensors = [one.detach().float().cpu().numpy() for one in log_probs]
             results.append(PackResult(sums.tolist(), units, batch.num_tokens, batch.loss_tokens, tensors))
             return sums
 
         with strategy.module.computing(compute):
             if trains:
-                # All ranks make the same number of passes.
-                missing = -(-len(packs) // strategy.world_size) - len(own)
                 torch.manual_seed(step_seed(run) + strategy.rank)
-                padded = [*batches, *(empty_batch() for _ in range(missing))]
-                add_gradients(strategy, padded, units=1, precision=run.precision, beat=run.beat)
+                add_gradients(strategy, batches, units=1, precision=run.precision, beat=run.beat)
             else:
                 for _ in forward_all(run, batches, "computes log-probabilities"):
                     pass
@@ -210,16 +213,20 @@ def _labels_of_sequences(batch: Batch) -> list[int]:
 
 
 def _own_loss(
-    function: Loss, causal: Any, hidden: Tensor, batch: Batch, rows: Sequence[Mapping[str, Any]]
+    function: Loss, causal: Any, hidden: Tensor, batch: Batch, pack: Pack | None
 ) -> tuple[Tensor, int, Sequence[Tensor]]:
-    """Returns the summed loss of a user's function, the number of rows, and the log-probabilities."""
+    """Returns the summed loss of a user's function, the number of rows, and the log-probabilities. pack: None for a
+    batch without rows."""
     labeled = labeled_positions(batch.labels, batch.loss_tokens)
     log_probs = token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
     sequences = log_probs.split(_labels_of_sequences(batch))
-    size = 2 if len(batch.values) else 1
+    rows = list(zip(pack.rows, pack.num_stored, strict=True)) if pack else []
+    remaining = iter(sequences)
     losses = [log_probs.sum() * 0]  # a batch without rows takes part in the backward pass
-    for number, row in enumerate(rows):
-        loss = function(list(sequences[number * size : (number + 1) * size]), row)
+    for row, num_stored in rows:
+        is_pair = len(batch.values) > 0
+        answers = list(islice(remaining, 2)) if is_pair else [torch.cat(list(islice(remaining, num_stored)))]
+        loss = function(answers, row)
         if not isinstance(loss, Tensor) or loss.shape:
             problem = f"returned {getattr(loss, 'shape', loss)!r}."
             raise ConfigError("the loss function", problem, "Return the loss of the row: a tensor without dimensions.")

@@ -1,10 +1,14 @@
-"""Loads the functions and classes of users: rewards, callbacks and environments."""
+"""Loads the functions and classes of users, such as rewards and callbacks, and sends their objects to workers."""
 
 import importlib.util
+import os
 import pkgutil
 import sys
+import sysconfig
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -28,11 +32,60 @@ def load_function(path: str, setting: str = "rollout.rewards") -> Callable[..., 
     return function
 
 
+@dataclass(frozen=True, slots=True)
+class Pickled:
+    """An object of the user on its way to a worker. where: its name in messages. search_path: `sys.path` of the driver,
+    to which the user may have added folders."""
+
+    where: str
+    content: bytes
+    search_path: tuple[str, ...]
+
+    def load(self) -> Any:
+        """Returns a copy of the object. Raises ConfigError if this process cannot import a module that it needs."""
+        from ray import cloudpickle
+
+        sys.path.extend(folder for folder in self.search_path if folder not in sys.path)
+        try:
+            return cloudpickle.loads(self.content)
+        except Exception as error:  # the user's code may raise anything
+            problem = f"a worker cannot load it: {type(error).__name__}: {first_line(error)}."
+            raise ConfigError(self.where, problem, "Make its modules available on all nodes.") from error
+
+
+def pickle_for_workers(value: object, where: str, *, remedy: str) -> Pickled:
+    """Pickles a function or an object together with its code, because other nodes may not have its file. where, remedy:
+    for the ConfigError that is raised if it cannot be pickled."""
+    from ray import cloudpickle
+
+    search_path = tuple(os.path.abspath(folder) for folder in sys.path)
+    module = sys.modules.get(getattr(value, "__module__", ""))
+    file = getattr(module, "__file__", None)
+    if module and file and is_user_file(file) and module.__name__ not in cloudpickle.list_registry_pickle_by_value():
+        cloudpickle.register_pickle_by_value(module)
+        try:
+            with suppress(Exception):  # it uses a global variable such as a lock, so workers must import the module
+                return Pickled(where, cloudpickle.dumps(value), search_path)
+        finally:
+            cloudpickle.unregister_pickle_by_value(module)
+    try:
+        return Pickled(where, cloudpickle.dumps(value), search_path)
+    except Exception as error:  # its attributes may raise anything
+        name = getattr(value, "__name__", type(value).__name__)
+        raise ConfigError(where, f"{name} cannot be sent to the workers: {error}.", remedy) from error
+
+
+def is_user_file(path: str) -> bool:
+    """Returns whether a Python file belongs to the user, and not to Python, raylm or another installed package."""
+    installed = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
+    is_package = not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)
+    return not is_package and not any(Path(path).is_relative_to(folder) for folder in installed)
+
+
 def describe_error(error: BaseException) -> str:
     """Returns what an error in the code of a user says, and its last line in this code."""
-    ours = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[1]))
     frames = traceback.extract_tb(error.__traceback__)
-    frame = ([one for one in frames if not one.filename.startswith(ours)] or frames)[-1]
+    frame = ([one for one in frames if is_user_file(one.filename)] or frames)[-1]
     text = " ".join(str(error).split())
     return f"raised {type(error).__name__}: {text:.300} ({frame.filename}, line {frame.lineno})"
 

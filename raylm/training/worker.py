@@ -61,7 +61,7 @@ def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool])
 
         is_online = config.objective.is_online
         yield (answers := Rollouts(config.rollout, data.rollouts) if is_online else RatedAnswers(data.rollouts))
-        measures += [answers.evaluate] if config.data.has_evaluation else []
+        measures += [answers.evaluate] if config.data.has_evaluation and not run.job.replay else []
     if config.objective.teacher:
         from raylm.training.callbacks.teacher import Teacher
 
@@ -92,9 +92,10 @@ def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool])
         from raylm.training.callbacks.answers import SampleAnswers
 
         yield SampleAnswers(read)
-    yield from map(load_callback, config.callbacks)
-    yield from run.job.callbacks
-    yield EarlyStopping()  # after all metrics of the step
+    yield from map(load_callback, training.callbacks if run.job.replay else config.callbacks)
+    yield from (callback.load() for callback in run.job.callbacks)
+    if not run.job.replay:
+        yield EarlyStopping()  # after all metrics of the step
 
 
 def run_worker(
@@ -144,7 +145,7 @@ def run_worker(
         steps = steps_of(
             data.train(),
             micro_batches_per_step=config.micro_batches_per_step,
-            start_step=start_step,
+            start_step=run.planned_step,
             rank=rank,
             world_size=world_size,
         )
@@ -158,7 +159,7 @@ def run_worker(
     exported_step = None
     if events and run.stopped:
         write_whole(job.run.stopped, run.stopped)
-    if events and config.export.enabled and run.stopped != REQUESTED:
+    if events and config.export.enabled and run.stopped != REQUESTED and not job.replay:
         from raylm.training.finish import export_at_end  # imports the chat templates, which takes long
 
         events.write("exporting")

@@ -6,7 +6,7 @@ import logging
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from datetime import date
+from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,8 @@ from raylm.optim.checks import check_optimizer_use
 from raylm.optim.table import OPTIMIZERS
 from raylm.ray_session import is_local
 from raylm.runs.mirror import join_address
-from raylm.training.before_start import check_before_start, check_settings, with_absolute_paths
+from raylm.training.before_start import check_before_start
+from raylm.training.resolve import ResolvedRun, resolve
 from raylm.tuning.resources import local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, describe, draw, grid
 
@@ -39,6 +40,7 @@ def data_key(config: TrainConfig) -> str:
     data = config.data.model_dump(mode="json", exclude={"shuffle", "cache"})
     seed = config.run.seed if config.data.sample < 1 or config.data.eval_share else None
     parts = [data, config.model.path, config.model.revision, config.training.micro_batch_size, seed]
+    parts += [config.objective.row.rows]
     parts += [config.rollout.max_tokens] if config.rollout else []  # which limits prompts
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16]
 
@@ -59,6 +61,7 @@ class Candidates:
         self.config, self.sweep_dir = inline_base(config), sweep_dir
         self._base: dict[str, Any] = flat_overrides(self.config.base)  # type: ignore[assignment]
         self._passed: set[str] = set()
+        self._created = datetime.now(UTC)
         self._check_keys()
         first = self._first()
         self.base_settings = {k: v for k, v in flat_settings(first).items() if k not in self.config.space}
@@ -203,28 +206,34 @@ class Candidates:
         samples = [pairs[index] for index in _cover_values(points)]
         for config, settings in samples:  # the fast checks first
             with _name_trial_in_errors(settings):
-                check_settings(with_absolute_paths(config))
+                self.resolve(config)
         for config, settings in pairs:
             _check_optimizer(config, settings)
         for config, settings in samples:
             self.check_trial(config, settings)
         return built
 
-    def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> None:
-        """Makes the checks that `raylm train` makes before it starts Ray, once for trials that differ only in settings
-        that these checks ignore. Raises RaylmError that names the trial's settings."""
+    def resolve(self, config: TrainConfig) -> ResolvedRun:
+        """Resolves the configuration of a trial. All trials use the same recorded answers. Raises RaylmError."""
+        return resolve(config, now=self._created)
+
+    def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> ResolvedRun:
+        """Resolves a trial, and makes the checks that `raylm train` makes before it starts Ray: the slow ones once for
+        trials that differ only in settings that they ignore. Raises RaylmError that names the trial's settings."""
         _check_optimizer(config, settings)
         kind = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
-        if kind in self._passed:
-            return
         with _name_trial_in_errors(settings):
-            check_before_start(with_absolute_paths(config))
+            resolved = self.resolve(config)
+            if kind not in self._passed:
+                check_before_start(resolved)
         self._passed.add(kind)
+        return resolved
 
 
 _IGNORED_SETTINGS: Any = {
     **dict.fromkeys(("run", "optimizer", "schedule", "loss", "checkpoint", "export", "metrics", "cluster"), True),
     "lora": {"rank", "alpha", "dropout"},
+    "training": {"resume"},
 }
 """Settings that the slow checks do not depend on. The optimizer is checked for every trial."""
 

@@ -3,9 +3,11 @@
 The step of a running trial is read from its run directory, because a trial reports to the sweep only every few steps.
 """
 
+import time
 from typing import TYPE_CHECKING, Any
 
-from raylm.runs.metrics import METRICS_FILE, Tail, read_events
+from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, Tail, read_events
+from raylm.runs.worker_log import WorkerLog
 from raylm.tuning.journal import SweepState, Trial
 from raylm.tuning.space import describe
 from raylm.words import align_columns, clock, counted
@@ -23,14 +25,29 @@ class SweepProgress:
         self._session = session
         self._metrics: dict[int, tuple[Tail, dict[str, Any]]] = {}
         """Trial -> its metrics.jsonl, and the newest value of each metric."""
+        self._warnings: dict[int, tuple[Tail, WorkerLog]] = {}
+        """Trial that has run in this session -> its events.jsonl, and the log of its warnings."""
+        self._began = time.time()
 
     def lines(self) -> list[str]:
-        """Returns the summary and a row for each trial: running ones first, then the best of the others."""
+        """Returns the summary and a row for each trial: running ones first, then the best of the others. Logs
+        the warnings of workers as they arrive."""
         mode = self._session.config.mode
         state = SweepState(dict(self._session.state.trials))  # a copy, because trials are added meanwhile
         trials = sorted(state.ranking(mode), key=lambda trial: trial.state != "running")[:MAX_ROWS]
+        self._log_warnings(state)
         rows = [self._row(trial, mode) for trial in trials]
         return [self._summary(state), *align_columns([["trial", "state", "step", "best", "left", "settings"], *rows])]
+
+    def _log_warnings(self, state: SweepState) -> None:
+        for number, trial in state.trials.items():
+            if trial.state == "running" and number not in self._warnings:
+                events = Tail(self._session.trial_dir(number) / EVENTS_FILE, from_start=True)
+                self._warnings[number] = (events, WorkerLog(f"trial {number}: "))
+        for events, log in self._warnings.values():
+            for event in events.read():
+                if "warning" in event and event["time"] >= self._began:
+                    log.show(event)
 
     def _row(self, trial: Trial, mode: str) -> list[str]:
         best, step, state, left = trial.best(mode), trial.last.step if trial.last else 0, trial.state, ""

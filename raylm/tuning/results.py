@@ -17,7 +17,7 @@ from raylm.errors import CheckpointError
 from raylm.files import write_whole
 from raylm.runs.checkpoint import find_checkpoint
 from raylm.runs.run_dir import RunDir
-from raylm.training.before_start import with_absolute_inputs
+from raylm.training.resolve import with_absolute_inputs
 from raylm.tuning.candidates import Candidates
 from raylm.tuning.journal import Report, SweepState, Trial
 

@@ -188,15 +188,13 @@ def _run(
 
 def _prepare(candidates: Candidates, built: Sequence[TrainConfig]) -> dict[str, Any]:
     """Tokenizes each dataset of the trials once. Returns prepared data by key."""
-    from raylm.training.before_start import check_before_start, with_absolute_paths
     from raylm.training.datasets import prepare_data
 
     data: dict[str, Any] = {}
-    for config in built:
-        key = data_key(with_absolute_paths(config))
-        if key not in data and len(data) < _MAX_DATASETS:
-            absolute = with_absolute_paths(config)
-            folder = candidates.sweep_dir / "data" / key
-            folder.mkdir(parents=True, exist_ok=True)
-            data[key] = prepare_data(absolute, check_before_start(absolute), folder)
+    for config in list({data_key(config): config for config in built}.values())[:_MAX_DATASETS]:
+        resolved = candidates.resolve(config)
+        key = data_key(resolved.config)
+        folder = candidates.sweep_dir / "data" / key
+        folder.mkdir(parents=True, exist_ok=True)
+        data[key] = prepare_data(resolved, folder)
     return data

@@ -5,15 +5,16 @@ import os
 import shutil
 import time
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from raylm.config.tree import TrainConfig
 from raylm.errors import RaylmError
-from raylm.runs.checkpoint import list_checkpoints, remove_checkpoint
+from raylm.runs.checkpoint import list_checkpoints, newest_checkpoint, remove_checkpoint
 from raylm.runs.run_dir import RunDir
 from raylm.runs.sinks.follow import Follower, follow_run, wait_for
-from raylm.training.before_start import with_absolute_paths
 from raylm.training.nodes import Resources
+from raylm.training.resolve import ResolvedRun
 from raylm.tuning.candidates import Candidates
 from raylm.tuning.journal import Journal, Report, SweepState, end_session
 from raylm.tuning.search import Search
@@ -32,7 +33,7 @@ class TrialPlan:
     at the end; reported: step of the last report."""
 
     number: int
-    config: TrainConfig
+    resolved: ResolvedRun
     metric: str
     interval: int | None
     reported: int
@@ -115,17 +116,18 @@ class Session:
                 self.journal.write("trial", number=number, settings=settings)
             trial = self.state.trials[number]
             try:
-                config = with_absolute_paths(self._candidates.build(number, trial.settings))
-                self._candidates.check_trial(config, trial.settings)
+                built = _continue_or_replace(self._candidates.build(number, trial.settings))
+                resolved = self._candidates.check_trial(built, trial.settings)
             except RaylmError as error:
                 self.record_end(number, "failed", str(error))
                 continue
+            config = resolved.config
             self.journal.write("start", number=number)
             self._followers[number] = follow_run(config, self.trial_dir(number))
             logger.info("trial %d starts: %s", number, describe(trial.settings))
             return TrialPlan(
                 number,
-                config,
+                resolved,
                 self._candidates.metric,
                 self._candidates.report_interval(config),
                 trial.last.step if trial.last else 0,
@@ -181,3 +183,10 @@ class Session:
         for number in list(self._followers):
             self._close_trackers(number, "stopped")
         wait_for(self._closing)
+
+
+def _continue_or_replace(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration with which a trial continues from its checkpoint, or starts again if it has none."""
+    if newest_checkpoint(RunDir(Path(config.run.dir)).checkpoints):
+        return config.model_copy(update={"training": config.training.model_copy(update={"resume": "auto"})})
+    return config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})})

@@ -13,17 +13,18 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from ray.tune import Trainable
 
+from raylm.data.plan import RunPlan
 from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
-from raylm.runs.checkpoint import checkpoint_name, find_checkpoint, newest_checkpoint, read_meta
-from raylm.runs.metrics import EventsWriter
-from raylm.runs.run_dir import RunDir, begin_run, open_run_dir
+from raylm.runs.checkpoint import checkpoint_name, find_checkpoint, read_meta
 from raylm.runs.stopping import STOP_FILE, hold
+from raylm.training.run import run_workers, write_end
+from raylm.training.start import start_run
 from raylm.tuning.candidates import data_key
 from raylm.tuning.journal import Report
 from raylm.tuning.session import TrialPlan
@@ -39,19 +40,20 @@ class RunningTrial:
 
     def __init__(self, plan: TrialPlan, data: Mapping[str, Any]) -> None:
         """data: prepared datasets by `data_key`."""
-        self._plan, self._data, self._reported = plan, data, plan.reported
-        run, training = RunDir(Path(plan.config.run.dir)), plan.config.training
-        if newest_checkpoint(run.checkpoints):
-            update: dict[str, Any] = {"training": training.model_copy(update={"resume": "auto"})}
-        else:
-            update = {"run": plan.config.run.model_copy(update={"overwrite": True})}
-        self._config = plan.config.model_copy(update=update)
-        self._lock = ExitStack()
+        self._plan = plan
+        self._config = plan.resolved.config
+        self._reported = plan.reported
+        self._context = ExitStack()
+        prepared = data.get(data_key(self._config))
         # If another process still trains this trial, its driver was killed, and it will end soon.
-        self._run = self._lock.enter_context(open_run_dir(self._config, wait_s=STOP_TIMEOUT_S))
-        begin_run(self._config, self._run)  # there is no checkpoint, or one of the same settings
-        (self._run.path / STOP_FILE).unlink(missing_ok=True)
-        self._num_steps, self._step_tokens = 0, 0.0
+        start = start_run(plan.resolved, prepared=prepared, resources=plan.resources, wait_s=STOP_TIMEOUT_S)
+        self._started = self._context.enter_context(start)
+        self._run = self._started.job.run
+        self._num_steps = self._started.job.num_steps
+        planned = self._started.data
+        assert planned is not None
+        assert isinstance(planned.order, RunPlan), "trials are not read in windows"
+        self._step_tokens = planned.order.tokens_per_step(planned.prepared.store.lengths)
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)
         self._thread.start()
@@ -94,41 +96,13 @@ class RunningTrial:
             raise TrainingError(str(self._run.path), f"the training did not stop within {STOP_TIMEOUT_S:g} s.")
 
     def _train(self) -> None:
+        os.environ.setdefault("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "0.5")  # trials can be short
         try:
-            self._train_on_ray()
+            write_end(self._run, run_workers(self._started))
         except BaseException as error:  # next_report raises it
             self._error = error
         finally:
-            self._lock.close()
-
-    def _train_on_ray(self) -> None:
-        import ray
-
-        from raylm.training.datasets import plan_order
-        from raylm.training.ray_trainer import TrainData, fit
-        from raylm.training.run import check_results, make_job, resume_point, write_summary
-
-        os.environ.setdefault("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "0.5")  # trials can be short
-        config, run = self._config, self._run
-        deadline = None if config.training.max_time_s is None else time.time() + config.training.max_time_s
-        data = self._data.get(data_key(config)) or self._prepare_data()
-        plan = plan_order(config, data.store.lengths, data.store.weights)
-        job = replace(make_job(config, run, data, plan, resume_point(config, run)), deadline=deadline)
-        write_summary(run, data.report.summary(), plan)
-        self._step_tokens = plan.tokens_per_step(data.store.lengths)
-        self._num_steps = plan.num_steps
-        train_data = TrainData(ray.put((data.store, plan)), ray.put((data.evaluation, data.prompts)))
-        outcome = fit(job, train_data, self._plan.resources)
-        check_results(job, outcome)
-        reason = {"reason": outcome.stopped} if outcome.stopped else {}
-        EventsWriter(run.path).write("stopped" if reason else "done", **reason)
-
-    def _prepare_data(self) -> Any:
-        """Prepares data that the driver has not prepared. The cache keeps them for other trials."""
-        from raylm.training.before_start import check_before_start
-        from raylm.training.datasets import prepare_data
-
-        return prepare_data(self._config, check_before_start(self._config), self._run.path)
+            self._context.close()
 
 
 class SweepTrial(Trainable):
@@ -149,7 +123,7 @@ class SweepTrial(Trainable):
         trial); `failure`: why it failed; `is_lost`: not because of its settings."""
         try:
             if self._running is None:
-                sweep_dir = Path(self._plan.config.run.dir).parents[1]
+                sweep_dir = Path(self._plan.resolved.config.run.dir).parents[1]
                 if not sweep_dir.is_dir():
                     problem = "is not visible on the head node of the cluster."
                     raise ClusterError(str(sweep_dir), problem, "Set dir to shared storage.")

@@ -27,6 +27,7 @@ from raylm.data.windows import WindowedData, split_windows
 from raylm.errors import ConfigError, DataError
 from raylm.runs.metrics import read_metrics
 from raylm.training.datasets import plan_order, prepare_data
+from raylm.training.resolve import resolve
 from raylm.training.run import identity_of
 from tests.training.support import make_config
 
@@ -226,17 +227,16 @@ def test_the_steps_of_an_epoch_are_estimated(
         file.write(texts)
     settings = ("data.window_tokens=100", "training.max_steps=500")
     whole = plan_order(make_config(tiny_model_dir, tmp_path), np.full(64, 9, np.int32), None).steps_per_epoch[0]
-    source = TokenizerSource(str(tiny_model_dir), "tiny")
     for name, steps in (("plain.jsonl", whole), ("packed.jsonl.gz", 500)):  # a compressed file does not tell its length
         config = make_config(tiny_model_dir, tmp_path, f"data.train={tmp_path / name}", *settings)
-        found = prepare_data(config, source, tmp_path).windows
+        found = prepare_data(resolve(config), tmp_path).windows
         assert found is not None
         assert found.num_steps == 500
         assert found.steps_per_epoch[0] == pytest.approx(steps, abs=1)
     monkeypatch.setattr(survey, "MAX_SEQUENCES", 8)  # the table of a very large dataset
     (tmp_path / "small.jsonl").write_text('{"text": "number 1"}\n')
     both = f"data.train=[{tmp_path / 'plain.jsonl'}, {tmp_path / 'small.jsonl'}]"
-    found = prepare_data(make_config(tiny_model_dir, tmp_path, both, *settings), source, tmp_path).windows
+    found = prepare_data(resolve(make_config(tiny_model_dir, tmp_path, both, *settings)), tmp_path).windows
     assert found is not None
     assert min(found.sizes) > 0, "a small dataset keeps its place beside it"
     with pytest.raises(ConfigError, match=r"data\.window_tokens needs training\.max_steps"):
@@ -253,16 +253,16 @@ def test_the_cache_does_not_change_the_data_of_a_resumed_run(
     (tmp_path / "a.jsonl").write_text(
         "".join(json.dumps({"text": f"{'long ' * (n % 8)}text"}) + "\n" for n in range(64))
     )
-    source = TokenizerSource(str(tiny_model_dir), "tiny")
     settings = (f"data.train={tmp_path / 'a.jsonl'}", f"data.cache={tmp_path / 'cache'}", "training.max_steps=5")
     config = make_config(tiny_model_dir, tmp_path, *settings, "data.window_tokens=100")
-    first = prepare_data(config, source, tmp_path)
-    prepare_data(make_config(tiny_model_dir, tmp_path, *settings), source, tmp_path)
-    again = prepare_data(config, source, tmp_path)
+    first = prepare_data(resolve(config), tmp_path)
+    prepare_data(resolve(make_config(tiny_model_dir, tmp_path, *settings)), tmp_path)
+    again = prepare_data(resolve(config), tmp_path)
     assert first.windows is not None
     assert again.windows is not None
     assert again.windows.sizes == first.windows.sizes
-    assert identity_of(config, again) == identity_of(config, first)
+    identities = [identity_of(config, data.store, loss_tokens=data.report.loss_tokens) for data in (first, again)]
+    assert identities[0] == identities[1]
 
 
 @pytest.mark.usefixtures("ray_cluster", "without_actors")

@@ -1,7 +1,7 @@
 """The model card of an export."""
 
-import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -12,35 +12,84 @@ from raylm.config.load import load_config
 from raylm.config.tree import TrainConfig
 from raylm.models.folder import model_files
 from raylm.models.probe import Probe
+from raylm.runs.attempts import Attempt, DatasetRecord
 from raylm.runs.card import write_card
-from raylm.runs.run_dir import RunDir
+from raylm.runs.checkpoint import CheckpointMeta
+from raylm.runs.run_dir import RunDir, lasting_settings
+
+SETTINGS = {
+    "model.path": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "data.train": [{"path": "https://me:secret@example.com/rows.jsonl?token=secret", "weight": 2}],
+    "training": {"method": "lora", "max_steps": 7},
+}
+
+
+def attempt(first_step: int, changes: dict[str, Any], *, code: str = "") -> Attempt:
+    config = load_config(TrainConfig, SETTINGS, changes)
+    return Attempt(
+        number=0,
+        first_step=first_step,
+        num_steps=config.training.max_steps if config.data.train else None,
+        settings=lasting_settings(config),
+        identity={"optimizer": config.optimizer.model_dump()},
+        code={"training.callbacks": code},
+        datasets=[DatasetRecord("rows.jsonl", 1200, "abc")] if config.data.train else [],
+    )
+
+
+def card_of(folder: Path, step: int, *attempts: Attempt) -> ModelCard:
+    run = RunDir(folder)
+    run.export.mkdir()
+    write_card(attempts[-1].load_config(), run, run.export, CheckpointMeta(step, {}, attempts=attempts))
+    return ModelCard.load(run.export / "README.md")
+
+
+def recipe_of(card: ModelCard) -> TrainConfig:
+    return load_config(TrainConfig, yaml.safe_load(card.text.partition("```yaml\n")[2].partition("```")[0]))
 
 
 def test_a_card_repeats_its_run_and_keeps_what_the_user_writes(tmp_path: Path) -> None:
-    settings = {
-        "model.path": "HuggingFaceTB/SmolLM2-135M-Instruct",
-        "data.train": [{"path": "https://me:secret@example.com/rows.jsonl?token=secret", "weight": 2}],
-        "training": {"method": "lora", "max_steps": 7},
-        "run.dir": str(tmp_path),
-    }
-    config, run = load_config(TrainConfig, settings), RunDir(tmp_path)
-    run.files.write_text(json.dumps({"rows.jsonl": "12:34:abc"}))
-    (tmp_path / "data.json").write_text(json.dumps({"sources": [{"path": "rows.jsonl", "used": 1200}]}))
     (tmp_path / "metrics.jsonl").write_text('{"step": 7, "eval/loss": 1.25, "time": 1}\n')
-    run.export.mkdir()
-    write_card(config, run, run.export, step=7)
-    card = ModelCard.load(run.export / "README.md")
+    card = card_of(tmp_path, 7, attempt(0, {}), attempt(3, {"cluster.num_workers": 2}))
     assert card.data.base_model == "HuggingFaceTB/SmolLM2-135M-Instruct"
     assert card.data.library_name == "transformers"
     assert "secret" not in str(card)
-    for part in ("- rows.jsonl: 1,200 rows, digest `", "`eval/loss`: 1.25", "- torch 2."):
+    for part in ("- rows.jsonl: 1,200 rows, digest `abc`", "`eval/loss`: 1.25", "- torch 2."):
         assert part in card.text
-    repeated = yaml.safe_load(card.text.partition("```yaml\n")[2].partition("```")[0])
-    assert load_config(TrainConfig, repeated).training == config.training
-    file = run.export / "README.md"
-    assert file in model_files(run.export)
+    assert "From the checkpoint" not in card.text, "a restart changes no step"
+    assert recipe_of(card).training == load_config(TrainConfig, SETTINGS).training
+    file = tmp_path / "export/README.md"
+    assert file in model_files(file.parent)
     file.write_text(file.read_text().replace("# ", "# My "))
-    assert file not in model_files(run.export)  # so an export keeps it
+    assert file not in model_files(file.parent)  # so an export keeps it
+
+
+def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
+    first = attempt(0, {"optimizer.weight_decay": 0.5})
+    longer = attempt(7, {"training.max_steps": 12}, code="repaired")
+    card = card_of(tmp_path, 10, first, longer)
+    assert (recipe_of(card).training.max_steps, recipe_of(card).optimizer.weight_decay) == (7, 0.5)
+    default = load_config(TrainConfig, SETTINGS).optimizer.weight_decay
+    assert (
+        f"step 7: the same with `training.resume=auto training.max_steps=12 optimizer.weight_decay={default}`"
+        in card.text
+    )
+    assert "the code of training.callbacks has changed" in card.text
+    assert "the weights after step 10 of 12" in card.text
+
+
+def test_the_card_of_a_session_has_no_recipe_without_data(tmp_path: Path) -> None:
+    text = card_of(tmp_path, 4, attempt(0, {"data.train": [], "training.max_steps": None})).text
+    assert "`raylm.Session`" in text
+    assert "raylm train" not in text
+    assert "data.train" not in text
+
+
+@pytest.mark.parametrize("arguments", ["--token hunter2", "-t hunter2", "hunter2", "--header 'X-Team: hunter2'"])
+def test_a_card_has_no_argument_of_an_agent(tmp_path: Path, arguments: str) -> None:
+    card = card_of(tmp_path, 7, attempt(0, {"objective.name": "grpo", "rollout.agent": f"python agent.py {arguments}"}))
+    assert "hunter2" not in card.text
+    assert "rollout.agent: python agent.py REMOVED" in card.text
 
 
 def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,7 +1,9 @@
 """`raylm explain`: the record of a run says what it has trained on."""
 
 import json
+import math
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -21,10 +23,11 @@ from raylm.cli.entry import main
 from raylm.config.load import dump_yaml
 from raylm.data.preview import preview_rows
 from raylm.data.store import TokenizerSource
-from raylm.errors import DataError, RunDirError
+from raylm.errors import DataError, RunDirError, TrainingError
 from raylm.runs.rows import loudest_rows, sudden_steps, trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback
+from tests.in_driver import replay, train
 from tests.training.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -52,8 +55,8 @@ def run(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     overrides += [f"data.train={folder}/rows.jsonl", "checkpoint.interval_steps=3", "optimizer.learning_rate=0.01"]
     config = make_config(tiny_model_dir, folder / "run", *overrides)
     with pytest.raises(ZeroDivisionError):
-        raylm.train(config, callbacks=[Crash()])
-    raylm.train(config, {"training.resume": "auto"})
+        train(config, callbacks=[Crash()])
+    train(config, {"training.resume": "auto"})
     return folder / "run"
 
 
@@ -99,10 +102,10 @@ def test_questions_without_an_answer(run: Path) -> None:
 
 
 def test_a_step_can_be_repeated(run: Path) -> None:
-    repeated = raylm.replay(run, 11)
+    repeated = replay(run, 11)
     assert (repeated.start, repeated.difference, repeated.changes) == (9, 0, [])
     assert repeated.before["train/loss"] > 0
-    other = raylm.replay(run, 11, {"optimizer.learning_rate": 0.02})
+    other = replay(run, 11, {"optimizer.learning_rate": 0.02})
     assert not other.is_same
     assert other.changes == ["optimizer.learning_rate was 0.01 and is now 0.02"]
 
@@ -115,7 +118,59 @@ def test_a_row_that_has_changed_is_named(run: Path) -> None:
     file.write_text(before)
     assert one.text == "(the file has changed: this row had other tokens)"
     assert "row number 4" in other.text
-    assert raylm.replay(run, 11).changes == [f"{file} has changed"]
+    assert replay(run, 11).changes == [f"{file} has changed"]
+
+
+def test_a_step_is_repeated_with_the_settings_that_it_had(run: Path, tmp_path: Path) -> None:
+    """The run is continued twice: for longer, which changes the cosine, and with another rate and moved data. The
+    checkpoints between are deleted, so the replay goes through all attempts."""
+    copy = Path(shutil.copytree(run, tmp_path / "run"))
+    resume = {"run.dir": str(copy), "training.resume": "auto", "checkpoint.keep_last": 1, "training.num_epochs": 3}
+    train(copy / "config.yaml", resume | {"training.max_steps": 13})
+    moved = shutil.copy(run.parent / "rows.jsonl", tmp_path)
+    train(
+        copy / "config.yaml", resume | {"training.max_steps": 15, "optimizer.learning_rate": 0.03, "data.train": moved}
+    )
+    for step in (4, 14):
+        repeated = replay(copy, step)
+        assert (repeated.start, repeated.difference, repeated.changes) == (0, 0, [])
+    assert [row.step > 6 for row in raylm.explain(copy, row=f"{moved}:1")][:2] == [False, True]
+
+
+def test_a_row_is_named_by_its_file_and_not_by_the_end_of_a_name(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(run.parent)
+    expected = raylm.explain(run, row="rows.jsonl:3")
+    for name in ("./rows.jsonl", f"{run.parent}/rows.jsonl", f"{run.parent.name}/rows.jsonl", "run/../rows.jsonl"):
+        assert raylm.explain(run, row=f"{name}:3") == expected
+    with pytest.raises(DataError, match="is not a row of this run"):
+        raylm.explain(run, row="ows.jsonl:3")
+
+
+def test_a_row_whose_loss_is_not_finite_comes_first(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """The embedding of one token is damaged, and only one row has it."""
+    model = AutoModelForCausalLM.from_pretrained(tiny_model_dir, tie_word_embeddings=False)
+    model.lm_head.weight = torch.nn.Parameter(torch.randn_like(model.model.embed_tokens.weight))
+    model.model.embed_tokens.weight.data[250] = math.nan
+    model.save_pretrained(shutil.copytree(tiny_model_dir, tmp_path / "model"))
+    rows = [{"input_ids": [5, 250 if number == 6 else 7 + number, 9, 10]} for number in range(8)]
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    settings = (f"data.train={tmp_path}/rows.jsonl", "data.packing=false", "data.shuffle=false")
+    with pytest.raises(TrainingError, match=r"step 2: the loss is nan.*`raylm explain RUN` shows damaged rows"):
+        train(make_config(tmp_path / "model", tmp_path / "run", *settings))
+    for explained in (raylm.explain(tmp_path / "run", count=1), raylm.explain(tmp_path / "run", step=2, count=1)):
+        assert [row.row for row in explained] == ["rows.jsonl:7"]
+
+
+def test_a_changed_row_with_a_label_is_not_shown_as_trained(tiny_model_dir: Path, tmp_path: Path) -> None:
+    rows = [{"prompt": f"q {number}", "completion": f"yes {number}", "label": number % 2 == 0} for number in range(4)]
+    file = tmp_path / "rows.jsonl"
+    file.write_text("\n".join(map(json.dumps, rows)))
+    settings = (f"data.train={file}", "objective.name=kto", "training.max_steps=1", "data.max_seq_len=128")
+    train(make_config(tiny_model_dir, tmp_path / "run", *settings))
+    file.write_text(file.read_text().replace("yes 1", "never"))
+    texts = {row.row: row.text for row in raylm.explain(tmp_path / "run", step=1)}
+    assert texts.pop("rows.jsonl:2") == "(the file has changed: this row had other tokens)"
+    assert all("⟦yes" in text for text in texts.values())
 
 
 def test_steps_that_stand_out() -> None:

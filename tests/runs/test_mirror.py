@@ -15,7 +15,7 @@ from raylm.runs.metrics import read_events
 from raylm.runs.mirror import Mirror, fetch, newest_in_mirror
 from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.training.checkpoint_writer import CheckpointWriter
-from raylm.training.run import resume_point
+from raylm.training.resume import find_resume_point
 from raylm.training.state import Piece
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
@@ -49,7 +49,9 @@ def test_a_run_goes_on_from_the_mirror_when_its_folder_is_lost(
     assert newest_in_mirror(address) == f"{address}/step-00000004"
     shutil.rmtree(tmp_path / "run")
     run = RunDir(tmp_path / "run")
-    start = resume_point(_config(tiny_model_dir, tmp_path / "run", address, "training.resume=auto"), run)
+    start = find_resume_point(
+        _config(tiny_model_dir, tmp_path / "run", address, "training.resume=auto"), run
+    ).checkpoint
     assert start == run.checkpoints / "step-00000004"
     lines = run_in_process(config, ROWS, start_from=start, start=4)
     assert _curve(lines) == _curve(whole)[4:]
@@ -65,11 +67,11 @@ def test_an_address_names_the_checkpoint_of_another_run(tiny_model_dir: Path, tm
     run_in_process(_config(tiny_model_dir, tmp_path / "first", address, "training.max_steps=2"), ROWS)
     run = RunDir(tmp_path / "second")
     config = make_config(tiny_model_dir, run.path, f"training.resume={address}/step-00000002")
-    assert resume_point(config, run) == run.fetched / "step-00000002"
+    assert find_resume_point(config, run).checkpoint == run.fetched / "step-00000002"
     assert newest_checkpoint(run.checkpoints) is None
     absent = make_config(tiny_model_dir, run.path, f"training.resume={address}/step-00000009")
     with pytest.raises(CheckpointError, match="step-00000009: is not a complete checkpoint"):
-        resume_point(absent, run)
+        find_resume_point(absent, run)
 
 
 def _save(root: Path, step: int, mirror: Mirror | None, *, keep_last: int = 2) -> None:
@@ -202,7 +204,7 @@ def test_a_new_run_is_refused_a_mirror_that_another_run_uses(
         pass
     branch = _config(tiny_model_dir, tmp_path / "second", address, f"training.resume={tmp_path}/first/step-00000002")
     with pytest.raises(CheckpointError, match="contains checkpoints of another run"):
-        resume_point(branch, RunDir(tmp_path / "second"))
+        find_resume_point(branch, RunDir(tmp_path / "second"))
     assert _names(address) == {"step-00000002"}
 
 

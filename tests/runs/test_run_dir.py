@@ -87,6 +87,15 @@ def test_a_run_that_replaced_another_continues_from_its_own_configuration(tmp_pa
     )
 
 
+def test_the_switches_of_a_command_are_not_stored(tmp_path: Path) -> None:
+    """Otherwise, training with config.yaml would replace the results of a run whose checkpoints were deleted."""
+    run = _finished_run(tmp_path / "run")
+    _open(run.path, "training.resume=auto")
+    stored = load_config(TrainConfig, run.path / "config.yaml")
+    with pytest.raises(RunDirError, match="contains another run"), open_run_dir(stored):
+        pass
+
+
 def test_a_killed_start_does_not_leave_a_part_of_the_earlier_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

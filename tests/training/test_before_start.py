@@ -25,8 +25,8 @@ def test_the_tokenizer_is_loaded_once(
 
     monkeypatch.setattr(transformers.AutoTokenizer, "from_pretrained", load)
     data = [f"data.train={write_dataset(PAIRS)}", f"data.eval={write_dataset(PAIRS[:4], 'eval.json')}"]
-    config, source = check_run(make_config(tiny_model_dir, tmp_path / "run", *data, "export.enabled=true"))
-    assert (config.run.dir, source.folder, len(loaded)) == (str(tmp_path / "run"), str(tiny_model_dir), 1)
+    resolved = check_run(make_config(tiny_model_dir, tmp_path / "run", *data, "export.enabled=true"))
+    assert (resolved.tokenizer.folder, len(loaded)) == (str(tiny_model_dir), 1)
 
 
 def test_learning_rates_of_unknown_parameters_are_refused(

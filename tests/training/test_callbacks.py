@@ -10,9 +10,9 @@ import pytest
 from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.checkpoint import list_checkpoints
-from raylm.training.before_start import with_absolute_paths
 from raylm.training.callbacks import Callback
 from raylm.training.callbacks.load import check_callbacks, load_callback
+from raylm.training.resolve import with_absolute_paths
 from tests.training.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 

@@ -11,11 +11,10 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from raylm.data.report import DataReport
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoint import CheckpointMeta, check_identity, list_checkpoints, newest_checkpoint
-from raylm.training.datasets import PreparedData
-from raylm.training.run import describe_resume, identity_of
+from raylm.training.identity import identity_of
+from raylm.training.resume import describe_resume
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 OTHER = "learning rate {} (with the former 20 steps: {})"
@@ -45,22 +44,16 @@ def _identity(
     tiny_model_dir: Path, run_dir: Path, *overrides: str, digests: tuple[int, int] = (1, 2)
 ) -> dict[str, Any]:
     table = SimpleNamespace(lengths=np.array([5, 7], np.int32), digests=np.array(digests))
-    data = PreparedData(table, DataReport(2, (), 12, 6))  # type: ignore[arg-type]
-    return identity_of(make_config(tiny_model_dir, run_dir, *overrides), data)
+    return identity_of(make_config(tiny_model_dir, run_dir, *overrides), table, loss_tokens=6)  # type: ignore[arg-type]
 
 
 def test_rates_decay_clipping_and_schedule_may_change_when_a_run_resumes(tiny_model_dir: Path, tmp_path: Path) -> None:
     before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path))
-    changes = {
-        "optimizer.learning_rate": "0.01 and is now 0.002",
-        "optimizer.weight_decay": "0.01 and is now 0.5",
-        "optimizer.max_grad_norm": "1.0 and is now 0.1",
-        "optimizer.learning_rates.norm": "null and is now 0.003",
-        "schedule.name": '"cosine" and is now "linear"',
-    }
-    overrides = [f"{key}={text.rpartition(' ')[2]}" for key, text in changes.items() if "rates." not in key]
-    now = _identity(tiny_model_dir, tmp_path, *overrides, "optimizer.learning_rates={norm: 0.003}")
-    assert sorted(check_identity(tmp_path, before, now)) == sorted(f"{key} was {text}" for key, text in changes.items())
+    changes = ["optimizer.learning_rate=0.002", "optimizer.weight_decay=0.5", "optimizer.max_grad_norm=0.1"]
+    changes += ["optimizer.learning_rates={norm: 0.003}", "schedule.name=linear"]
+    now = _identity(tiny_model_dir, tmp_path, *changes)
+    assert now != before.identity
+    check_identity(tmp_path, before, now)
 
 
 def test_another_template_in_the_same_file_is_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -112,7 +105,7 @@ def test_a_setting_of_only_one_version_does_not_prevent_a_resume(
         if before[section]:
             del before[section][key]
     before["loss"]["removed"] = 3
-    assert check_identity(tmp_path, CheckpointMeta(4, before), now) == []
+    check_identity(tmp_path, CheckpointMeta(4, before), now)
     changed = _identity(tiny_model_dir, tmp_path, *overrides, "optimizer.decay_embeddings=false")
     with pytest.raises(CheckpointError, match=r"decay_embeddings=true, the configuration says false"):
         check_identity(tmp_path, CheckpointMeta(4, before), changed)
@@ -150,7 +143,7 @@ def test_a_new_commit_of_a_hub_model_is_refused_with_the_revision_to_set(
     with pytest.raises(CheckpointError, match=f"model.revision={'a' * 40}"):
         check_identity(tmp_path, CheckpointMeta(4, identities[0]), identities[1])
     pinned = _identity(Path("me/tiny"), tmp_path, "training.method=lora", f"model.revision={'a' * 40}")
-    assert check_identity(tmp_path, CheckpointMeta(4, identities[0]), pinned) == []
+    check_identity(tmp_path, CheckpointMeta(4, identities[0]), pinned)
 
 
 def test_a_resumed_run_takes_its_steps_with_the_new_rate(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -15,10 +15,12 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.tree import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model
+from raylm.runs.checkpoint import CheckpointMeta
 from raylm.runs.run_dir import RunDir
-from raylm.training.before_start import check_before_start, with_absolute_paths
+from raylm.training.before_start import check_before_start
 from raylm.training.finish import export
 from raylm.training.prepare import prepare_model
+from raylm.training.resolve import resolve, with_absolute_paths
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -76,7 +78,7 @@ def test_an_adapter_that_cannot_be_written_does_not_cost_the_merged_model(tiny_m
     run.adapter.write_text("a file in its place")
     run.adapter.with_name(f".adapter.{os.getpid()}.replaced").mkdir()
     with pytest.raises(OSError, match=r"adapter"):
-        export(config, run, model, step=1)
+        export(config, run, model, CheckpointMeta(1, {}))
     assert (run.export / "model.safetensors").is_file()
 
 
@@ -91,7 +93,7 @@ def test_qlora_continues_from_the_adapter_of_a_run(tiny_model_dir: Path, tmp_pat
 
 def test_settings_come_from_the_adapter(tiny_model_dir: Path, adapter: Path, tmp_path: Path) -> None:
     config = with_absolute_paths(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", "lora.rank=4"))
-    check_before_start(config)
+    check_before_start(resolve(config))
     lora = config.lora_or_default
     assert (lora.rank, lora.alpha, lora.dropout, lora.target_modules) == (4, 12, 0.1, ("q_proj", "up_proj"))
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
@@ -139,7 +141,7 @@ def test_an_adapter_of_another_model_is_refused_before_weights_load(adapter: Pat
     save_file({}, other / "model.safetensors")
     config = with_absolute_paths(_config(other, tmp_path, f"lora.adapter={adapter}"))
     with pytest.raises(ModelError, match=r"adapter: does not fit "):
-        check_before_start(config)
+        check_before_start(resolve(config))
 
 
 @pytest.fixture(scope="module")
@@ -154,7 +156,7 @@ def gpt2(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_linear_modules_of_gpt2_can_be_named(gpt2: Path, tmp_path: Path) -> None:
     options = ("lora.target_modules=[c_attn]", "lora.rank_pattern={attn.c_attn: 8}")
-    check_before_start(with_absolute_paths(_config(gpt2, tmp_path, *options)))
+    check_before_start(resolve(_config(gpt2, tmp_path, *options)))
 
 
 def test_an_adapter_of_gpt2_can_be_continued(gpt2: Path, tmp_path: Path) -> None:
@@ -162,4 +164,4 @@ def test_an_adapter_of_gpt2_can_be_continued(gpt2: Path, tmp_path: Path) -> None
     own = _save(
         tmp_path / "own", gpt2, target_modules=["c_attn", "mlp.c_proj"], fan_in_fan_out=True, rank_pattern={"q_proj": 8}
     )
-    check_before_start(with_absolute_paths(_config(gpt2, tmp_path, f"lora.adapter={own}")))
+    check_before_start(resolve(_config(gpt2, tmp_path, f"lora.adapter={own}")))

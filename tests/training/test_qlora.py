@@ -22,6 +22,7 @@ from raylm.models.load import load_model
 from raylm.models.quantize import quantize_weights, use_4bit
 from raylm.runs.checkpoint import newest_checkpoint
 from raylm.training.before_start import check_before_start
+from raylm.training.resolve import resolve
 from tests.conftest import PAIRS
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
@@ -105,11 +106,13 @@ def test_a_base_with_4_bit_weights_is_trained_as_it_is_and_exports_an_adapter(
     load_tokenizer(str(tiny_model_dir)).save_pretrained(tmp_path / "base")
     settings = [f"data.train={write_dataset(PAIRS)}", "export.enabled=true", "lora.rank=4"]
     with pytest.raises(ModelError, match=r"is quantized \(bitsandbytes\).* training.method=qlora"):
-        check_before_start(make_config(tmp_path / "base", tmp_path / "lora", "training.method=lora", *settings))
+        check_before_start(
+            resolve(make_config(tmp_path / "base", tmp_path / "lora", "training.method=lora", *settings))
+        )
     curves = []
     for name, model in (("stored", tmp_path / "base"), ("new", tiny_model_dir)):
         config = make_config(model, tmp_path / name, "training.method=qlora", *settings)
-        check_before_start(config)
+        check_before_start(resolve(config))
         curves.append([line["train/loss"] for line in run_in_process(config, ROWS)])
     np.testing.assert_allclose(curves[0], curves[1], rtol=1e-4)
     assert "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL" in caplog.text
@@ -128,4 +131,4 @@ def test_bases_that_are_quantized_in_another_way_are_refused(
         json.dumps({**config, "quantization_config": {"quant_method": "gptq", "bits": 4}})
     )
     with pytest.raises(ModelError, match=r"is quantized \(gptq\).* Use the original model"):
-        check_before_start(make_config(base, tmp_path / "run", f"data.train={write_dataset(PAIRS)}"))
+        check_before_start(resolve(make_config(base, tmp_path / "run", f"data.train={write_dataset(PAIRS)}")))

@@ -25,6 +25,7 @@ from raylm.training.finish import export_checkpoint
 from raylm.training.module import LossModule
 from raylm.training.objectives import PairObjective, sequence_scores
 from raylm.training.prepare import prepare_model
+from raylm.training.resolve import resolve
 from raylm.training.state import restore_weights
 from tests.tiny import CHATML
 from tests.training.support import PairRows, make_config, run_in_process
@@ -122,7 +123,7 @@ def test_a_reward_model_has_no_output_layer_to_train(tiny_model_dir: Path, write
     AutoTokenizer.from_pretrained(tiny_model_dir).save_pretrained(tmp_path / "scorer")
     config = make_config(tmp_path / "scorer", tmp_path / "run", f"data.train={write_dataset([('a', 'b')])}")
     with pytest.raises(ModelError, match="is a reward model, which has no output layer"):
-        check_before_start(config)
+        check_before_start(resolve(config))
 
 
 def test_padding_never_changes_the_score_of_an_exported_model(

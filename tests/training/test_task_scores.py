@@ -8,7 +8,7 @@ import pytest
 import raylm
 from raylm.errors import ConfigError
 from raylm.runs.checkpoint import find_checkpoint
-from raylm.training.before_start import check_settings, with_absolute_paths
+from raylm.training.resolve import resolve, with_absolute_paths
 from tests.training.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -75,8 +75,8 @@ def test_tasks_are_checked_before_the_run_starts(tiny_model_dir: Path, tmp_path:
     settings = [f"evaluation.task_data={tmp_path}", "evaluation.tasks=gsm8k"]
     config = with_absolute_paths(make_config(tiny_model_dir, tmp_path / "run", *settings))
     with pytest.raises(ConfigError, match="the model has to write answers for gsm8k"):
-        check_settings(config)
+        resolve(config)
     (tmp_path / "piqa.jsonl").write_text('{"goal": "Sit.", "sol1": "a", "sol2": "b", "label": 0}')
     settings[1:] = ["evaluation.tasks=piqa", "checkpoint.metric=eval/piqua/accuracy"]
     with pytest.raises(ConfigError, match=r"is not measured\. Did you mean eval/piqa/accuracy\?"):
-        check_settings(with_absolute_paths(make_config(tiny_model_dir, tmp_path / "run", *settings)))
+        resolve(make_config(tiny_model_dir, tmp_path / "run", *settings))

@@ -125,8 +125,8 @@ def test_each_trial_within_the_budget_gets_a_number_and_a_plan(settings: dict[st
     plan = plans[1]
     assert isinstance(plan, TrialPlan)
     assert (plan.metric, plan.interval, plan.reported, plan.resources.threads) == ("train/loss", 2, 0, 1)
-    assert plan.config.optimizer.learning_rate == found.state.trials[1].settings["optimizer.learning_rate"]
-    assert plan.config.run.dir == str(found.sweep_dir / "trials" / "0001")
+    assert plan.resolved.config.optimizer.learning_rate == found.state.trials[1].settings["optimizer.learning_rate"]
+    assert plan.resolved.config.run.dir == str(found.sweep_dir / "trials" / "0001")
 
 
 def test_a_resumed_session_starts_with_unfinished_trials_and_skips_ended_ones(settings: dict[str, Any]) -> None:

@@ -3,17 +3,23 @@
 import json
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import asdict
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from raylm.config.load import load_config
 from raylm.config.tree import TrainConfig
+from raylm.data.plan import plan_run
 from raylm.errors import TrainingError
 from raylm.runs.checkpoint import CheckpointMeta, checkpoint_name
+from raylm.runs.run_dir import RunDir
 from raylm.runs.stopping import HOLD_FILE
+from raylm.training.job import Outcome
 from raylm.training.nodes import Resources
 from raylm.tuning.journal import Report
 from raylm.tuning.session import TrialPlan
@@ -25,15 +31,17 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Runn
     """Starts a trial of 9 steps with 10 tokens each. train: runs in place of the training."""
 
     def begin(train: Callable[[], None], *, interval: int | None = 3, mode: str = "min") -> RunningTrial:
-        def run(trial: Any) -> None:
-            trial._num_steps, trial._step_tokens = 9, 10.0
-            train()
-
-        monkeypatch.setattr(RunningTrial, "_train_on_ray", run)
         settings = {"model.path": "m", "data.train": "d", "run.dir": str(tmp_path / "run"), "checkpoint.mode": mode}
-        return RunningTrial(
-            TrialPlan(0, load_config(TrainConfig, settings), "eval/loss", interval, 0, Resources(1, 1, False)), {}
-        )
+        resolved: Any = SimpleNamespace(config=load_config(TrainConfig, settings))
+        lengths = np.full(9, 10)
+        options = {"max_seq_len": 10, "packing": False, "shuffle": False, "seed": 0, "num_epochs": 1}
+        order = plan_run(lengths, global_batch_size=1, **options)
+        data = SimpleNamespace(order=order, prepared=SimpleNamespace(store=SimpleNamespace(lengths=lengths)))
+        started = SimpleNamespace(job=SimpleNamespace(run=RunDir(tmp_path / "run"), num_steps=9), data=data)
+        started.job.run.path.mkdir(exist_ok=True)
+        monkeypatch.setattr("raylm.tuning.trial.start_run", lambda *_, **__: nullcontext(started))
+        monkeypatch.setattr("raylm.tuning.trial.run_workers", lambda _: train() or Outcome(9, None, None))
+        return RunningTrial(TrialPlan(0, resolved, "eval/loss", interval, 0, Resources(1, 1, False)), {})
 
     return begin
 

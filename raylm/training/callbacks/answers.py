@@ -35,7 +35,7 @@ class SampleAnswers(Callback):
 
     def start(self, run: Run) -> None:
         """See Callback."""
-        if run.step == 0:
+        if run.planned_step == 0:
             run.job.run.answers.unlink(missing_ok=True)
             self._answer(run)
 

@@ -53,6 +53,7 @@ class Checkpoints(Callback):
             keep_best=section.keep_best,
             mirror=Mirror(section.mirror, job.run.checkpoints) if section.mirror else None,
             send=self._send,
+            step_file=job.run.saved_step,
         )
         if run.is_over:  # all steps are done, but the last checkpoint may be missing in the mirror
             self._writer.close()
@@ -68,6 +69,8 @@ class Checkpoints(Callback):
 
     def save(self, run: Run) -> None:
         """See Callback. After the last step, waits until the checkpoint is complete."""
+        if run.job.replay and not (run.job.replay.saves and run.is_over):
+            return
         run.show("saving")
         run.beat(f"saves step {run.step}")
         pieces = run.strategy.pieces()
@@ -76,7 +79,7 @@ class Checkpoints(Callback):
         # A run that is asked to stop ends one step later than it should, and without an evaluation.
         score = None if run.stopped == REQUESTED else run.config.checkpoint.score(run.metrics)
         metric, loss = run.config.checkpoint.metric, run.metrics.get("eval/loss")
-        meta = CheckpointMeta(run.step, run.job.identity, loss, score=score, metric=metric)
+        meta = CheckpointMeta(run.step, run.job.identity, loss, score=score, metric=metric, attempts=run.job.attempts)
         self._writer.save(pieces, meta, last=run.is_over)
         if run.is_over:
             self._writer.close()

@@ -29,7 +29,7 @@ class Evaluation(Callback):
             per_epoch=section.evals_per_epoch,
             minutes=section.eval_interval_minutes,
         )
-        if section.eval_on_start and run.step == 0:
+        if section.eval_on_start and run.planned_step == 0:
             self._evaluate(run)
 
     def after_step(self, run: Run, result: StepResult) -> None:

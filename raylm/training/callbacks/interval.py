@@ -29,4 +29,6 @@ class Interval:
                 return False
             self._trained_s = 0.0
             return True
-        return run.step in self._ends if self._ends else bool(self._steps and run.step % self._steps == 0)
+        if self._ends:
+            return run.planned_step in self._ends
+        return bool(self._steps and run.step % self._steps == 0)

@@ -1,11 +1,10 @@
 """Loads and checks callbacks of users: those of `training.callbacks` and of `raylm.train(callbacks=…)`."""
 
 from collections.abc import Sequence
-from typing import Any
 
 from raylm.errors import ConfigError
 from raylm.training.callbacks.base import Callback
-from raylm.training.user_code import load_function
+from raylm.training.user_code import Pickled, load_function, pickle_for_workers
 
 
 def load_callback(name: str) -> Callback:
@@ -21,15 +20,12 @@ def load_callback(name: str) -> Callback:
         ) from error
 
 
-def check_callbacks(callbacks: Sequence[Any]) -> None:
-    """Raises ConfigError if an object is not a callback or cannot be pickled."""
+def pickle_callbacks(callbacks: Sequence[object]) -> tuple[Pickled, ...]:
+    """Returns copies of callbacks for the workers. Raises ConfigError if an object is not a callback or cannot be
+    pickled."""
+    copies = []
     for callback in callbacks:
         if not isinstance(callback, Callback):
             raise ConfigError("callbacks", f"{callback!r} is not an object of raylm.training.callbacks.Callback.")
-        try:
-            from ray import cloudpickle
-
-            cloudpickle.dumps(callback)
-        except Exception as error:  # its attributes may raise anything
-            problem = f"{type(callback).__name__} cannot be sent to the workers: {error}."
-            raise ConfigError("callbacks", problem, "Create such values in its method `start`.") from error
+        copies.append(pickle_for_workers(callback, "callbacks", remedy="Create such values in its method `start`."))
+    return tuple(copies)

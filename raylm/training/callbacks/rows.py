@@ -15,7 +15,7 @@ class TrainedRows(Callback):
 
     def start(self, run: Run) -> None:
         """See Callback."""
-        folder = run.job.run.rows / run.strategy.broadcast(f"{time.time_ns()}-{run.step}")
+        folder = run.job.run.rows / run.strategy.broadcast(f"{time.time_ns()}-{run.step}-{run.job.attempt_number}")
         folder.mkdir(parents=True, exist_ok=True)
         self._file: IO[bytes] = (folder / f"{run.strategy.rank:05d}").open("ab", buffering=0)
         run.record = self._record

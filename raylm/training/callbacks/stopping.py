@@ -33,7 +33,8 @@ class EarlyStopping(Callback):
         if score is None:
             if section.metric.startswith("eval/") and "eval/loss" in run.metrics and self._best == float("inf"):
                 problem = "is not a metric of this evaluation."
-                raise ConfigError(f"checkpoint.metric={section.metric}", problem, nearest(section.metric, run.metrics))
+                remedy = f"{nearest(section.metric, run.metrics)} Then continue with training.resume=auto."
+                raise ConfigError(f"checkpoint.metric={section.metric}", problem, remedy)
             return
         worse = self.record(score)
         if patience is not None and worse >= patience:

@@ -86,6 +86,8 @@ class RoundMaker:
         plan: RunPlan,
         engines: Sequence[Any],
         evaluation: TokenTable | None = None,
+        *,
+        attempt: int = 0,
     ) -> None:
         """folder: for the recorded rounds. plan: the prompts of each step. engines: actors of RolloutEngine, or none if
         all rounds are recorded.

@@ -1,0 +1,114 @@
+"""The attempts of a run: each start appends one line to attempts.jsonl, with everything that made its steps.
+
+config.yaml has only the settings of the last start, but a resumed run can have another learning rate, length or reward
+function. So rounds and rows name their attempt by its number, and a checkpoint contains the attempts that have led to
+it. The cost is about 10 kB per attempt.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from raylm.config.load import load_config
+from raylm.config.settings import flatten
+from raylm.config.tree import TrainConfig
+from raylm.runs.metrics import Tail
+from raylm.version import __version__
+
+ATTEMPTS_FILE = "attempts.jsonl"
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetRecord:
+    """A training dataset. num_rows: used rows; None if they are read during the run. digest: of its content."""
+
+    path: str
+    num_rows: int | None
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """One start of a run, by `raylm train`, a sweep or a session. It contains no secrets."""
+
+    number: int
+    """Position in attempts.jsonl, from 0."""
+    first_step: int
+    """Number of steps that were done before: those of the checkpoint that it starts from."""
+    num_steps: int | None
+    """Last step of the run as this attempt has planned it. None for a session."""
+    settings: Mapping[str, Any]
+    """All settings, as in config.yaml."""
+    identity: Mapping[str, Any]
+    """Settings and digests that later attempts are compared with (training/identity.py)."""
+    code: Mapping[str, str] = field(default_factory=dict)
+    """Setting that names code of the user, such as `rollout.rewards` -> digest of this code."""
+    datasets: Sequence[DatasetRecord] = ()
+    files: Mapping[str, str] = field(default_factory=dict)
+    """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
+    origin: str | None = None
+    """The checkpoint of another run that it starts from."""
+    time: float = 0.0
+    """Unix time of the start."""
+    version: str = __version__
+    """Version of raylm."""
+
+    @classmethod
+    def from_json(cls, line: Mapping[str, Any]) -> "Attempt":
+        """Returns the attempt of a line of attempts.jsonl."""
+        datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
+        return cls(**{**line, "datasets": datasets})
+
+    @property
+    def is_session(self) -> bool:
+        """Whether a program of the user has taken the steps, with `raylm.Session`."""
+        return self.num_steps is None
+
+    def load_config(self) -> TrainConfig:
+        """Returns the settings. Raises ConfigError if this version of raylm cannot read them."""
+        return load_config(TrainConfig, self.settings)
+
+    def takes_same_steps(self, other: "Attempt") -> bool:
+        """Returns whether it makes no difference, except for rounding, which of the two takes a step."""
+        return (self.identity, self.num_steps, self.code) == (other.identity, other.num_steps, other.code)
+
+
+def read_attempts(run_dir: Path) -> list[Attempt]:
+    """Returns the attempts of a run, the first one first."""
+    return [Attempt.from_json(line) for line in Tail(run_dir / ATTEMPTS_FILE, from_start=True).read()]
+
+
+def append_attempt(run_dir: Path, attempt: Attempt) -> None:
+    """Appends a line to attempts.jsonl. A full disk may have left an incomplete one, which readers skip."""
+    path = run_dir / ATTEMPTS_FILE
+    is_complete = not path.is_file() or path.read_bytes().endswith(b"\n")
+    with path.open("a", encoding="utf-8") as file:
+        file.write(("" if is_complete else "\n") + json.dumps(asdict(attempt)) + "\n")
+
+
+def count_session_steps(history: Sequence[Attempt], step: int) -> int:
+    """Returns how many of the first `step` steps sessions have taken. history: the attempts that have led there."""
+    borders = pairwise([*(attempt.first_step for attempt in history), step])
+    return sum(end - first for attempt, (first, end) in zip(history, borders, strict=True) if attempt.is_session)
+
+
+def describe_changes(before: Attempt, now: Attempt) -> list[str]:
+    """Returns one sentence for each setting and each piece of code in which two attempts differ."""
+    old = flatten(before.settings)
+    new = flatten(now.settings)
+    changes = [
+        f"{key} was {json.dumps(old.get(key))} and is now {json.dumps(new.get(key))}"
+        for key in {**old, **new}
+        if old.get(key) != new.get(key)
+    ]
+    return changes + describe_code_changes(before.code, now.code)
+
+
+def describe_code_changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    """Returns one sentence for each setting whose code has changed. before, now: see `Attempt.code`."""
+    return [
+        f"the code of {setting} has changed" for setting in now if before.get(setting, now[setting]) != now[setting]
+    ]

@@ -1,0 +1,86 @@
+"""Brings the log of training workers to events.jsonl and to the console of the driver.
+
+Ray can forward the whole output of its processes, but most of it is noise, and it would be in no file of the run. So a
+worker appends its log records to events.jsonl, which the driver reads anyway (runs/progress.py).
+"""
+
+import logging
+import os
+import socket
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from raylm.runs.metrics import EventsWriter
+
+logger = logging.getLogger(__name__)
+
+_OWN_HANDLERS = ("transformers",)
+"""Loggers that do not pass their records on to the root logger."""
+
+
+@contextmanager
+def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None]:
+    """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 the notes of raylm.
+
+    is_driver: whether the worker runs in the driver, which prints them itself.
+    """
+    handler = _EventsHandler(run_dir, rank)
+    separate = [log for log in map(logging.getLogger, _OWN_HANDLERS) if not log.propagate]
+    loggers = [logging.root, *separate]
+    for log in loggers:
+        log.addHandler(handler)
+    if not is_driver:
+        logging.getLogger("raylm").setLevel(logging.INFO)
+    try:
+        with warnings.catch_warnings():  # restores `showwarning`
+            warnings.showwarning = _log_warning
+            yield
+    finally:
+        for log in loggers:
+            log.removeHandler(handler)
+
+
+class WorkerLog:
+    """Logs the records of workers on the driver. A warning that all ranks write appears once."""
+
+    def __init__(self, prefix: str = "") -> None:
+        """prefix: text before each message, such as `trial 3: `."""
+        self._prefix = prefix
+        self._first_rank: dict[str, int] = {}
+
+    def show(self, event: Mapping[str, Any]) -> None:
+        """Logs a line of events.jsonl if it has a message of another process."""
+        if event.get("process") == _process_name():
+            return
+        if "info" in event:
+            logger.info("%s%s", self._prefix, event["info"])
+        rank = event.get("rank", 0)
+        if "warning" in event and self._first_rank.setdefault(event["warning"], rank) == rank:
+            logger.warning("%s%s%s", self._prefix, f"rank {rank}: " if rank else "", event["warning"])
+
+
+class _EventsHandler(logging.Handler):
+    def __init__(self, run_dir: Path, rank: int) -> None:
+        super().__init__(logging.INFO)
+        self._events = EventsWriter(run_dir)
+        self._rank = rank
+
+    def emit(self, record: logging.LogRecord) -> None:
+        is_warning = record.levelno >= logging.WARNING
+        is_note = self._rank == 0 and record.name.startswith("raylm.") and record.name != "raylm.runs.progress"
+        if record.name == logger.name or not (is_warning or is_note):
+            return
+        with suppress(OSError, TypeError, ValueError):  # a full disk, or arguments that do not fit the message
+            message = {"warning" if is_warning else "info": self.format(record)}
+            self._events.write_message(**message, rank=self._rank, process=_process_name())
+
+
+def _log_warning(message: Warning | str, category: type[Warning], *_: Any, **__: Any) -> None:
+    logging.getLogger("py.warnings").warning("%s: %s", category.__name__, message)
+
+
+def _process_name() -> str:
+    return f"{socket.gethostname()}:{os.getpid()}"

@@ -1,0 +1,176 @@
+"""Resolves the configuration of a run once: paths, storage, the commit of the model, files, date and code.
+
+Everything later takes the ResolvedRun. A folder that gets another file, or a new commit on the hub, then cannot make
+two stages of a start disagree. `resolve` also makes the checks that need no heavy package.
+"""
+
+import os
+import re
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raylm.addresses import has_hidden_argument
+from raylm.config.data import SourceSection
+from raylm.config.deepspeed import read_deepspeed_json
+from raylm.config.training import CheckpointSection
+from raylm.config.tree import TrainConfig
+from raylm.data.recorded import for_objective
+from raylm.data.remote import scheme_of
+from raylm.data.rows import check_first_rows
+from raylm.data.sources import SourceFile, list_files
+from raylm.errors import ConfigError, nearest
+from raylm.models.adapter_files import adopt_settings
+from raylm.models.folder import as_folder, exported_model, locate, resolve_commit
+from raylm.optim.checks import check_optimizer_use
+from raylm.runs.metrics import metrics_of
+from raylm.runs.mirror import join_address
+from raylm.runs.run_dir import RunDir, locate_run_dir, storage_address
+from raylm.runs.sinks.follow import check_sinks
+from raylm.training.callbacks.load import load_callback
+from raylm.training.code_digests import digest_code
+from raylm.training.identity import keep_time
+from raylm.training.resume import find_origin, read_earlier_identity
+from raylm.training.user_code import load_function
+
+if TYPE_CHECKING:
+    from raylm.data.store import TokenizerSource
+
+
+@dataclass(frozen=True, slots=True)
+class ResolvedRun:
+    """A run whose inputs are decided. It means the same on every node and in every working directory."""
+
+    config: TrainConfig
+    """The settings with absolute paths, the commit of a hub model, and the date of the run's first start."""
+    tokenizer: "TokenizerSource"
+    train_files: tuple[SourceFile, ...]
+    """Empty for a session."""
+    eval_files: tuple[SourceFile, ...]
+    code: Mapping[str, str]
+    """Setting that names code of the user -> digest of this code."""
+    deadline: float | None
+    """Unix time at which `training.max_time_s` is over."""
+
+
+def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
+    """Resolves a configuration, and checks its settings, its files and their first rows. Raises RaylmError.
+
+    now: a new run uses the answers that a server has recorded until this time. Default: the current time.
+    """
+    max_time_s = config.training.max_time_s
+    deadline = None if max_time_s is None else time.time() + max_time_s
+    config = with_absolute_paths(config)
+    _check_settings(config)
+    run = RunDir(Path(config.run.dir), address=storage_address(config))
+    if origin := find_origin(config, run):
+        config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
+    config = keep_time(config, read_earlier_identity(config, run), now=now or datetime.now(UTC))
+    train_files = tuple(list_files(config.data.train, "data.train"))
+    eval_files = tuple(list_files(config.data.eval, "data.eval"))
+    check_optimizer_use(config)
+    locate(config.model.path)
+    if not config.objective.is_online:
+        for files in (train_files, eval_files):
+            check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
+    from raylm.data.store import TokenizerSource
+
+    model = config.model.model_copy(update={"revision": resolve_commit(config.model.path, config.model.revision)})
+    tokenizer = TokenizerSource(as_folder(model.path), model.path, model.revision, model.trust_remote_code)
+    config = config.model_copy(update={"model": model})
+    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
+
+
+def with_absolute_paths(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration for workers on any node: `with_absolute_inputs`, and the locations of the run directory
+    and of its checkpoints. Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
+    address = storage_address(config)
+    mirror = join_address(address, "checkpoints") if address else _absolute_location(config.checkpoint.mirror)
+    sections = {
+        "run": config.run.model_copy(update={"dir": str(locate_run_dir(config))}),
+        "checkpoint": config.checkpoint.model_copy(update={"mirror": mirror}),
+    }
+    return with_absolute_inputs(config).model_copy(update=sections)
+
+
+def with_absolute_inputs(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration with absolute paths of the files that a run reads, the content of the DeepSpeed JSON
+    file, and the LoRA settings of `lora.adapter`. For callers that do not use the run directory."""
+    data = config.data
+    rows = config.objective.row.rows
+    resume = config.training.resume
+    sources = [tuple(for_objective(_at_absolute_path(one), rows) for one in some) for some in (data.train, data.eval)]
+    changes: dict[str, dict[str, Any]] = {
+        "data": {
+            "train": sources[0],
+            "eval": sources[1],
+            "template": _absolute_yaml(data.template),
+        },
+        "model": {"path": _absolute(config.model.path)},
+        "training": {
+            "callbacks": tuple(map(_absolute, config.training.callbacks)),
+            "resume": resume if resume == "auto" else _absolute_location(resume),
+        },
+        "objective": {
+            "function": _absolute(config.objective.function),
+            "teacher": (teacher := config.objective.teacher) and _absolute(exported_model(teacher)),
+        },
+    }
+    if (zero := config.deepspeed) is not None and isinstance(zero.config, str):
+        changes["deepspeed"] = {"config": read_deepspeed_json(zero.config)}
+    if (rollout := config.rollout) is not None:
+        rewards = tuple(one.model_copy(update={"path": _absolute(one.path)}) for one in rollout.rewards)
+        given = rollout.environment
+        environment = tuple(map(_absolute, given)) if isinstance(given, tuple) else _absolute(given)
+        others = {key: _absolute(getattr(rollout, key)) for key in ("replay", "agent")}
+        changes["rollout"] = {"rewards": rewards, "environment": environment, **others}
+    if (tasks := config.evaluation) is not None:
+        names = tuple(map(_absolute_yaml, tasks.tasks))
+        changes["evaluation"] = {"tasks": names, "task_data": _absolute(tasks.task_data)}
+    sections = {name: getattr(config, name).model_copy(update=update) for name, update in changes.items()}
+    lora = adopt_settings(config.lora) if config.lora and config.lora.adapter else config.lora
+    return config.model_copy(update={**sections, "lora": lora})
+
+
+def _absolute(path: str | None) -> str | None:
+    """Makes the path of an existing file or folder absolute, also in `file.py:Name`."""
+    file, mark, name = (path or "").partition(".py:")
+    local = Path(f"{file}.py" if mark else file).expanduser()
+    return f"{local.resolve()}{mark[3:]}{name}" if path and local.exists() else path
+
+
+def _absolute_yaml(setting: str) -> str:
+    return str(Path(setting).expanduser().resolve()) if setting.endswith((".yaml", ".yml")) else setting
+
+
+def _at_absolute_path(source: SourceSection) -> SourceSection:
+    """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
+    path, local = source.path, Path(source.path).expanduser()
+    is_local = not scheme_of(path) and (local.exists() or any(sign in path for sign in "*?["))
+    template = source.template and _absolute_yaml(source.template)
+    return source.model_copy(update={"path": os.path.abspath(local) if is_local else path, "template": template})
+
+
+def _absolute_location(location: str | None) -> str | None:
+    """Makes a path absolute, also one that does not exist. Does not change an address."""
+    return str(Path(location).expanduser().resolve()) if location and not scheme_of(location) else location
+
+
+def _check_settings(config: TrainConfig) -> None:
+    """Checks the trackers, the metric of checkpoints, and the callbacks and the loss of the user."""
+    check_sinks(config.metrics)
+    metric = config.checkpoint.metric
+    known = metrics_of(config)
+    is_default = metric == CheckpointSection().metric
+    if not is_default and metric not in known and not (config.evaluation and re.fullmatch("eval/.+/accuracy", metric)):
+        raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", nearest(metric, known))
+    for name in config.callbacks:
+        load_callback(name).check(config)
+    if config.objective.function:
+        load_function(config.objective.function, "objective.function")
+    rollout = config.rollout
+    if rollout and rollout.agent and not rollout.replay and has_hidden_argument(rollout.agent):
+        raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")

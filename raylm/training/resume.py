@@ -1,0 +1,159 @@
+"""Where a run continues, and whether it may.
+
+A run continues from its newest checkpoint. Before the first one, it starts again at its first step and reuses its
+recorded rounds, so its settings are then compared with those of its last attempt.
+"""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from raylm.addresses import hide_secrets
+from raylm.config.tree import TrainConfig
+from raylm.data.remote import scheme_of, shown
+from raylm.errors import CheckpointError, RunDirError
+from raylm.optim.schedules import learning_rate_factor
+from raylm.runs.attempts import Attempt, read_attempts
+from raylm.runs.checkpoint import check_identity, checkpoint_folders, newest_checkpoint, read_meta
+from raylm.runs.metrics import read_metrics
+from raylm.runs.mirror import check_unused, fetch, newest_in_mirror, read_mirrored_meta
+from raylm.runs.run_dir import RunDir, find_lasting_result
+
+logger = logging.getLogger(__name__)
+
+_START_AGAIN = "Choose a new run.dir, or replace the run with run.overwrite=true training.resume=null."
+
+
+@dataclass(frozen=True, slots=True)
+class ResumePoint:
+    """The state that an attempt starts from. The default is that of a new run."""
+
+    checkpoint: Path | None = None
+    step: int = 0
+    history: tuple[Attempt, ...] = ()
+    """The attempts that have made the checkpoint."""
+    origin: str | None = None
+    """See Attempt."""
+    unsaved: Attempt | None = None
+    """The last attempt, if the run has steps or rounds but no checkpoint of its own."""
+
+    def check(self, run: RunDir, identity: Mapping[str, Any]) -> None:
+        """Raises CheckpointError if a run with this identity would not continue the earlier one. Digests that
+        `identity` does not have yet are not compared."""
+        if self.unsaved:
+            check_identity(run.path, self.unsaved, identity, remedy=f"Restore it. Or: {_START_AGAIN}")
+        if not self.checkpoint:
+            return
+        check_identity(self.checkpoint, read_meta(self.checkpoint), identity)
+        trainings = [attempt for attempt in self.history if not attempt.is_session]
+        if trainings:  # the checkpoint of a later session does not describe the data
+            check_identity(self.checkpoint, trainings[-1], identity)
+
+
+def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
+    """Returns the path or address of the checkpoint that `training.resume` selects, or None. Changes no files."""
+    resume = config.training.resume
+    if resume != "auto":
+        return resume
+    if not run.address and (newest := newest_checkpoint(run.checkpoints)):  # else a node can have an old copy
+        return str(newest)
+    return newest_in_mirror(config.checkpoint.mirror) if config.checkpoint.mirror else None
+
+
+def find_origin(config: TrainConfig, run: RunDir) -> str | None:
+    """Returns the checkpoint of another run that this one has started from, if it has none of its own yet."""
+    if config.training.resume != "auto" or run.address or locate_checkpoint(config, run):
+        return None
+    attempts = read_attempts(run.path)
+    return attempts[-1].origin if attempts else None
+
+
+def read_earlier_identity(config: TrainConfig, run: RunDir) -> dict[str, Any]:
+    """Returns the identity of the run that `training.resume` continues; empty for a new run. Raises CheckpointError."""
+    location = locate_checkpoint(config, run)
+    if location is None:
+        unsaved = _find_unsaved(run) if config.training.resume else None
+        return dict(unsaved.identity) if unsaved else {}
+    meta = read_mirrored_meta(location) if scheme_of(location) else read_meta(Path(location))
+    identities = [*(attempt.identity for attempt in meta.attempts), meta.identity]
+    return {key: value for identity in identities for key, value in identity.items()}
+
+
+def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
+    """Returns the state to start from, and copies its checkpoint to this machine. The run directory must be locked.
+
+    Raises CheckpointError, and RunDirError if the start would replace results whose checkpoint is missing.
+    """
+    if config.training.resume is None:
+        return ResumePoint()
+    location = locate_checkpoint(config, run)
+    if config.training.resume == "auto" and location:
+        return _at_checkpoint(_fetch_own(location, run))
+    newest = newest_checkpoint(run.checkpoints) if location else None
+    if newest and location and newest.resolve() == Path(location).resolve():
+        return _at_checkpoint(newest)
+    if newest:
+        raise CheckpointError(
+            shown(str(location)),
+            f"{run.path} contains its own checkpoints, the newest {newest.name}, which this run would mix with.",
+            "Choose a new run.dir, or set training.resume=auto to resume from the newest one.",
+        )
+    origin = hide_secrets(location)
+    unsaved = _check_without_checkpoint(run, origin)
+    if location is None:
+        logger.warning("%s has no checkpoint yet: starting from the base model", run.path)
+        return ResumePoint(unsaved=unsaved)
+    if config.checkpoint.mirror:
+        check_unused(config.checkpoint.mirror)
+    checkpoint = fetch(location, run.fetched) if scheme_of(location) else Path(location)
+    return _at_checkpoint(checkpoint, origin=origin, unsaved=unsaved)
+
+
+def _fetch_own(location: str, run: RunDir) -> Path:
+    if Path(location).parent == run.checkpoints:
+        return Path(location)
+    logger.info("%s has no checkpoint: downloading %s", run.path, shown(location))
+    return fetch(location, run.checkpoints)
+
+
+def _at_checkpoint(checkpoint: Path, *, origin: str | None = None, unsaved: Attempt | None = None) -> ResumePoint:
+    meta = read_meta(checkpoint)
+    return ResumePoint(checkpoint, meta.step, tuple(meta.attempts), origin, unsaved)
+
+
+def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None:
+    """Checks that a run without a checkpoint may start again from `origin`. Returns `ResumePoint.unsaved`."""
+    if not run.address and checkpoint_folders(run.checkpoints):
+        raise CheckpointError(str(run.checkpoints), "contains no complete checkpoint.", _START_AGAIN)
+    if result := find_lasting_result(run):
+        problem = f"has {result}, but no checkpoint to continue from. Starting again would replace its results."
+        raise RunDirError(shown(run.address or str(run.path)), problem, f"Restore the checkpoint. Or: {_START_AGAIN}")
+    unsaved = _find_unsaved(run)
+    if unsaved and unsaved.origin != origin:
+        problem = f"contains a run that has started from {unsaved.origin or 'the base model'}."
+        raise RunDirError(str(run.path), problem, f"Continue it with training.resume=auto. Or: {_START_AGAIN}")
+    return unsaved
+
+
+def _find_unsaved(run: RunDir) -> Attempt | None:
+    """Returns the last attempt of a run that has taken a step or generated an answer. Any other run has nothing that
+    new settings could mix with, for example after a model that did not fit into memory."""
+    has_steps = any(line["step"] for line in read_metrics(run.path))
+    has_rounds = any(path.is_file() and path.stat().st_size for path in run.rounds.glob("*"))
+    attempts = read_attempts(run.path)
+    return attempts[-1] if attempts and (has_steps or has_rounds) and not run.address else None
+
+
+def describe_resume(config: TrainConfig, step: int, num_steps: int, former: int | None) -> str:
+    """Describes the next step of a resumed run and its learning rate, for a log line. former: number of steps that the
+    run had before, if it is known."""
+    if step >= num_steps:
+        return f"all {num_steps} steps are done"
+
+    def rate(length: int) -> str:
+        return f"{config.optimizer.learning_rate * learning_rate_factor(config.schedule, step, length):.3g}"
+
+    line = f"step {step + 1} of {num_steps} steps, learning rate {rate(num_steps)}"
+    return line if former in (None, num_steps) else f"{line} (with the former {former} steps: {rate(former)})"

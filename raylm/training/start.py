@@ -1,0 +1,226 @@
+"""Starts a run: `raylm.train`, `raylm.Session`, a trial of a sweep and `raylm replay` all call `start_run`.
+
+The order is fixed: lock the run directory, compare the settings with the earlier run, connect to Ray, place the
+workers, tokenize, compare the data. Only then does the run directory change, so a start that is refused changes
+nothing.
+"""
+
+import hashlib
+import json
+import logging
+import os
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from raylm.addresses import hide_secrets
+from raylm.config.data import DataSection
+from raylm.config.rollout import RolloutSection
+from raylm.data.files import strip_time
+from raylm.data.remote import shown
+from raylm.data.sources import version_of_rows
+from raylm.files import write_whole
+from raylm.ray_session import ray_session
+from raylm.runs.attempts import (
+    Attempt,
+    DatasetRecord,
+    append_attempt,
+    count_session_steps,
+    describe_changes,
+    read_attempts,
+)
+from raylm.runs.metrics import EventsWriter
+from raylm.runs.progress import OPEN_END, watch_run
+from raylm.runs.run_dir import RunDir, begin_run, lasting_settings, open_run_dir
+from raylm.training.before_start import check_processor
+from raylm.training.datasets import (
+    PreparedData,
+    describe_steps,
+    plan_order,
+    prepare_data,
+    reference_caches,
+    warn_of_length,
+)
+from raylm.training.identity import identity_of, settings_identity
+from raylm.training.job import WorkerJob
+from raylm.training.nodes import Resources, find_resources
+from raylm.training.resolve import ResolvedRun
+from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
+from raylm.training.rollouts.origin import check_replayed_run, set_stale_rounds_aside
+
+if TYPE_CHECKING:
+    from raylm.data.plan import RunPlan
+    from raylm.data.windows import WindowedData
+
+logger = logging.getLogger(__name__)
+
+DATA_FILE = "data.json"
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedData:
+    """The tokenized rows of a run, and their order."""
+
+    prepared: PreparedData
+    order: "RunPlan | WindowedData"
+
+    def write_summary(self, run: RunDir, summary: Mapping[str, Any]) -> None:
+        """Writes data.json: the counts of the training rows, and the number of steps."""
+        write_whole(run.path / DATA_FILE, json.dumps({**summary, "num_steps": self.order.num_steps}, indent=1))
+
+
+@dataclass(frozen=True, slots=True)
+class StartedRun:
+    """A run whose workers can start. data: None for a session, which gets its rows from the user."""
+
+    job: WorkerJob
+    resources: Resources
+    data: PlannedData | None
+
+
+@contextmanager
+def start_run(
+    resolved: ResolvedRun,
+    *,
+    engines: RolloutSection | None = None,
+    prepared: PreparedData | None = None,
+    resources: Resources | None = None,
+    wait_s: float = 0.0,
+) -> Iterator[StartedRun]:
+    """Starts an attempt of a run. Within the block, the run directory is locked, Ray is connected, and the progress is
+    shown. Raises RaylmError.
+
+    engines: those of a session, which need resources too. prepared, resources: if a sweep already has them for all its
+    trials. wait_s: time to wait for another process that uses the run directory.
+    """
+    config = resolved.config
+    with open_run_dir(config, wait_s=wait_s) as run:
+        point = find_resume_point(config, run)
+        _check_identity(resolved, run, point, settings_identity(config))
+        events = EventsWriter(run.start)
+        events.write("starting Ray")
+        needed_cpus = config.cluster.max_workers * (config.cluster.cpus_per_worker or 1) + 1
+        with watch_run(run.path), ray_session(config.cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)):
+            with_engines = config.model_copy(update={"rollout": engines or config.rollout})
+            resources = resources or find_resources(with_engines, run)
+            check_processor(config, on_gpu=resources.use_gpu)
+            data = None
+            if resolved.train_files:
+                events.write("tokenizing")
+                data = _plan_data(resolved, prepared or prepare_data(resolved, run.start))
+            earlier = read_attempts(run.path) if config.training.resume else []
+            attempt = _describe_attempt(resolved, point, data, number=len(earlier))
+            _check_identity(resolved, run, point, attempt.identity)
+            job = _make_job(resolved, run, point, data, attempt)
+            _log_resume(job, point, earlier)
+            begin_run(config, run)
+            set_stale_rounds_aside(run, earlier, attempt)  # first, so that the next start does it after a kill
+            append_attempt(run.path, attempt)
+            if data:
+                data.write_summary(run, data.prepared.report.summary())
+            yield StartedRun(job, resources, data)
+
+
+def _check_identity(resolved: ResolvedRun, run: RunDir, point: ResumePoint, identity: Mapping[str, Any]) -> None:
+    """Raises CheckpointError if a run does not fit the checkpoint or the rounds that it would train on."""
+    point.check(run, identity)
+    rollout = resolved.config.rollout
+    if rollout and rollout.replay:
+        check_replayed_run(rollout.replay, identity)
+
+
+def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
+    order: RunPlan | WindowedData
+    if prepared.windows:
+        order = prepared.windows
+    else:
+        order = plan_order(resolved.config, prepared.store.lengths, prepared.store.weights)
+        logger.info("data.train: %s", describe_steps(order))
+    warn_of_length(resolved.config, order.num_steps)
+    return PlannedData(prepared, order)
+
+
+def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedData | None, *, number: int) -> Attempt:
+    config = resolved.config
+    attempt = Attempt(
+        number=number,
+        first_step=point.step,
+        num_steps=None,
+        settings=lasting_settings(config),
+        identity=settings_identity(config),
+        code=resolved.code,
+        origin=point.origin,
+        time=round(time.time(), 3),
+    )
+    if data is None:
+        return attempt
+    versions = [version_of_rows(file) for file in resolved.train_files]
+    return replace(
+        attempt,
+        num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,
+        identity=identity_of(config, data.prepared.store, loss_tokens=data.prepared.report.loss_tokens),
+        datasets=tuple(_describe_datasets(resolved, data.prepared, versions)),
+        files={shown(file.path): version for file, version in zip(resolved.train_files, versions, strict=True)},
+    )
+
+
+def _describe_datasets(resolved: ResolvedRun, prepared: PreparedData, versions: list[str]) -> Iterator[DatasetRecord]:
+    """Yields each training dataset with a digest of its files and of its tokens. The first covers only the beginning
+    and the end of a large file, and the second only a sample of data that are read in windows."""
+    table = prepared.store
+    for number, source in enumerate(prepared.report.sources):
+        files = zip(resolved.train_files, versions, strict=True)
+        digest = hashlib.sha256(
+            "".join(strip_time(version) for file, version in files if file.source == number).encode()
+        )
+        digest.update(table.digests[table.weights.sources == number].tobytes())
+        yield DatasetRecord(source.path, None if prepared.windows else source.used, digest.hexdigest()[:16])
+
+
+def _make_job(
+    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PlannedData | None, attempt: Attempt
+) -> WorkerJob:
+    config = resolved.config
+    # Workers read no data files, and Ray shows their arguments in its dashboard.
+    data_section = DataSection.model_validate(hide_secrets(config.data.model_dump(mode="json")))
+    job = WorkerJob(
+        config=config.model_copy(update={"data": data_section}),
+        run=run,
+        num_steps=OPEN_END,
+        steps_per_epoch=(OPEN_END,),
+        identity=dict(attempt.identity),
+        start_from=point.checkpoint,
+        attempts=(*point.history, replace(attempt, files={})),
+    )
+    if data is None:
+        return job
+    session_steps = count_session_steps(point.history, point.step)
+    return replace(
+        job,
+        num_steps=session_steps + data.order.num_steps,
+        steps_per_epoch=data.order.steps_per_epoch,
+        session_steps=session_steps,
+        deadline=resolved.deadline,
+        reference_caches=reference_caches(config, run),
+    )
+
+
+def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt]) -> None:
+    """Logs what has changed since the last attempt, and the step with which the run continues."""
+    attempt = job.attempts[-1]
+    before = [*point.history, *earlier]
+    if before and before[-1].is_session == attempt.is_session:
+        for change in describe_changes(before[-1], attempt):
+            logger.info("since the last start: %s", change)
+    if not point.checkpoint:
+        return
+    if attempt.is_session:
+        logger.info("resuming from %s", point.checkpoint)
+        return
+    former_steps = before[-1].num_steps if before else None
+    former = None if former_steps is None else former_steps - job.session_steps
+    progress = describe_resume(job.config, point.step - job.session_steps, job.num_planned_steps, former)
+    after_session = f", after {job.session_steps} in a session" if job.session_steps else ""
+    logger.info("resuming from %s: %s%s", point.checkpoint, progress, after_session)

@@ -1,0 +1,27 @@
+"""Training and replay as the command line runs them: a single worker is the test process.
+
+`raylm.train` starts processes for Ray Train's controller and for the worker, which take seconds. Tests of what a run
+computes or records use these functions. Tests of the Python API, of messages of workers and of lost workers do not.
+"""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from raylm.config.load import Overrides, load_config
+from raylm.config.tree import TrainConfig
+from raylm.training import replay as replay_module
+from raylm.training.callbacks import Callback
+from raylm.training.run import TrainResult, run_training
+
+
+def train(
+    config: Path | Mapping[str, Any] | TrainConfig, overrides: Overrides = (), *, callbacks: Sequence[Callback] = ()
+) -> TrainResult:
+    """See `raylm.train`."""
+    return run_training(load_config(TrainConfig, config, overrides), callbacks, may_use_driver=True)
+
+
+def replay(run_dir: Path, step: int, overrides: Overrides = ()) -> replay_module.Replay:
+    """See `raylm.replay`."""
+    return replay_module.replay(run_dir, step, overrides, may_use_driver=True)

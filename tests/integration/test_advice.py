@@ -1,0 +1,141 @@
+"""Errors that stop a started run say how to continue. Each test follows this advice to the end of the run.
+
+Those of rewards and agents are in tests/training/test_rounds.py and test_online.py, and that of a session whose worker
+is lost in tests/test_session.py.
+"""
+
+import errno
+import os
+import re
+import shutil
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import raylm
+from raylm.config.load import load_config
+from raylm.config.tree import TrainConfig
+from raylm.errors import CheckpointError, ConfigError, RaylmError, RunDirError, TrainingError
+from raylm.runs.metrics import read_metrics
+from raylm.training.callbacks import Callback, Run, StepResult
+from tests.conftest import PAIRS
+from tests.in_driver import train
+from tests.training.support import make_config
+
+pytestmark = pytest.mark.usefixtures("ray_cluster")
+
+NUM_STEPS = 6
+
+
+class Fails(Callback):
+    def __init__(self, step: int, error: Exception) -> None:
+        self._step = step
+        self._error = error
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        if run.step == self._step:
+            raise self._error
+
+
+class Dies(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        if run.step == 3:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.fixture
+def config(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> TrainConfig:
+    settings = [f"data.train={write_dataset(PAIRS)}", f"training.max_steps={NUM_STEPS}", "metrics.sinks=[]"]
+    settings += ["checkpoint.interval_steps=2", "checkpoint.asynchronous=false"]
+    return make_config(tiny_model_dir, tmp_path / "run", *settings)
+
+
+def follow(error: RaylmError, config: TrainConfig, *changes: str) -> None:
+    """Starts the run again with `changes`, and with the settings of `training.resume` and `run.overwrite` that the
+    error names. Checks that it has all steps afterwards."""
+    named = re.findall(r"(?:training\.resume|run\.overwrite)=\w+", error.remedy)
+    assert named
+    result = train(config, [*named, *changes])
+    assert (result.steps, result.stopped) == (NUM_STEPS, None)
+    steps = [line["step"] for line in read_metrics(Path(result.run_dir)) if "train/loss" in line]
+    assert steps == list(range(1, NUM_STEPS + 1))
+
+
+@pytest.mark.parametrize("interval", [1, 500])
+def test_a_run_that_has_diverged(config: TrainConfig, interval: int) -> None:
+    """With a checkpoint after each step, the newest one has the weights that give no finite loss."""
+    diverging = ["optimizer.learning_rate=1e30", f"checkpoint.interval_steps={interval}"]
+    with pytest.raises(TrainingError, match=r"the loss is nan.*Lower optimizer\.learning_rate") as caught:
+        train(config, diverging)
+    if interval == 1:
+        with pytest.raises(TrainingError, match="already has these weights") as caught:
+            train(config, ["training.resume=auto"])
+    follow(caught.value, config)
+
+
+@pytest.mark.parametrize("step", [1, 3])
+def test_a_full_disk(config: TrainConfig, step: int) -> None:
+    with pytest.raises(RunDirError, match="Free space") as caught:
+        train(config, callbacks=[Fails(step, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))])
+    follow(caught.value, config)
+
+
+def test_a_checkpoint_that_cannot_be_written(config: TrainConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: Any) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch:
+        patch.setattr("safetensors.torch.save_file", fail)
+        with pytest.raises(CheckpointError, match="cannot be written") as caught:
+            train(config)
+    follow(caught.value, config)
+
+
+@pytest.mark.parametrize("keep_last", [1, 2])
+def test_a_damaged_checkpoint(config: TrainConfig, keep_last: int) -> None:
+    """If it was the only one, the next error says how to start again."""
+    with pytest.raises(ZeroDivisionError):
+        train(config, [f"checkpoint.keep_last={keep_last}"], callbacks=[Fails(5, ZeroDivisionError())])
+    (file,) = Path(config.run.dir).glob("checkpoints/step-00000004/*.safetensors")
+    file.write_bytes(file.read_bytes()[:-1] + b"?")
+    with pytest.raises(RaylmError, match=r"is damaged.*Delete the folder") as caught:
+        train(config, ["training.resume=auto"])
+    shutil.rmtree(caught.value.where)
+    if keep_last == 1:
+        with pytest.raises(RunDirError, match="has trained at least up to step 4, but no checkpoint") as caught:
+            train(config, ["training.resume=auto"])
+    follow(caught.value, config)
+
+
+@pytest.mark.parametrize("step", [1, 3])
+def test_too_little_memory(config: TrainConfig, step: int) -> None:
+    """The run continues with each setting that the error names, or the error says that it needs a new run."""
+    config = load_config(TrainConfig, config, {"training.micro_batch_size": 2})
+    with pytest.raises(TrainingError, match="memory") as caught:
+        train(config, callbacks=[Fails(step, torch.OutOfMemoryError("CUDA out of memory."))])
+    continuing, _, _ = caught.value.remedy.partition("new run")
+    changes = {"training.micro_batch_size": "1", "training.gradient_checkpointing": "true"}
+    assert set(re.findall(r"\b(?:training|data|optimizer)\.\w+", continuing)) == {*changes, "training.resume"}
+    follow(caught.value, config, *map("=".join, changes.items()))
+
+
+def test_a_metric_that_the_evaluation_does_not_have(config: TrainConfig) -> None:
+    config = load_config(TrainConfig, config, {"data.eval_share": 0.2, "training.eval_interval_steps": 3})
+    with pytest.raises(ConfigError, match="is not a metric of this evaluation") as caught:
+        train(config, ["checkpoint.metric=eval/margin"])
+    follow(caught.value, config, "checkpoint.metric=eval/perplexity")
+
+
+def test_a_time_limit(config: TrainConfig) -> None:
+    assert train(config, ["training.max_time_s=0.001"]).stopped == "training.max_time_s is over"
+    follow(RaylmError("the command line", "", "Continue with training.resume=auto."), config)
+
+
+@pytest.mark.slow
+def test_workers_that_were_lost_too_often(config: TrainConfig) -> None:
+    with pytest.raises(TrainingError, match=r"more often than cluster\.max_failures allows") as caught:
+        raylm.train(config, ["cluster.max_failures=0"], callbacks=[Dies()])
+    follow(caught.value, config)

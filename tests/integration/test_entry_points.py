@@ -1,0 +1,288 @@
+"""Every kind of run through every entry point. A new feature adds its row to CONFIGURATIONS.
+
+Each cell works, or is refused before the start with the reason in its row. A run with one worker goes the way of the
+command line, in this process, and one with two workers that of the Python API. `make test-integration` has the cells in
+EVERY_COMMIT, and `make test-slow` the others. This file has a cluster of its own, so that it runs in parallel with the
+files that share one.
+"""
+
+import json
+import math
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import raylm
+from examples.vision.tiny import write_data
+from raylm.config.load import load_config
+from raylm.config.tree import TrainConfig
+from raylm.errors import ConfigError, RunDirError
+from raylm.runs.attempts import read_attempts
+from raylm.runs.metrics import read_metrics
+from raylm.runs.run_dir import RunDir
+from raylm.training.run import TrainResult
+from tests import in_driver
+from tests.tiny import build_tiny_model
+from tests.training.support import read_checkpoint
+
+pytestmark = pytest.mark.integration
+
+NUM_STEPS = 4
+USER_CODE = """
+from openai import OpenAI
+
+def vowels(completions):
+    return [sum(map(text.count, "aeiou")) / (1 + len(text)) + len(text) / 100 for text in completions]
+
+def solve(row):
+    reply = OpenAI().chat.completions.create(model="", messages=[{"role": "user", "content": row["prompt"]}])
+    return vowels([reply.choices[0].message.content])[0]
+"""
+ROWS = {
+    "answers": [{"prompt": f"question {n}", "completion": f"answer {n}"} for n in range(12)],
+    "pairs": [{"prompt": f"question {n}", "chosen": f"answer {n}", "rejected": "no"} for n in range(12)],
+    "labeled": [{"prompt": f"question {n}", "completion": f"answer {n}", "label": n % 2 == 0} for n in range(12)],
+    "prompts": [{"prompt": f"question {n}"} for n in range(12)],
+}
+ONLINE = {"objective.name": "grpo", "rollout.samples": 4, "rollout.max_tokens": 6}
+
+
+@dataclass(frozen=True)
+class Configuration:
+    """rows: a key of ROWS, or `images`. settings: for all entry points; FOLDER is that of the files. train_only:
+    settings that a session does not have. session_refusal: the error of a session, if it does not support the run."""
+
+    rows: str
+    settings: dict[str, Any] = field(default_factory=dict)
+    train_only: dict[str, Any] = field(default_factory=dict)
+    session_refusal: str | None = None
+
+
+EVALUATES = {"data.eval": "FOLDER/answers.jsonl", "training.eval_interval_steps": 1, "training.eval_on_start": True}
+CONFIGURATIONS = {
+    "sft": Configuration("answers", train_only={**EVALUATES, "training.early_stopping_patience": 9}),
+    "lisa": Configuration(
+        "answers", {"training.method": "lisa", "lisa": {"num_active_layers": 1, "interval_steps": 3}}
+    ),
+    "dpo": Configuration(
+        "pairs",
+        {"objective.name": "dpo", "training.method": "lora"},
+        train_only={"data.eval_share": 0.2, "training.evals_per_epoch": 1},
+    ),
+    "kto": Configuration("labeled", {"objective.name": "kto"}, session_refusal="objective.name=kto: cannot be used"),
+    "grpo": Configuration(
+        "prompts",
+        {**ONLINE, "rollout.rewards": "FOLDER/user.py:vowels"},
+        train_only={"data.eval": "FOLDER/prompts.jsonl", "training.eval_interval_steps": NUM_STEPS},
+        session_refusal="objective.name=grpo: cannot be used",
+    ),
+    "agent": Configuration(
+        "prompts",
+        {**ONLINE, "rollout.agent": "FOLDER/user.py:solve"},
+        session_refusal="objective.name=grpo: cannot be used",
+    ),
+    "distill": Configuration(
+        "answers",
+        {"objective.name": "distill", "objective.teacher": "FOLDER/teacher"},
+        session_refusal="objective.name=distill: cannot be used",
+    ),
+    "images": Configuration("images", {"model.path": "FOLDER/vision"}),
+}
+ENTRY_POINTS = ("train", "resume", "replay", "explain", "session", "train_session_train")
+EVERY_COMMIT = {
+    ("sft", 1): ENTRY_POINTS,
+    ("sft", 2): ("train", "resume", "replay", "explain"),
+    ("lisa", 1): ("train", "resume", "replay", "explain", "train_session_train"),
+    ("dpo", 1): ("train", "resume", "replay", "explain", "train_session_train"),
+    ("kto", 1): ENTRY_POINTS,
+    ("grpo", 1): ENTRY_POINTS,
+    ("agent", 1): ("train", "replay", "explain", "session", "train_session_train"),
+    ("distill", 1): ENTRY_POINTS,
+    ("images", 1): ("train", "resume", "replay", "explain", "session"),
+}
+"""(configuration, workers) -> the entry points in `make test-integration`."""
+
+
+class Case:
+    """A configuration with a number of workers, and its uninterrupted run, which has checkpoints after 2 and 4
+    steps."""
+
+    def __init__(self, name: str, num_workers: int, folder: Path) -> None:
+        self.configuration = CONFIGURATIONS[name]
+        self.folder = folder
+        self.run = folder / f"{name}-{num_workers}"
+        self.data = folder / f"{self.configuration.rows}.jsonl"
+        self.uses_api = num_workers > 1
+        common = {
+            "model.path": "FOLDER/model",
+            "data.max_seq_len": 128,
+            "training.precision": "fp32",
+            "metrics.sinks": [],
+        }
+        common |= {"optimizer.learning_rate": 1e-2, "cluster.num_workers": num_workers, "cluster.cpus_per_worker": 1}
+        self.settings = self._locate(common | self.configuration.settings)
+        self._result: TrainResult | None = None
+
+    def train(self, run_dir: Path, **training: Any) -> TrainResult:
+        settings = {**self.settings, **self._locate(self.configuration.train_only), "run.dir": str(run_dir)}
+        settings |= {
+            "data.train": str(self.data),
+            "data.packing": False,
+            "checkpoint": {"interval_steps": 2, "keep_last": 9},
+        }
+        settings["training"] = {"max_steps": NUM_STEPS, "global_batch_size": 2, **training}
+        return (raylm.train if self.uses_api else in_driver.train)(settings)
+
+    def finished(self) -> TrainResult:
+        self._result = self._result or self.train(self.run)
+        return self._result
+
+    def interrupted(self, folder: Path) -> Path:
+        """Returns a copy of the run as a kill before its last checkpoint would have left it."""
+        self.finished()
+        run = Path(shutil.copytree(self.run, folder / "run", ignore=shutil.ignore_patterns("export", "adapter")))
+        for step in range(3, NUM_STEPS + 1):
+            shutil.rmtree(run / f"checkpoints/step-{step:08d}", ignore_errors=True)
+        return run
+
+    def open_session(self, run_dir: Path, **training: Any) -> raylm.Session:
+        settings = {**self.settings, "run.dir": str(run_dir), "training": training}
+        return raylm.Session(settings.pop("model.path"), settings)
+
+    def read_rows(self) -> list[dict[str, Any]]:
+        rows = [json.loads(line) for line in self.data.read_text().splitlines()[:3]]
+        return [
+            row | {"images": [str(self.folder / name) for name in row["images"]]} if "images" in row else row
+            for row in rows
+        ]
+
+    def _locate(self, settings: dict[str, Any]) -> dict[str, Any]:
+        return json.loads(json.dumps(settings).replace("FOLDER", str(self.folder)))
+
+
+@pytest.fixture(scope="module")
+def find_case(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> Iterator[Callable[[str, int], Case]]:
+    folder = tmp_path_factory.mktemp("entry-points")
+    build_tiny_model(folder / "model", hidden_size=128)  # vLLM supports no smaller heads on CPUs
+    build_tiny_model(folder / "teacher")
+    (folder / "vision").symlink_to(vision_model_dir)
+    (folder / "user.py").write_text(USER_CODE)
+    write_data(folder, 12).rename(folder / "images.jsonl")
+    for name, rows in ROWS.items():
+        (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    cases = {(name, count): Case(name, count, folder) for name in CONFIGURATIONS for count in (1, 2)}
+    with raylm.connect(num_cpus=4):
+        yield lambda name, num_workers: cases[name, num_workers]
+
+
+def read_steps(run_dir: Path, metric: str) -> dict[int, float]:
+    return {line["step"]: line[metric] for line in read_metrics(run_dir) if metric in line}
+
+
+def check_train(case: Case, folder: Path) -> None:
+    result = case.finished()
+    assert (result.steps, result.stopped) == (NUM_STEPS, None)
+    norms = read_steps(case.run, "train/grad_norm")
+    assert list(norms) == [1, 2, 3, 4]
+    assert all(0 < norm < math.inf for norm in norms.values())
+    card = (case.run / "export/README.md").read_text()
+    assert f"{case.data}: 12 rows, digest" in card
+    (folder / "run.yaml").write_text(card.partition("```yaml\n")[2].partition("```")[0])
+    assert load_config(TrainConfig, folder / "run.yaml") == load_config(TrainConfig, case.run / "config.yaml")
+
+
+def check_resume(case: Case, folder: Path) -> None:
+    run = case.interrupted(folder)
+    rounds = {path: path.stat().st_mtime_ns for path in RunDir(run).rounds.glob("*")}
+    case.train(run, resume="auto")
+    assert [attempt.first_step for attempt in read_attempts(run)] == [0, 2]
+    expected, resumed = (read_checkpoint(path / "checkpoints/step-00000004") for path in (case.run, run))
+    assert all(torch.equal(resumed[name], tensor) for name, tensor in expected.items())
+    assert {path: path.stat().st_mtime_ns for path in RunDir(run).rounds.glob("*")} == rounds, "no answer is made twice"
+
+
+def check_replay(case: Case, folder: Path) -> None:
+    case.finished()
+    repeated = (raylm.replay if case.uses_api else in_driver.replay)(case.run, 4)
+    assert repeated.start >= 2
+    assert (repeated.difference, repeated.changes) == (0, [])
+
+
+def check_explain(case: Case, folder: Path) -> None:
+    case.finished()
+    lines = case.data.read_text().splitlines()
+    explained = raylm.explain(case.run, step=3, count=99)
+    assert len({row.row for row in explained}) == 2
+    for row in explained:
+        content = json.loads(lines[int(row.row.removeprefix(f"{case.data.name}:")) - 1])
+        assert (content.get("prompt") or content["messages"][-1]["content"]) in row.text
+        assert 3 in [other.step for other in raylm.explain(case.run, row=f"{case.folder}/{row.row}")]
+    assert raylm.explain(case.run)
+
+
+def is_refused(case: Case, run_dir: Path, **training: Any) -> bool:
+    """Checks that a session is refused if its row says so, without a change of the run directory."""
+    if case.configuration.session_refusal:
+        before = sorted(run_dir.rglob("*"))
+        with pytest.raises(ConfigError, match=case.configuration.session_refusal):
+            case.open_session(run_dir, **training)
+        assert sorted(run_dir.rglob("*")) == before
+    return case.configuration.session_refusal is not None
+
+
+def check_session(case: Case, folder: Path) -> None:
+    """A session learns its rows. `raylm train` then takes all its steps from there, from the beginning of its data."""
+    if is_refused(case, folder / "session"):
+        return
+    with case.open_session(folder / "session") as session:
+        losses = []
+        for _ in range(NUM_STEPS + 1):
+            losses.append(session.forward_backward(case.read_rows()).loss)
+            session.optimizer_step()
+        saved = session.save()
+    assert losses[-1] < losses[0]
+    result = case.train(folder / "run", resume=str(saved))
+    assert result.steps == 2 * NUM_STEPS + 1
+    case.finished()
+    for metric in ("train/learning_rate", "train/epoch", "train/tokens"):
+        assert list(read_steps(folder / "run", metric).values()) == list(read_steps(case.run, metric).values())
+
+
+def check_train_session_train(case: Case, folder: Path) -> None:
+    """A run that was stopped with ctrl-c continues in a session, and then with the rest of its data."""
+    run = case.interrupted(folder)
+    (run / "stop").touch()
+    if is_refused(case, run, resume="auto"):
+        return
+    with case.open_session(run, resume="auto") as session:
+        for _ in range(3):
+            session.forward_backward(case.read_rows())
+            session.optimizer_step()
+        assert session.save().name == "step-00000005"
+    assert case.train(run, resume="auto").steps == NUM_STEPS + 3
+    for step in (3, 4):
+        expected, rows = raylm.explain(case.run, step=step), raylm.explain(run, step=step + 3)
+        assert {row.row for row in rows} == {row.row for row in expected}
+        assert read_steps(run, "train/learning_rate")[step + 3] == read_steps(case.run, "train/learning_rate")[step]
+    with pytest.raises(RunDirError, match="a session has taken step 3"):
+        raylm.replay(run, 4)
+
+
+CELLS = [
+    pytest.param(name, count, entry, marks=() if entry in EVERY_COMMIT.get((name, count), ()) else pytest.mark.slow)
+    for name in CONFIGURATIONS
+    for count in (1, 2)
+    for entry in ENTRY_POINTS
+]
+CHECKS = (check_train, check_resume, check_replay, check_explain, check_session, check_train_session_train)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("name", "num_workers", "entry_point"), CELLS)
+def test_cell(find_case: Any, name: str, num_workers: int, entry_point: str, tmp_path: Path) -> None:
+    CHECKS[ENTRY_POINTS.index(entry_point)](find_case(name, num_workers), tmp_path)

@@ -1,0 +1,200 @@
+"""`start_run`: what a start records, and what it refuses. No worker starts in these tests."""
+
+import json
+import shutil
+from collections.abc import Callable
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from raylm.config.load import load_config
+from raylm.config.tree import TrainConfig
+from raylm.errors import CheckpointError, RunDirError
+from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
+from raylm.runs.checkpoint import CheckpointMeta
+from raylm.runs.metrics import MetricsWriter
+from raylm.training.before_start import check_run
+from raylm.training.checkpoint_writer import CheckpointWriter
+from raylm.training.job import WorkerJob
+from raylm.training.start import start_run
+from raylm.training.state import Piece
+from tests.tiny import build_tiny_model
+
+pytestmark = pytest.mark.usefixtures("ray_cluster")
+
+Start = Callable[..., WorkerJob]
+RESUME = {"training.resume": "auto"}
+GRPO = {"objective.name": "grpo", "rollout": {"rewards": "rewards.py:first", "max_tokens": 8}}
+
+
+def write_rows(file: Path, word: str, count: int = 8) -> None:
+    rows = [{"prompt": f"{word} {number}", "completion": "yes"} for number in range(count)]
+    file.write_text("\n".join(map(json.dumps, rows)))
+
+
+@pytest.fixture
+def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
+    """Starts a run in the folder `run`, and ends it before its workers."""
+    monkeypatch.chdir(tmp_path)
+    write_rows(tmp_path / "rows.jsonl", "hello")
+    write_rows(tmp_path / "other.jsonl", "world")
+    (tmp_path / "rewards.py").write_text("def first(completions): ...\ndef second(completions): ...")
+    base = {"model.path": str(tiny_model_dir), "data.train": "rows.jsonl", "data.max_seq_len": 64, "run.dir": "run"}
+
+    def start(*changes: dict[str, Any]) -> WorkerJob:
+        config = load_config(TrainConfig, base)
+        for overrides in changes:
+            config = load_config(TrainConfig, config, overrides)
+        with start_run(check_run(config)) as started:
+            return started.job
+
+    return start
+
+
+def take_step(job: WorkerJob) -> None:
+    metrics = MetricsWriter(job.run.path, start_step=0)
+    metrics.write(1, {"train/loss": 1.0})
+    metrics.close()
+
+
+def save(job: WorkerJob, step: int) -> Path:
+    writer = CheckpointWriter(job.run.checkpoints, asynchronous=False, step_file=job.run.saved_step)
+    meta = CheckpointMeta(step, job.identity, attempts=job.attempts)
+    writer.save({"weight": Piece(torch.zeros(1), 0, (1,))}, meta)
+    return job.run.checkpoints / f"step-{step:08d}"
+
+
+def read_files(folder: Path) -> dict[Path, bytes]:
+    files = [file for file in folder.iterdir() if file.is_file() and not file.name.startswith(".")]
+    return {file: file.read_bytes() for file in files}
+
+
+@pytest.mark.parametrize(
+    ("change", "key"),
+    [
+        ({"data.train": "other.jsonl"}, "data "),
+        ({"rollout.rewards": "rewards.py:second"}, "rollout.rewards"),
+        ({"rollout.temperature": 0.5}, "rollout.temperature"),
+        ({"model.path": "other-model"}, "model "),
+        ({"data.system": "Be brief."}, "data "),
+    ],
+)
+def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
+    start: Start, tmp_path: Path, change: dict[str, Any], key: str
+) -> None:
+    build_tiny_model(tmp_path / "other-model", hidden_size=128)
+    job = start(GRPO)
+    job.run.rounds.mkdir()
+    (job.run.rounds / "round-000000.feather").write_text("a round")
+    before = read_files(job.run.path)
+    with pytest.raises(CheckpointError, match=rf"run: was made with {key}.*run\.overwrite=true"):
+        start(GRPO, RESUME, change)
+    with pytest.raises(CheckpointError, match=rf"run: was made with {key}.*remove rollout\.replay"):
+        start(GRPO, {"rollout.replay": "run", "run.dir": "again"}, change)
+    assert read_files(job.run.path) == before
+
+
+def test_rounds_can_be_replayed_with_another_objective(start: Start) -> None:
+    job = start(GRPO)
+    job.run.rounds.mkdir()
+    (job.run.rounds / "round-000000.feather").write_text("a round")
+    start(GRPO, {"rollout.replay": "run", "run.dir": "again", "objective.name": "dr_grpo", "training.method": "lora"})
+
+
+def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) -> None:
+    """For example after its model did not fit into memory, in a job script that always resumes."""
+    start(RESUME)
+    job = start(RESUME, {"training.method": "lora"})
+    take_step(job)
+    with pytest.raises(CheckpointError, match=r'training\.method="lora", the configuration says "full"'):
+        start(RESUME)
+
+
+def test_each_start_is_recorded_and_its_changes_are_logged(
+    start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    save(start(GRPO, {"data.date": "2026-01-02", "training.max_steps": 5}), 3)
+    with (tmp_path / "run" / ATTEMPTS_FILE).open("a") as file:
+        file.write('{"number": 1, "first_st')  # the disk was full
+    (tmp_path / "rewards.py").write_text("def first(completions): return []")
+    with caplog.at_level("INFO", "raylm"):
+        job = start(GRPO, RESUME, {"optimizer.learning_rate": 0.5, "training.max_steps": 7})
+    first, second = read_attempts(job.run.path)
+    assert [(one.number, one.first_step, one.num_steps) for one in (first, second)] == [(0, 0, 5), (1, 3, 7)]
+    assert list(second.files) == [str(tmp_path / "rows.jsonl")]
+    assert [attempt.num_steps for attempt in job.attempts] == [5, 7]
+    assert job.config.data.date == date(2026, 1, 2)
+    for change in ("optimizer.learning_rate was", "and is now 0.5", "the code of rollout.rewards has changed"):
+        assert change in caplog.text
+
+
+def test_the_date_stays_also_before_the_first_checkpoint(start: Start) -> None:
+    take_step(start({"data.date": "2026-01-02"}))
+    assert start(RESUME).config.data.date == date(2026, 1, 2)
+
+
+@pytest.mark.parametrize("resume", ["auto", "other/checkpoints/step-00000002"])
+@pytest.mark.parametrize("result", ["export/config.json", "adapter/adapter_config.json", "saved_step.txt"])
+def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Start, result: str, resume: str) -> None:
+    save(start({"run.dir": "other"}), 2)
+    run = start().run
+    (run.path / result).parent.mkdir(exist_ok=True)
+    (run.path / result).write_text("500")
+    before = read_files(run.path)
+    with pytest.raises(
+        RunDirError, match=r"but no checkpoint to continue from.*run\.overwrite=true training\.resume=null"
+    ):
+        start({"training.resume": resume})
+    assert read_files(run.path) == before
+    start({"training.resume": resume}, {"run.overwrite": True, "training.resume": None})
+    assert not (run.path / result).exists()
+
+
+@pytest.mark.parametrize("changes", [{}, RESUME])
+def test_results_in_object_storage_are_not_replaced_either(
+    start: Start, bucket: Any, changes: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    bucket.put_object(Key="runs/run/export/config.json", Body=b"{}")
+    with pytest.raises(RunDirError, match=r"s3://data/runs/run: .*run\.overwrite=true"):
+        start({"run.storage_path": "s3://data/runs"}, changes)
+
+
+def test_a_run_from_the_checkpoint_of_another_returns_there_until_it_has_its_own(start: Start) -> None:
+    origin = save(start({"run.dir": "other"}), 2)
+    take_step(start({"training.resume": "other/checkpoints/step-00000002"}))
+    job = start(RESUME)
+    assert job.start_from == origin
+    assert [attempt.first_step for attempt in job.attempts] == [0, 2]
+    with pytest.raises(RunDirError, match=f"contains a run that has started from {origin}"):
+        start({"training.resume": str(shutil.copytree(origin, origin.with_name("step-00000003")))})
+
+
+@pytest.mark.parametrize("data", [{}, {"data.window_tokens": 512, "training.max_steps": 2}])
+def test_the_digest_of_a_pattern_depends_on_the_content_of_its_files(
+    start: Start, tmp_path: Path, data: dict[str, Any]
+) -> None:
+    def digests() -> list[str]:
+        job = start({"data.train": ["parts/*.jsonl", "rows.jsonl"], "run.overwrite": True}, data)
+        return [dataset.digest for dataset in job.attempts[-1].datasets]
+
+    (tmp_path / "parts").mkdir()
+    write_rows(tmp_path / "parts/a.jsonl", "one")
+    before = digests()
+    write_rows(tmp_path / "parts/a.jsonl", "one")
+    assert digests() == before
+    write_rows(tmp_path / "parts/a.jsonl", "two")
+    assert [new == old for new, old in zip(digests(), before, strict=True)] == [False, True]
+
+
+def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = {"model.path": str(tiny_model_dir), "data.train": "*.jsonl", "data.max_seq_len": 64}
+    resolved = check_run(load_config(TrainConfig, settings))
+    write_rows(tmp_path / "a.jsonl", "late")
+    with start_run(resolved) as started:
+        assert started.data is not None
+        assert started.data.prepared.report.used == 16
+    assert [Path(path).name for path in read_attempts(started.job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
