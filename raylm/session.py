@@ -21,7 +21,7 @@ import numpy as np
 
 from raylm.config.data import SourceSection
 from raylm.config.load import load_config
-from raylm.config.objective import ANSWERS, PAIRS, ROW_KINDS
+from raylm.config.objective import ANSWERS, OBJECTIVES, PAIRS, PROMPTS, ROW_KINDS
 from raylm.config.rollout import RolloutSection
 from raylm.config.space import flat_overrides
 from raylm.config.tree import TrainConfig
@@ -373,6 +373,9 @@ def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[Trai
     assert isinstance(flat, dict)
     engines = {key.removeprefix("rollout."): value for key, value in flat.items() if key.startswith("rollout.")}
     others = {key: value for key, value in flat.items() if not key.startswith("rollout.")}
+    name = others.get("objective.name")
+    if name in OBJECTIVES and OBJECTIVES[name].rows == PROMPTS:  # else the error would ask for rewards
+        raise ConfigError(f"objective.name={name}", "cannot be used in a session.", "See docs/sessions.md.")
     config = load_config(TrainConfig, {"model.path": str(model), **_DEFAULTS}, _without_unused(others))
     objective, training, optimizer = config.objective, config.training, config.optimizer
     unsupported = {

@@ -15,7 +15,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import raylm
 from raylm.config.data import DataSection
 from raylm.config.objective import ObjectiveSection
 from raylm.data import survey, windows
@@ -29,6 +28,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.training.datasets import plan_order, prepare_data
 from raylm.training.resolve import resolve
 from raylm.training.run import identity_of
+from tests import in_driver
 from tests.training.support import make_config
 
 
@@ -153,7 +153,7 @@ def test_a_run_takes_the_steps_of_its_windows(data: WindowedData, tiny_model_dir
         "metrics.sinks": [],
         "export.enabled": False,
     }
-    result = raylm.train(config)
+    result = in_driver.train(config)
     assert result.data == data.summary()
     assert result.data["rejected"] == {"malformed": 1}
     assert json.loads((tmp_path / "trained" / "rejected.jsonl").read_text())["line"] == 36

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-import raylm
 from raylm.runs.metrics import read_metrics
+from tests import in_driver
 from tests.tiny import build_tiny_model
 
 PAGE = Path(__file__).parents[2] / "docs/sessions.md"
@@ -64,7 +64,7 @@ def test_a_program_reaches_the_result_of_the_objective(folder: Path, name: str, 
     if name == "grpo":
         rollout = {"rewards": f"{folder}/examples/alignment/rewards.py:short_sentence", "samples": 8, "max_tokens": 24}
         settings |= {"rollout": rollout, "training.num_epochs": None, "training.max_steps": 30}
-    raylm.train(
+    in_driver.train(
         {
             "model.path": str(folder / "tiny"),
             "data": {"train": f"{folder}/examples/data/{data}.json", "max_seq_len": 256, "packing": False},

@@ -9,6 +9,7 @@ import torch
 
 import raylm
 from raylm.runs.metrics import read_metrics
+from tests import in_driver
 from tests.tiny import build_tiny_model
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.slow]
@@ -51,14 +52,14 @@ def _answer(folder: str | None) -> list[str]:
 
 def test_lora_learns_to_say_a_new_token(settings: dict[str, Any]) -> None:
     lora = {"training.method": "lora", "lora.rank": 4, "lora.target_modules": ["q_proj", "v_proj"]}
-    result = raylm.train(settings, lora)
+    result = in_driver.train(settings, lora)
     assert _answer(result.export_dir)[0] == "<|act|>"
 
 
 def test_two_workers_train_new_rows_as_one_does(settings: dict[str, Any], tmp_path: Path) -> None:
     alone = {"training.method": "new_rows", "training.num_epochs": 3}
-    one = raylm.train(settings, alone)
-    two = raylm.train(settings, {**alone, "run.dir": str(tmp_path / "two"), "cluster.num_workers": 2})
+    one = in_driver.train(settings, alone)
+    two = in_driver.train(settings, {**alone, "run.dir": str(tmp_path / "two"), "cluster.num_workers": 2})
     np.testing.assert_allclose(_losses(two.run_dir), _losses(one.run_dir), rtol=1e-5)
     assert _losses(one.run_dir)[-1] < _losses(one.run_dir)[0]
     assert one.adapter_dir is None

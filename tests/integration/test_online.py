@@ -21,6 +21,7 @@ from raylm.config.tree import TrainConfig
 from raylm.runs.checkpoint import sha256_of
 from raylm.runs.metrics import read_metrics
 from raylm.training.rollouts.engine import Prompt, Request, Weights, start_engines
+from tests import in_driver
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint
 
@@ -53,7 +54,7 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: dict[str, Any], tmp_path: Path) -> None:
-    result = raylm.train(settings)
+    result = in_driver.train(settings)
     run = Path(result.run_dir)
     lines = read_metrics(run)
     gaps = [line["train/sampler_gap"] for line in lines if "train/sampler_gap" in line]
@@ -69,10 +70,10 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
     assert sum(answer.loss is not None for answer in answers) >= 4
     (prompt, *_) = {answer.row for answer in answers}
     assert {answer.step for answer in raylm.explain(run, row=prompt)} == {2}
-    assert raylm.replay(run, 3).difference < 1e-4
+    assert in_driver.replay(run, 3).difference < 1e-4
     final = read_checkpoint(run / "checkpoints/step-00000003")
     replayed = {"data.eval": [], "rollout.replay": str(run), "run.dir": str(tmp_path / "again")}
-    raylm.train(settings, replayed)
+    in_driver.train(settings, replayed)
     for name, tensor in read_checkpoint(tmp_path / "again/checkpoints/step-00000003").items():
         torch.testing.assert_close(tensor, final[name], rtol=1e-4, atol=1e-5, msg=name)
 
@@ -113,7 +114,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
         "training.max_steps": 1,
         "run.dir": str(tmp_path / "run"),
     }
-    raylm.train(settings, changed)
+    in_driver.train(settings, changed)
     (line,) = [line for line in read_metrics(tmp_path / "run") if "train/sampler_gap" in line]
     assert line["train/sampler_gap"] < 1e-4
     rows = feather.read_table(tmp_path / "run/rounds/round-000000.feather").to_pylist()
@@ -155,7 +156,7 @@ def test_two_workers_share_their_engines(
         "cluster.num_workers": 2,
         "run.dir": str(tmp_path / "run"),
     }
-    result = raylm.train(settings, changed)
+    result = in_driver.train(settings, changed)
     assert result.steps == 3
     rounds = [feather.read_table(path) for path in sorted(tmp_path.glob("run/rounds/*"))]
     assert [table["weights_steps"][0][0].as_py() for table in rounds] == [0, 0]  # both are made at the start
@@ -167,7 +168,7 @@ def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
 ) -> None:
     import ray
 
-    raylm.train(settings, {"run.dir": str(tmp_path / "run"), "data.eval": []})
+    in_driver.train(settings, {"run.dir": str(tmp_path / "run"), "data.eval": []})
     config = load_config(TrainConfig, settings, {"rollout.max_tokens": 200, "data.max_seq_len": 256})
     (engine,) = start_engines(config, use_gpu=False, gpu_share=1.0)
     first = Weights(0, tmp_path / "run/checkpoints/step-00000001")
@@ -271,6 +272,6 @@ def test_kills_in_the_middle_of_a_round_lose_no_answer(settings: dict[str, Any],
     for line in answered:
         for sequences, *_ in json.loads(line)[1]:
             assert all(answer_ids in recorded for _, answer_ids, *_ in sequences)
-    raylm.train(settings, changed | {"rollout.replay": str(run), "run.dir": str(tmp_path / "again")})
+    in_driver.train(settings, changed | {"rollout.replay": str(run), "run.dir": str(tmp_path / "again")})
     final, again = (read_checkpoint(folder / "checkpoints/step-00000006") for folder in (run, tmp_path / "again"))
     assert all(torch.equal(again[name], tensor) for name, tensor in final.items())

@@ -22,6 +22,7 @@ from raylm.errors import CheckpointError, ClusterError, DataError, ModelError, R
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.runs.run_dir import delete_run
 from raylm.training.callbacks import Callback, Run
+from tests import in_driver
 from tests.conftest import PAIRS, command_line, write_conversations
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint
@@ -85,7 +86,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def one(ray_cluster: Any, watched: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Any:
     """The result of an undisturbed run with one worker."""
-    return raylm.train(watched, {"run.dir": str(tmp_path_factory.mktemp("one") / "run")})
+    return in_driver.train(watched, {"run.dir": str(tmp_path_factory.mktemp("one") / "run")})
 
 
 def _losses(run_dir: str | Path) -> list[float]:
@@ -154,9 +155,9 @@ def test_two_workers_of_zero_equal_one(settings: dict[str, Any], write_dataset: 
     own = tmp_path / "zero.json"
     own.write_text(json.dumps({"train_batch_size": "auto", "zero_optimization": {"stage": 3, "overlap_comm": False}}))
     evaluation = {"data.eval": str(write_dataset(PAIRS[:7], "eval.json")), "training.eval_interval_steps": 3}
-    one = raylm.train({**settings, **evaluation})
+    one = in_driver.train({**settings, **evaluation})
     zero = {"training.strategy": "deepspeed", "deepspeed.config": str(own), "cluster.num_workers": 2}
-    two = raylm.train({**settings, **evaluation}, {"run.dir": str(tmp_path / "two"), **zero})
+    two = in_driver.train({**settings, **evaluation}, {"run.dir": str(tmp_path / "two"), **zero})
     np.testing.assert_allclose(_losses(two.run_dir), _losses(one.run_dir), rtol=1e-5)
     assert two.metrics["eval/loss"] == pytest.approx(one.metrics["eval/loss"], rel=1e-5)
     first, second = _final_state(one.run_dir), _final_state(two.run_dir)
@@ -168,7 +169,7 @@ def test_two_workers_of_zero_equal_one(settings: dict[str, Any], write_dataset: 
     model = AutoModelForCausalLM.from_pretrained(two.export_dir)
     assert model.lm_head.weight is model.model.embed_tokens.weight
     with pytest.raises(RaylmError, match=r"zero_optimization.stage=3 contradicts deepspeed.stage=2"):
-        raylm.train({**settings, **zero}, {"run.dir": str(tmp_path / "three"), "deepspeed.stage": 2})
+        in_driver.train({**settings, **zero}, {"run.dir": str(tmp_path / "three"), "deepspeed.stage": 2})
     assert not (tmp_path / "three").exists()
 
 
@@ -188,14 +189,14 @@ def test_faults_are_raised_as_themselves(
     settings: dict[str, Any], override: dict[str, Any], kind: type[RaylmError], message: str
 ) -> None:
     with pytest.raises(kind, match=message):
-        raylm.train(settings, override)
+        in_driver.train(settings, override)
 
 
 def test_malformed_rows_stop_a_run(settings: dict[str, Any], write_dataset: Any) -> None:
     rows: list[Any] = [*PAIRS]
     rows[17] = {"messages": [{"role": "bot", "content": "x"}]}
     with pytest.raises(DataError, match=r"bad\.json: instance 17 \(line 1\): role 'bot' is not one of"):
-        raylm.train(settings, {"data.train": str(write_dataset(rows, "bad.json"))})
+        in_driver.train(settings, {"data.train": str(write_dataset(rows, "bad.json"))})
 
 
 def test_a_base_model_learns_a_preset_and_is_exported_with_it(
@@ -213,7 +214,7 @@ def test_a_base_model_learns_a_preset_and_is_exported_with_it(
     messages = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]
     assert exported.apply_chat_template(messages, tokenize=False) == "<|endoftext|>hiyes<|endoftext|>"
     with pytest.raises(DataError, match="and the tokenizer has no chat template"):
-        raylm.train(watched, {"data.template": "auto", "run.dir": str(tmp_path / "auto")})
+        in_driver.train(watched, {"data.template": "auto", "run.dir": str(tmp_path / "auto")})
 
 
 @pytest.fixture
@@ -230,7 +231,7 @@ def older_run(tmp_path: Path) -> Path:
 
 
 def test_a_run_of_version_0_1_0_resumes_as_if_it_had_never_stopped(older_run: Path) -> None:
-    raylm.train(older_run / "config.yaml", ["training.resume=auto", "export.enabled=false"])
+    in_driver.train(older_run / "config.yaml", ["training.resume=auto", "export.enabled=false"])
     np.testing.assert_allclose(_losses(older_run), [5.602371, 5.519765], rtol=1e-5)  # steps 3 and 4
 
 
@@ -260,7 +261,7 @@ def test_a_start_that_is_refused_leaves_the_earlier_run_as_it_is(
     bad = write_conversations(older_run.parent / "bad.json", [*PAIRS[:17], {"messages": [{"role": "bot"}]}])
     before = {file: file.read_bytes() for file in older_run.rglob("*") if file.is_file() and file.name != ".raylm-run"}
     with pytest.raises(RaylmError, match=message):
-        raylm.train(older_run / "config.yaml", [override.replace("BAD", str(bad)) for override in overrides])
+        in_driver.train(older_run / "config.yaml", [override.replace("BAD", str(bad)) for override in overrides])
     assert {file: file.read_bytes() for file in before if file.is_file()} == before
     assert not (older_run / "events.jsonl").exists()
 
@@ -278,7 +279,7 @@ def test_a_run_with_the_current_date_in_its_template_resumes_the_next_day(
         clock = SimpleNamespace(now=lambda: datetime(2026, 12, day, 9))
         monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", clock)
         changes = {"model.path": str(tmp_path / "model"), "data.eval_share": 0.2, "data.cache": False}
-        return raylm.train(settings, {**changes, **{f"training.{name}": value for name, value in training.items()}})
+        return in_driver.train(settings, {**changes, **{f"training.{name}": value for name, value in training.items()}})
 
     train(23, max_steps=1)
     assert train(24, max_steps=2, resume="auto").steps == 2
@@ -295,12 +296,12 @@ def test_resuming_extends_a_run_and_refuses_another(
     resume = {"run.dir": one.run_dir, "training.resume": "auto", "metrics.sinks": ["mlflow"]}
     resume["metrics.mlflow.tracking_uri"] = "http://127.0.0.1:9"
     with pytest.raises(CheckpointError, match=r"was made with lora\.rank=4, the configuration says 8"):
-        raylm.train(watched, {**resume, "lora.rank": 8})
+        in_driver.train(watched, {**resume, "lora.rank": 8})
     with caplog.at_level("INFO", "raylm"):
-        again = raylm.train(watched, {**resume, "training.max_steps": 14})
+        again = in_driver.train(watched, {**resume, "training.max_steps": 14})
     assert again.steps == 14
     assert re.search(r"step-00000012: step 13 of 14 steps, learning rate \S+ \(with the former 12 steps: ", caplog.text)
     older = {**resume, "training.resume": f"{one.run_dir}/checkpoints/step-00000012"}
     with pytest.raises(CheckpointError, match="contains its own checkpoints, the newest step-00000014"):
-        raylm.train(watched, older)
+        in_driver.train(watched, older)
     assert [line["step"] for line in read_metrics(Path(one.run_dir)) if "train/loss" in line] == [*range(1, 15)]

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-import raylm
 from examples.vision.tiny import write_data
 from raylm.cli import main
 from raylm.config.data import DataSection
@@ -21,6 +20,7 @@ from raylm.data.table import gather
 from raylm.errors import DataError
 from raylm.training.batch_reader import BatchReader
 from raylm.training.before_start import check_run
+from tests import in_driver
 
 EXAMPLE = Path(__file__).parents[2] / "examples/vision/sft.yaml"
 
@@ -95,7 +95,7 @@ def test_the_example_learns_to_see(
         "training.eval_interval_steps": None,
         "run.dir": str(tmp_path / "run"),
     }
-    result = raylm.train(EXAMPLE, overrides)
+    result = in_driver.train(EXAMPLE, overrides)
     model = AutoModelForImageTextToText.from_pretrained(result.export_dir, dtype=torch.float32)
     processor = AutoProcessor.from_pretrained(result.export_dir)
     data = write_data(tmp_path, 36, seed=1)

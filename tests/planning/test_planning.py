@@ -28,6 +28,7 @@ from raylm.training.loop import train_step
 from raylm.training.module import LossModule
 from raylm.training.prepare import load_module, prepare_model
 from raylm.training.strategies.single import SingleStrategy
+from tests import in_driver
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model, build_tokenizer
 
@@ -178,7 +179,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
     options += ["data.max_seq_len=64", "export.enabled=false", "metrics.sinks=[]"]
     plan = make_plan(*options)
     assert not (tmp_path / "run").exists()
-    result = raylm.train(
+    result = in_driver.train(
         {
             "model.path": plan.model,
             "data": {"train": str(tmp_path / "data.json"), "loss_on": "all", "cache": str(tmp_path / "cache")},
