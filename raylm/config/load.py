@@ -13,7 +13,7 @@ from pydantic.fields import FieldInfo
 
 from raylm.addresses import hide_secrets
 from raylm.config.base import Plain, Section, accepts, types_in
-from raylm.config.other_tools import COUNTERPARTS, tool_of
+from raylm.config.other_tools import find_counterpart, refuse_other_tool
 from raylm.errors import ConfigError
 
 SectionT = TypeVar("SectionT", bound=Section)
@@ -32,6 +32,8 @@ def load_config(
     where = str(source) if isinstance(source, str | Path) else kind.__name__
     tree: dict[str, Any] = {}
     _merge(tree, read_yaml(Path(source)) if isinstance(source, str | Path) else source, kind)
+    if "training" in kind.model_fields:
+        refuse_other_tool(tree, where)
     for changes in [overrides] if isinstance(overrides, Mapping) else [_parse_override(o, kind) for o in overrides]:
         _merge(tree, changes, kind)
     for key, default in FORMER_DEFAULTS.items():
@@ -41,7 +43,7 @@ def load_config(
     try:
         return kind.model_validate(tree)
     except ValidationError as error:
-        raise ConfigError(where, _describe_other_tool(tree, kind) or _describe(error.errors(), kind, tree)) from None
+        raise ConfigError(where, _describe(error.errors(), kind, tree)) from None
 
 
 def dump_yaml(config: Section) -> str:
@@ -162,25 +164,6 @@ def check_key(kind: type[Section], dotted: str, where: str, *values: Any) -> Non
                 raise ConfigError(where, _describe(faults, kind, tree)) from None
 
 
-def _describe_other_tool(tree: Mapping[str, Any], kind: type[BaseModel]) -> str:
-    """Lists the keys of a configuration of another tool with those of raylm. Empty if it is not one."""
-    tool = tool_of(tree) if "training" in kind.model_fields else ""
-    if not tool:
-        return ""
-    keys, names = [key for key in tree if not isinstance(tree[key], Mapping)], _keys_by_name(kind)
-    found = {key: COUNTERPARTS.get(key) or names.get(key) for key in keys}
-    lines = [f"  {key.ljust(max(map(len, keys)))}  {ours}" for key, ours in found.items() if ours]
-    others = [key for key, ours in found.items() if not ours]
-    return "\n".join(
-        [
-            f"is a configuration of {tool}. Write a new one with the settings of raylm:",
-            *lines,
-            *([f"Not known: {', '.join(others)}."] if others else []),
-            f"docs/from-{tool.lower()}.md describes the values and more settings.",
-        ]
-    )
-
-
 def _describe(errors: Sequence[Any], kind: type[Section], tree: Mapping[str, Any]) -> str:
     """Describes errors of pydantic, one per line."""
     unknown: dict[str, list[str]] = {}  # hint -> unknown keys
@@ -293,10 +276,12 @@ def nearest_key(path: Sequence[str], kind: type[BaseModel], known: Sequence[str]
     """Returns the dotted key that is most similar to an unknown one, in the same section or in any section. None if no
     key is similar. known: keys of the same section, if it is in a list or mapping."""
     prefix, name, everywhere = ".".join(path[:-1]), path[-1], _keys_by_name(kind)
-    if name in COUNTERPARTS and not (prefix and name in everywhere):
-        if field_at(kind, COUNTERPARTS[name]):
-            return COUNTERPARTS[name]
-        name = COUNTERPARTS[name].rpartition(".")[2]
+    counterpart = find_counterpart(name)
+    if counterpart and not (prefix and name in everywhere):
+        if field_at(kind, counterpart):
+            return counterpart
+        if name not in everywhere:
+            name = counterpart.rpartition(".")[2]
     section = section_at(kind, prefix) if prefix else kind
     near = difflib.get_close_matches(name, known or (section.model_fields if section else ()), n=1, cutoff=0.6)
     if near:

@@ -1,73 +1,84 @@
-"""Settings of LLaMA-Factory, Axolotl and TRL, and their counterparts, for the message about one of their files."""
+"""Recognizes configuration files of Axolotl, LLaMA-Factory, TRL and ms-swift, and translates their keys.
 
+other_tools.yaml is the only list of these keys: the tables of docs/from-TOOL.md are generated from it. A key is never
+matched by its name alone, because the same name can have another meaning (`stage`, `model`, `adapter`).
+"""
+
+import re
 from collections.abc import Mapping
-from typing import Any
+from functools import cache
+from pathlib import Path
 
-COUNTERPARTS = {
-    "adapter": "training.method",
-    "base_model": "model.path",
-    "batch_size": "training.global_batch_size",
-    "beta": "objective.beta",
-    "bf16": "training.precision",
-    "chat_template": "data.template",
-    "cutoff_len": "data.max_seq_len",
-    "dataset": "data.train",
-    "dataset_name": "data.train",
-    "datasets": "data.train",
-    "deepspeed": "deepspeed.config",
-    "epochs": "training.num_epochs",
-    "eval_dataset": "data.eval",
-    "eval_steps": "training.eval_interval_steps",
-    "eval_strategy": "training.evals_per_epoch",
-    "finetuning_type": "training.method",
-    "fp16": "training.precision",
-    "gradient_accumulation_steps": "training.global_batch_size",
-    "load_in_4bit": "training.method",
-    "logging_steps": "metrics.log_interval_steps",
-    "lora_alpha": "lora.alpha",
-    "lora_dropout": "lora.dropout",
-    "lora_r": "lora.rank",
-    "lora_rank": "lora.rank",
-    "lora_target": "lora.target_modules",
-    "lora_target_modules": "lora.target_modules",
-    "lr": "optimizer.learning_rate",
-    "lr_scheduler": "schedule.name",
-    "lr_scheduler_type": "schedule.name",
-    "max_length": "data.max_seq_len",
-    "max_samples": "data.max_rows",
-    "model_name_or_path": "model.path",
-    "neftune_noise_alpha": "loss.neftune_alpha",
-    "num_train_epochs": "training.num_epochs",
-    "optim": "optimizer.name",
-    "optimizer": "optimizer.name",
-    "output_dir": "run.dir",
-    "overwrite_output_dir": "run.overwrite",
-    "per_device_train_batch_size": "training.micro_batch_size",
-    "pref_beta": "objective.beta",
-    "pref_loss": "objective.name",
-    "quantization_bit": "training.method",
-    "r": "lora.rank",
-    "report_to": "metrics.sinks",
-    "resume_from_checkpoint": "training.resume",
-    "rl": "objective.name",
-    "sample_packing": "data.packing",
-    "save_steps": "checkpoint.interval_steps",
-    "save_strategy": "checkpoint.saves_per_epoch",
-    "save_total_limit": "checkpoint.keep_last",
-    "sequence_len": "data.max_seq_len",
-    "stage": "objective.name",
-    "template": "data.template",
-    "use_peft": "training.method",
-    "val_set_size": "data.eval_share",
-    "val_size": "data.eval_share",
-}
-"""Name in other tools -> setting of `raylm train`. Settings with the same name are not listed."""
+import yaml
+
+from raylm.errors import ConfigError
+
+TOOLS = ("Axolotl", "LLaMA-Factory", "TRL", "ms-swift")
+SETTING = re.compile(r"`([a-z]+(?:\.[a-z_]+)+)(?:=([^`]+))?`")
+"""A setting of `raylm train` in the advice of a row: its dotted key and, if there is one, its value."""
+_ABBREVIATIONS = {"epochs": "training.num_epochs", "r": "lora.rank"}
+"""Frequent names that are not keys of any of the tools."""
 
 
-def tool_of(tree: Mapping[str, Any]) -> str:
-    """Returns the tool whose configuration has these keys. Empty if it is none of them, or has raylm's sections."""
-    if "model" in tree or "data" in tree or not tree.keys() & {"base_model", "model_name_or_path"}:
-        return ""
+def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:
+    """Raises ConfigError if a training configuration is that of another tool. The message lists each of its keys, with
+    raylm's settings or as not known. where: source of the tree, for the message."""
+    tool = _detect_tool(tree)
+    if tool is None:
+        return
+    advice = advice_by_key(tool)
+    known = [key for key in tree if key in advice]
+    unknown = [str(key) for key in tree if key not in advice]
+    width = max(map(len, known))
+    lines = [f"is a configuration of {tool}. Write a new one with the settings of raylm:"]
+    lines += [f"  {key.ljust(width)}  {advice[key].replace('`', '')}" for key in known]
+    if unknown:
+        lines.append(f"Not known: {', '.join(unknown)}.")
+    lines.append(f"{page_of(tool)} describes the differences and more settings.")
+    raise ConfigError(where, "\n".join(lines))
+
+
+def find_counterpart(name: str) -> str | None:
+    """Returns the dotted key of `raylm train` that corresponds to a key of any of the tools, or None."""
+    for tool in TOOLS:
+        setting = SETTING.search(advice_by_key(tool).get(name, ""))
+        if setting:
+            return setting[1]
+    return _ABBREVIATIONS.get(name)
+
+
+def page_of(tool: str) -> str:
+    """Returns the path of the documentation page of a tool, relative to the repository."""
+    return f"docs/from-{tool.lower()}.md"
+
+
+def rows_of(tool: str) -> dict[str, str]:
+    """Returns the table of a tool: keys, with commas between -> advice in Markdown."""
+    tables = _read_tables()
+    return tables[tool] | tables["all"]
+
+
+def advice_by_key(tool: str) -> dict[str, str]:
+    """Returns the advice in Markdown for each key of a tool."""
+    return {key: advice for keys, advice in rows_of(tool).items() for key in keys.split(", ")}
+
+
+@cache
+def _read_tables() -> dict[str, dict[str, str]]:
+    tables: dict[str, dict[str, str]] = yaml.safe_load(Path(__file__).with_suffix(".yaml").read_text(encoding="utf-8"))
+    return tables
+
+
+def _detect_tool(tree: Mapping[str, object]) -> str | None:
+    """Returns the tool whose configuration has these keys. None if it is none of them, or has raylm's sections."""
+    if "data" in tree or isinstance(tree.get("model"), Mapping):
+        return None
     if "base_model" in tree:
         return "Axolotl"
-    return "LLaMA-Factory" if tree.keys() & {"stage", "finetuning_type", "dataset", "template"} else "TRL"
+    if "model_name_or_path" in tree:
+        return "LLaMA-Factory" if tree.keys() & {"stage", "finetuning_type", "dataset", "template"} else "TRL"
+    if "model" in tree and tree.keys() & {"train_dataset", "model_class", "peft_config"}:
+        return "LLaMA-Factory"  # its second format, "v1"
+    if "model" in tree and tree.keys() & {"dataset", "tuner_type", "train_type", "rlhf_type"}:
+        return "ms-swift"
+    return None

@@ -12,6 +12,7 @@ from typing import Any
 
 from raylm.config.base import read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
+from raylm.config.other_tools import refuse_other_tool
 from raylm.config.settings import flat_settings
 from raylm.config.space import flat_overrides
 from raylm.config.sweep import SweepConfig
@@ -47,6 +48,7 @@ def inline_base(config: SweepConfig) -> SweepConfig:
     """Returns the configuration with the content of the base file, which may change later, and with the date of all
     trials. Raises ConfigError."""
     base = read_scalars(read_yaml(Path(config.base)), {Any}) if isinstance(config.base, str) else config.base
+    refuse_other_tool(base, config.base if isinstance(config.base, str) else "base")
     return config.model_copy(update={"base": {"data.date": date.today().isoformat(), **base}})
 
 

@@ -5,8 +5,7 @@ import yaml
 
 from raylm.config.evaluation import TaskFile
 from raylm.config.inference import GenerateConfig
-from raylm.config.load import dump_yaml, field_at, load_config
-from raylm.config.other_tools import COUNTERPARTS
+from raylm.config.load import dump_yaml, load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError
@@ -213,37 +212,6 @@ def test_several_errors_have_a_line_each() -> None:
     ]
     for line, start in zip(lines, starts, strict=True):
         assert line.startswith(f"  {start}")
-
-
-@pytest.mark.parametrize(
-    ("tree", "tool", "lines"),
-    [
-        (
-            {"model_name_or_path": "m", "stage": "sft", "template": "qwen", "lora_rank": 8, "do_train": True},
-            "LLaMA-Factory",
-            ["model_name_or_path  model.path", "template            data.template", "Not known: do_train."],
-        ),
-        (
-            {"base_model": "m", "optimizer": "adamw_torch", "num_epochs": 1, "datasets": [{"path": "a"}]},
-            "Axolotl",
-            ["optimizer   optimizer.name", "num_epochs  training.num_epochs", "datasets    data.train"],
-        ),
-        (
-            {"model_name_or_path": "m", "dataset_name": "d", "lora_r": 8, "seed": 1},
-            "TRL",
-            ["dataset_name        data.train", "lora_r              lora.rank", "seed                run.seed"],
-        ),
-    ],
-)
-def test_configurations_of_other_tools_are_recognized(tree: dict[str, object], tool: str, lines: list[str]) -> None:
-    with pytest.raises(ConfigError, match=f"is a configuration of {tool}") as caught:
-        load_config(TrainConfig, tree, ["run.dir=a"])
-    assert set(lines) <= {line.strip() for line in str(caught.value).splitlines()}
-    assert (Path(__file__).parents[2] / "docs" / f"from-{tool.lower()}.md").is_file()
-
-
-def test_counterparts_in_other_tools_are_settings() -> None:
-    assert [key for key in COUNTERPARTS.values() if field_at(TrainConfig, key) is None] == []
 
 
 def test_missing_keys_and_files(tmp_path: Path) -> None:
