@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
+from raylm.sockets import shorten_for_socket
 from raylm.words import counted
 
 logger = logging.getLogger(__name__)
@@ -33,6 +34,8 @@ _IMPORT_ENVIRONMENT = {
 """Variables that Ray reads when it is imported."""
 _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
 """Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
+_LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
+"""Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
 
 _GRACE_S = 10
 """Seconds that this process has to end normally after its local Ray has died. Servers have less
@@ -214,6 +217,8 @@ def uses_local_ray() -> bool:
 
 def _start_local(ray: Any, num_cpus: int) -> None:
     """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
+    user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
+    temp_dir = os.path.join(shorten_for_socket(user_folder, _LONGEST_SOCKET), "ray")
     for attempt in (1, 2):
         try:
             with _keep_sigterm_handler():
@@ -223,6 +228,7 @@ def _start_local(ray: Any, num_cpus: int) -> None:
                     include_dashboard=False,
                     log_to_driver=False,
                     logging_level=logging.WARNING,
+                    _temp_dir=temp_dir,
                 )
             return
         except Exception as error:  # Ray raises a bare Exception here

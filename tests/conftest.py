@@ -10,7 +10,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
@@ -20,6 +20,7 @@ import pytest
 
 from examples.vision.tiny import build_model as build_vision_model
 from raylm.ray_session import ray_session
+from raylm.sockets import create_short_link
 from tests.suites import SharedProcesses, suite_of
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.vllm_programs import VllmPrograms
@@ -161,13 +162,24 @@ def ray_cluster(shared_processes: SharedProcesses) -> Any:
     return shared_processes.get("ray_cluster", lambda: ray_session(None, num_cpus=6))
 
 
+@contextmanager
+def long_temp_dir() -> Iterator[Path]:
+    """Yields a temporary folder whose path is too long for any Unix socket, as TMPDIR is on many clusters."""
+    with tempfile.TemporaryDirectory(prefix="raylm-test-".ljust(110, "x")) as folder:
+        try:
+            yield Path(folder)
+        finally:
+            create_short_link(folder).unlink()  # raylm keeps its links
+
+
 @pytest.fixture
 def ray_dir(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Ray's temporary folder for the commands that a test starts. Its sockets need a shorter path than `tmp_path`."""
-    with tempfile.TemporaryDirectory(prefix="rl") as folder:
-        monkeypatch.setenv("RAY_TMPDIR", folder)
+    """TMPDIR of the commands that a test starts. It contains the folder of their Ray."""
+    with long_temp_dir() as folder:
+        monkeypatch.setenv("TMPDIR", str(folder))
+        monkeypatch.delenv("RAY_TMPDIR", raising=False)
         monkeypatch.delenv("RAY_ADDRESS", raising=False)
-        yield Path(folder)
+        yield folder
 
 
 @pytest.fixture(scope="session")

@@ -4,7 +4,6 @@ import os
 import secrets
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -13,7 +12,8 @@ from pathlib import Path
 import httpx
 import psutil
 
-from tests.conftest import is_running
+from raylm.sockets import create_short_link
+from tests.conftest import is_running, long_temp_dir
 from tests.ports import free_port
 from tests.waiting import wait_until
 
@@ -37,11 +37,11 @@ def head_node(*, num_cpus: int) -> Iterator[HeadNode]:
     """Runs a head node that requires a token. It has its own folder and ports, so other clusters can run next to it."""
     port = free_port()
     dashboard_port = free_port()
-    with tempfile.TemporaryDirectory(prefix="rl") as folder:  # Ray's sockets need a short path
+    with long_temp_dir() as folder:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
         environment |= {
             "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
-            "RAY_TMPDIR": folder,
+            "RAY_TMPDIR": str(create_short_link(str(folder))),  # `ray start` does not shorten the path itself
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_worker_niceness": "0",  # by default, the other test process would slow workers down
@@ -49,7 +49,7 @@ def head_node(*, num_cpus: int) -> Iterator[HeadNode]:
         command = [str(BIN / "ray"), "start", "--head", "--block", "--disable-usage-stats", f"--num-cpus={num_cpus}"]
         command += [f"--port={port}", f"--dashboard-port={dashboard_port}"]
         command += [f"--{name}={free_port()}" for name in (*_AGENT_PORTS, *_OTHER_PORTS)]
-        log = Path(folder, "start.log")
+        log = folder / "start.log"
         with log.open("w") as output:
             process = subprocess.Popen(
                 command, stdout=output, stderr=output, env=environment | {"PYTHONUNBUFFERED": "1"}

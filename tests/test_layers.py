@@ -14,6 +14,7 @@ LAYERS = {
     "files": 0,
     "dtypes": 0,
     "locks": 1,
+    "sockets": 1,
     "config": 1,
     "ray_session": 2,
     "data": 3,

@@ -2,12 +2,16 @@
 
 import hashlib
 import importlib.util
+import os
+import tempfile
+import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raylm.config.inference import GenerateConfig
 from raylm.errors import ConfigError, ModelError, nearest
 from raylm.models.folder import read_model_config
+from raylm.sockets import shorten_for_socket
 
 # Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead.
 RESERVED = {"model": "model", "max_model_len": "max_model_len", "dtype": "dtype", "seed": "seed"}
@@ -60,6 +64,15 @@ def check_vllm(model: str) -> None:
         )
 
 
+def shorten_socket_paths() -> None:
+    """Gives vLLM a path that is short enough for its ZeroMQ sockets. Call it in the process that starts an engine,
+    because each node has its own TMPDIR. Raises ConfigError if there is no such path."""
+    folder = os.environ.get("VLLM_RPC_BASE_PATH") or tempfile.gettempdir()
+    short_folder = shorten_for_socket(folder, socket_name=str(uuid.uuid4()))
+    if short_folder != folder:
+        os.environ["VLLM_RPC_BASE_PATH"] = short_folder
+
+
 def load_engine(
     folder: str,
     *,
@@ -78,6 +91,7 @@ def load_engine(
     import dataclasses
 
     check_vllm(folder)
+    shorten_socket_paths()
 
     import torch
     from vllm import LLM, AsyncEngineArgs, AsyncLLMEngine, EngineArgs

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from raylm.config.serving import ModelArgs
-from raylm.engines.offline import check_vllm
+from raylm.engines.offline import check_vllm, shorten_socket_paths
 from raylm.engines.tool_parsers import model_may_choose, tokenizer_folder
 from raylm.errors import ServingError
 from raylm.models.folder import as_folder
@@ -62,6 +62,7 @@ class Replica:
         self._args = args
         self._recorder = Recorder(args.record, args.record_filter) if args.record else None
         check_vllm(args.model)
+        shorten_socket_paths()
         from vllm.entrypoints.launchers.api_server.entry import build_async_engine_client
 
         folder = as_folder(args.model)

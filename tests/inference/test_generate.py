@@ -68,9 +68,9 @@ def words_of(config: dict[str, Any]) -> list[str]:
     return ["generate", config["model"], *config.get("prompts", ()), *given, "--json"]
 
 
-def start(config: dict[str, Any], ray_dir: Path | None = None) -> subprocess.Popen[str]:
+def start(config: dict[str, Any]) -> subprocess.Popen[str]:
     """Starts `raylm generate` in a separate process with its own Ray."""
-    environment = {**os.environ, **({"RAY_TMPDIR": str(ray_dir)} if ray_dir else {})}
+    environment = dict(os.environ)
     environment.pop("RAY_ADDRESS", None)
     command = [sys.executable, "-m", "raylm.cli", *words_of(config)]
     return subprocess.Popen(

@@ -6,7 +6,6 @@ import re
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -19,7 +18,7 @@ from openai import OpenAI
 
 from raylm.config.serving import ModelArgs
 from raylm.serving.build import replica_environment
-from tests.conftest import command_line, is_running
+from tests.conftest import command_line, is_running, long_temp_dir
 from tests.ports import free_port
 from tests.vllm_programs import VllmPrograms
 from tests.waiting import wait_until
@@ -133,12 +132,9 @@ def program_process(
     options: arguments. variables: environment variables. process_group: 0 for a separate group. Yields the process, the
     words of the line, and Ray's folder.
     """
-    # Ray's sockets need a short path. On many clusters, TMPDIR is longer than here.
-    with tempfile.TemporaryDirectory(prefix="rl") as ray_dir, log_file.open("w") as log:
-        long = Path(ray_dir, "job-0123456789")
-        long.mkdir()
+    with long_temp_dir() as ray_dir, log_file.open("w") as log:
         environment = {k: v for k, v in os.environ.items() if k != "RAY_ADDRESS"}
-        environment |= {"RAY_TMPDIR": ray_dir, "TMPDIR": str(long)}
+        environment |= {"RAY_TMPDIR": str(ray_dir), "TMPDIR": str(ray_dir)}
         command = [sys.executable, "-c", program, *options]
         environment |= variables or {}
         process = subprocess.Popen(
@@ -148,7 +144,7 @@ def program_process(
             assert process.stdout is not None
             words = process.stdout.readline().split()
             assert words, log_file.read_text()
-            yield process, words, Path(ray_dir)
+            yield process, words, ray_dir
         finally:
             if process.poll() is None:
                 process.send_signal(signal.SIGINT)
