@@ -39,6 +39,7 @@ RUNS = {
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single",
     "large_models": "",
     "gpus_needed": "",
+    "single_worker": "--rounds 1",
     "resume": "--steps 1",
     "cluster": "",
     "data_pipeline": "--rounds 1 --growth 0",

@@ -17,8 +17,8 @@ from raylm.training.resolve import ResolvedRun, resolve
 def check_run(config: TrainConfig) -> ResolvedRun:
     """Resolves a configuration, and makes all checks that need neither Ray nor weights. Raises RaylmError."""
     check_address(config.cluster.address)
+    check_run_dir(config)
     resolved = resolve(config)
-    check_run_dir(resolved.config)
     check_before_start(resolved)
     return resolved
 

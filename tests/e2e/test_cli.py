@@ -99,7 +99,7 @@ def test_a_users_fault_is_one_line_and_exit_code_2(config: Path) -> None:
 
 
 def test_a_full_disk_is_no_bug(config: Path, run_here: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.train", lambda *_: Path("/dev/full").write_text("metrics"))
+    monkeypatch.setattr("raylm.training.run.run_training", lambda *_, **__: Path("/dev/full").write_text("metrics"))
     done = run_here("train", str(config))
     assert done.returncode == 2
     assert done.stderr == "error: No space left on device. Free space, then start the command again.\n"

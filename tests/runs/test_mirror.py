@@ -11,7 +11,6 @@ from raylm.config.tree import TrainConfig
 from raylm.errors import CheckpointError
 from raylm.runs import mirror as mirror_module
 from raylm.runs.checkpoint import META_FILE, CheckpointMeta, list_checkpoints, newest_checkpoint, state_file
-from raylm.runs.metrics import read_events
 from raylm.runs.mirror import Mirror, fetch, newest_in_mirror
 from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.training.checkpoint_writer import CheckpointWriter
@@ -144,7 +143,11 @@ def test_a_storage_that_is_away_for_a_while_catches_up(
 
 @pytest.mark.usefixtures("bucket")
 def test_a_finished_run_copies_the_checkpoint_that_its_storage_missed(
-    tiny_model_dir: Path, tmp_path: Path, s3_server: str, monkeypatch: pytest.MonkeyPatch
+    tiny_model_dir: Path,
+    tmp_path: Path,
+    s3_server: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The first run ends with an error, because its S3 server stops in the third step and does not return."""
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
@@ -165,8 +168,7 @@ def test_a_finished_run_copies_the_checkpoint_that_its_storage_missed(
     monkeypatch.setenv("AWS_ENDPOINT_URL", s3_server)
     run_in_process(config, ROWS, start_from=newest_checkpoint(tmp_path / "run" / "checkpoints"), start=4)
     assert newest_in_mirror("s3://data/a") == "s3://data/a/step-00000004"
-    warnings = [event["warning"] for event in read_events(tmp_path / "run") if "warning" in event]
-    assert "step-00000004 is not in s3://data/a yet: " in warnings[-1]
+    assert "step-00000004 is not in s3://data/a yet: " in caplog.text
 
 
 def test_what_other_runs_have_below_a_mirror_is_not_its_own(tmp_path: Path, address: str) -> None:

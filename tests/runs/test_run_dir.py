@@ -11,6 +11,7 @@ from raylm.config.load import load_config
 from raylm.config.tree import TrainConfig
 from raylm.errors import RunDirError
 from raylm.runs.run_dir import RunDir, begin_run, locate_run_dir, open_run_dir
+from raylm.runs.stopping import STOP_FILE, hold, is_held, reason_to_stop
 
 
 def _config(run_dir: Path | str, *overrides: str) -> TrainConfig:
@@ -94,6 +95,14 @@ def test_the_switches_of_a_command_are_not_stored(tmp_path: Path) -> None:
     stored = load_config(TrainConfig, run.path / "config.yaml")
     with pytest.raises(RunDirError, match="contains another run"), open_run_dir(stored):
         pass
+
+
+def test_requests_to_the_last_start_do_not_stop_the_next(tmp_path: Path) -> None:
+    run = _open(tmp_path / "run")
+    hold(run.path, 3)
+    (run.path / STOP_FILE).touch()
+    _open(run.path, "training.resume=auto")
+    assert (is_held(run.path, 99), reason_to_stop(run.path, None)) == (False, None)
 
 
 def test_a_killed_start_does_not_leave_a_part_of_the_earlier_run(

@@ -11,7 +11,7 @@ from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.checkpoint import list_checkpoints
 from raylm.training.callbacks import Callback
-from raylm.training.callbacks.load import check_callbacks, load_callback
+from raylm.training.callbacks.load import load_callback, pickle_callbacks
 from raylm.training.resolve import with_absolute_paths
 from tests.training.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
@@ -114,9 +114,9 @@ def test_a_wrong_name_is_refused(name: str, message: str) -> None:
 
 def test_objects_that_workers_cannot_use_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"is not an object of raylm\.training.callbacks.Callback"):
-        check_callbacks([StopOnLastRank])
+        pickle_callbacks([StopOnLastRank])
     callback = StopOnLastRank()
-    check_callbacks([callback])
+    pickle_callbacks([callback])
     callback.lock = threading.Lock()  # type: ignore[attr-defined]
     with pytest.raises(ConfigError, match=r"StopOnLastRank cannot be sent to the workers: .*lock"):
-        check_callbacks([callback])
+        pickle_callbacks([callback])

@@ -33,8 +33,8 @@ def test_the_message_of_torchs_cuda_allocator() -> None:
     assert error is not None
     assert str(error).startswith(
         "rank 1 on node-2: out of GPU memory while training: 4.64 GiB more needed, 3.64 GiB of 94.97 GiB free. "
-        "Settings that need less: training.micro_batch_size=1, training.gradient_checkpointing=true, "
-        "data.max_seq_len below 4096, "
+        "Settings that need less: training.micro_batch_size=1, training.gradient_checkpointing=true (continue "
+        "with training.resume=auto); in a new run, data.max_seq_len below 4096, "
     )
     other = explain_memory(RuntimeError("CUDA error: out of memory\nCompile with"), config, phase="saving", where="r")
     assert other is not None

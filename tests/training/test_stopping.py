@@ -92,8 +92,6 @@ def test_who_is_told_to_stop_need_not_be_let_on(tmp_path: Path) -> None:
     assert [is_held(tmp_path, step) for step in (2, 3, 4)] == [False, True, True]
     (tmp_path / STOP_FILE).touch()
     assert not is_held(tmp_path, 3)
-    with stop_on_signals(tmp_path):  # forgets the requests to a former driver
-        assert (is_held(tmp_path, 99), reason_to_stop(tmp_path, None)) == (False, None)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
