@@ -5,7 +5,7 @@ import math
 import os
 import socket
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import metadata
 
 from raylm.config.engine import gpus_of_engine
@@ -14,7 +14,7 @@ from raylm.data.files import expand
 from raylm.data.readers import READERS
 from raylm.data.remote import ARROW_SCHEMES, scheme_of
 from raylm.errors import ClusterError, RaylmError, first_line
-from raylm.ray_session import call_on_nodes, other_nodes
+from raylm.ray_session import call_on_nodes, other_nodes, uses_local_ray
 from raylm.runs.mirror import check_writable
 from raylm.runs.run_dir import RunDir
 from raylm.training.code_digests import list_code_files
@@ -59,6 +59,9 @@ def find_resources(config: TrainConfig, run: RunDir) -> Resources:
     nodes = [node for node in ray.nodes() if node["Alive"]]
     can_grow = any(node["Labels"].get(NODE_GROUP) for node in nodes)
     resources = plan_resources(config, [node["Resources"] for node in nodes], can_grow=can_grow)
+    if uses_local_ray() and config.cluster.cpus_per_worker is None:
+        # Its threads still use all cores. A worker that reserved them would make a second session wait forever.
+        resources = replace(resources, cpus_per_worker=1)
     if can_grow and config.cluster.use_gpu == "auto" and not resources.use_gpu:
         logger.warning(
             "the cluster has too few GPUs now, so the model is trained on CPUs; to wait for GPU nodes, set "
