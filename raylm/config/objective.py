@@ -166,7 +166,8 @@ class ObjectiveSection(Section):
     """Policy gradients: weight of the KL divergence from the model before training (0). Above 0, each step needs a
     forward pass with the initial weights, of which each rank keeps a copy in host memory."""
     mask_truncated: bool | None = None
-    """Policy gradients: do not train on answers that reached `rollout.max_tokens`."""
+    """Policy gradients: do not train on answers that reached `rollout.max_tokens`, or on conversations that have
+    such an answer or that a limit has ended."""
     overlong_tokens: Annotated[int, Field(ge=0)] | None = None
     """Policy gradients: number of tokens before `rollout.max_tokens` within which the reward falls linearly by up to 1
     (0)."""

@@ -1,5 +1,7 @@
 """The `rollout` section: how online training generates answers and rewards them."""
 
+import os
+import shlex
 from typing import Annotated, Any
 
 from pydantic import BeforeValidator, Field, field_validator
@@ -33,6 +35,10 @@ class RewardSection(Section):
 Rewards = Annotated[tuple[Annotated[RewardSection, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
 
 
+def _is_file(path: str) -> bool:
+    return os.path.isfile(os.path.expanduser(path))
+
+
 class RolloutSection(Section):
     """Answers that the model generates during online training, and their rewards (docs/online-training.md). With other
     objectives, only answers to `data.eval` are generated: their mean reward is `eval/reward` (docs/evaluation.md).
@@ -50,15 +56,19 @@ class RolloutSection(Section):
     environment: Location | tuple[Location, ...] | None = None
     """What replies to the model in conversations of several turns: a class, as `file.py:Name`, a list of functions that
     the model can call, or the address of an OpenEnv server (`ws://…`)."""
+    action_field: str | None = None
+    """With an OpenEnv server: the field of an action that gets the answer. By default, the server's schema decides."""
     agent: str | None = None
     """Your own program in place of `environment`: a function, as `file.py:name`, or a command. It talks to the model at
     the address in OPENAI_BASE_URL."""
     max_turns: int = Field(8, ge=1)
-    """With `environment`: maximum number of answers in a conversation."""
+    """With `environment`: maximum number of answers in a conversation. If it needs more, it counts as truncated."""
     tool_timeout_s: float = Field(60.0, gt=0)
-    """With `environment`: maximum time of a call of a tool. The model gets the error as its result."""
+    """With `environment`: maximum time of a call of a tool. The model gets the error as its result. It also limits
+    the cleanup after a conversation, with `agent` too."""
     timeout_s: float = Field(600.0, gt=0)
-    """Maximum time of a conversation with `environment` or `agent`. Later ones have no reward."""
+    """Maximum time of a conversation with `environment` or `agent`. Later ones have no reward. It must be below
+    `cluster.stuck_timeout_s`."""
     steps_per_round: int = Field(1, ge=1)
     """Number of optimizer steps for which answers are generated at a time. More steps need fewer updates of the
     engines' weights, but train on older answers."""
@@ -86,13 +96,39 @@ class RolloutSection(Section):
     @property
     def is_command(self) -> bool:
         """Whether `agent` is a command, not a function."""
-        return self.agent is not None and (" " in self.agent or ":" not in self.agent)
+        if self.agent is None:
+            return False
+        file = self.agent.rpartition(":")[0]
+        if file.endswith(".py") and _is_file(file):  # its path can have spaces
+            return False
+        return " " in self.agent or not file or _is_file(self.agent)
+
+    @property
+    def command(self) -> list[str]:
+        """The executable and the arguments of an `agent` that is a command."""
+        assert self.agent is not None
+        return [self.agent] if os.path.isfile(self.agent) else shlex.split(self.agent)
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether `environment` is an OpenEnv server."""
+        return isinstance(self.environment, str) and self.environment.startswith(("ws://", "wss://"))
+
+    @property
+    def program_paths(self) -> tuple[str, ...]:
+        """The functions or the class of `agent` or `environment`. Empty for a command and for a server."""
+        program = self.agent or self.environment
+        if not program or self.is_command or self.is_remote:
+            return ()
+        return (program,) if isinstance(program, str) else program
 
     @field_validator("agent")
     @classmethod
     def check_agent(cls, value: str | None) -> str | None:
-        if value and value.endswith(".py") and " " not in value:
-            raise ValueError(f"names no function: write {value}:NAME, or the command python {value}")
+        if value and value.endswith(".py") and (" " not in value or _is_file(value)):
+            raise ValueError(f"names no function: write {value}:NAME, or the command python {shlex.quote(value)}")
+        if value and not (_is_file(value) or _is_file(value.rpartition(":")[0]) or shlex.split(value)):
+            raise ValueError("is empty")  # shlex.split raises ValueError for a quotation mark that is not closed
         return value
 
     @field_validator("engine")

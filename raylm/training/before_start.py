@@ -49,18 +49,17 @@ def check_before_start(resolved: ResolvedRun) -> None:
     check_method(config, model_config)
     if config.training.strategy == "deepspeed":
         deepspeed_config(config, hidden_size=model_config.get_text_config().hidden_size)
+    has_tools = False
     if config.rollout:
         from raylm.training.rollouts.rewards import check_rewards
 
-        check_rewards(config.rollout)
+        has_tools = bool(check_rewards(config.rollout).tools)
     source = resolved.tokenizer
     tokenizer = source.load()
-    if config.rollout and config.rollout.environment:
+    if has_tools:
         from raylm.training.rollouts.endpoint import template_and_parser
-        from raylm.training.rollouts.environments import load_environment
 
-        _, tools = load_environment(config.rollout.environment)
-        if tools and template_and_parser(tokenizer, config.data)[1] is None:
+        if template_and_parser(tokenizer, config.data)[1] is None:
             problem = "has tools, but the chat template does not show them, or writes calls in an unknown format."
             raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
     if config.objective.teacher:

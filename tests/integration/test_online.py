@@ -83,7 +83,7 @@ from openai import OpenAI
 
 def solve(row):
     "Three turns, the second one streamed."
-    client, messages = OpenAI(), [{"role": "user", "content": row["prompt"]}]
+    messages = [{"role": "user", "content": row["prompt"]}]
     for turn in range(3):
         reply = client.chat.completions.create(model="gpt-5", messages=messages, top_p=0.5, stream=turn == 1)
         if turn == 1:

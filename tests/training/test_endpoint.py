@@ -31,7 +31,8 @@ class Engine:
         for number, part in enumerate(parts, 1):
             log_probs = [{token: Logprob(-float(token))} for token in part]
             versions = [WeightVersionSpan("3", 0, 2), WeightVersionSpan("4", 2, len(ids))]
-            finish = "stop" if number == len(parts) else None
+            reason = "length" if params.max_tokens == 1 else "stop"
+            finish = reason if number == len(parts) else None
             output = CompletionOutput(0, text, part, None, log_probs, finish_reason=finish, weight_versions=versions)
             yield SimpleNamespace(outputs=[output])
 
@@ -91,6 +92,14 @@ def test_each_sampled_token_is_in_one_sequence(tokenizer: Any, ask: Any) -> None
         ask.call(["who are you?", "a model", question], answer)
     found = [sampled(tokenizer, one) for one in ask.conversation.sequences]
     assert found == ["a model<|im_end|>yes<|im_end|>", "this<|im_end|>"]
+
+
+def test_a_conversation_is_truncated_if_any_answer_was_cut(ask: Any) -> None:
+    ask.call(["who are you?"], "a model")
+    assert not ask.conversation.is_truncated
+    ask.call(["who are you?", "a model", "which?"], "the", SamplingParams(max_tokens=1))
+    ask.call(["who are you?", "a model", "which?", "the", "really?"], "yes")
+    assert ask.conversation.is_truncated
 
 
 def test_requests_that_change_the_distribution_are_refused(ask: Any) -> None:

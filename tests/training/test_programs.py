@@ -1,13 +1,8 @@
 """Programs that talk to the model, with an endpoint that answers without a model."""
 
-import asyncio
-import json
-import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -15,8 +10,9 @@ import pytest
 from raylm.config.rollout import RolloutSection
 from raylm.errors import ConfigError
 from raylm.training.rollouts.environments import load_environment
-from raylm.training.rollouts.programs import Outcome, Programs
+from raylm.training.rollouts.programs import Outcome
 from tests.conftest import is_running
+from tests.training.conversations import Message, Request, call_tool, run, scripted_model
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration  # each test starts Python with transformers
@@ -63,56 +59,20 @@ class Shop:
 '''
 
 
-class Model(BaseHTTPRequestHandler):
+def shop_with_three_calls(request: Request) -> Message:
     """Calls the tool three times, then repeats its last result."""
-
-    protocol_version = "HTTP/1.1"
-
-    def do_POST(self) -> None:
-        asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        messages = asked["messages"]
-        results = [message for message in messages if message["role"] == "tool"]
-        if any("full" in message["content"] for message in results):
-            problem = b'{"error": {"message": "This prompt is longer than the maximum model length of 8."}}'
-            self.send_response(400)
-            self.send_header("Content-Length", str(len(problem)))
-            self.end_headers()
-            self.wfile.write(problem)
-            return
-        answer: dict[str, Any] = {"role": "assistant", "content": results[-1]["content"] if results else "hello"}
-        if "tools" in asked and len(results) < 3:
-            call = {"name": asked["tools"][0]["function"]["name"], "arguments": '{"query": "tea"}'}
-            answer = {"role": "assistant", "tool_calls": [{"id": "1", "type": "function", "function": call}]}
-        body = json.dumps(
-            {"id": "1", "object": "", "created": 0, "model": "", "choices": [{"index": 0, "message": answer}]}
-        )
-        self.send_response(200)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body.encode())
-
-    def log_message(self, *_: Any) -> None:
-        """Logs nothing."""
+    results = [message["content"] for message in request["messages"] if message["role"] == "tool"]
+    if "full" in results:
+        return {"error": {"message": "This prompt is longer than the maximum model length of 8."}}
+    if "tools" in request and len(results) < 3:
+        return call_tool(request["tools"][0]["function"]["name"], query="tea")
+    return {"content": results[-1] if results else "hello"}
 
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Model)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    yield f"http://127.0.0.1:{server.server_port}/v1"
-    server.shutdown()
-
-
-def run(address: str, rows: list[dict[str, Any]], **settings: Any) -> list[Outcome]:
-    """Runs a program for each row at the same time."""
-
-    async def run_all() -> list[Outcome]:
-        programs = Programs(RolloutSection(**settings))
-        texts = [json.dumps({"prompt": "who are you?", "columns": row}) for row in rows]
-        return list(await asyncio.gather(*(programs.run(text, address) for text in texts)))
-
-    return asyncio.run(run_all())
+    with scripted_model(shop_with_three_calls) as model:
+        yield model.address
 
 
 def test_a_bad_tool_costs_only_its_own_conversation(address: str, tmp_path: Path) -> None:
@@ -186,33 +146,7 @@ def test_an_agent_can_be_a_command(address: str, tmp_path: Path) -> None:
 def test_functions_can_be_tools(tmp_path: Path) -> None:
     text = 'def add(first: int, second: int) -> int:\n    """Adds.\n\n    Args:\n        first: A number.\n'
     (tmp_path / "tools.py").write_text(f'{text}        second: Another.\n    """\n\ndef bad(x):\n    "Does it."\n')
-    create, (tool,) = load_environment([f"{tmp_path}/tools.py:add"])
-    assert create().add(1, 2) is None
+    (tool,) = load_environment(RolloutSection(environment=(f"{tmp_path}/tools.py:add",))).schemas
     assert tool["function"]["parameters"]["required"] == ["first", "second"]
     with pytest.raises(ConfigError, match="needs a type"):
-        load_environment([f"{tmp_path}/tools.py:bad"])
-
-
-def test_an_environment_can_be_on_a_server(address: str) -> None:
-    """The messages are those of an OpenEnv server."""
-    from websockets.sync.server import serve
-
-    seen = []
-
-    def answer(session: Any) -> None:
-        for text in session:
-            seen.append(json.loads(text))
-            is_done = len(seen) == 3
-            data = {"observation": f"observation {len(seen)}", "reward": 0.5 if seen[1:] else None, "done": is_done}
-            session.send(json.dumps({"type": "observation", "data": data}))
-
-    with serve(answer, "127.0.0.1", 0) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        host = f"ws://127.0.0.1:{server.socket.getsockname()[1]}"
-        assert run(address, [{"seed": 3}], environment=host) == [Outcome(1.0)]
-        server.shutdown()
-    assert [(one["type"], one["data"]) for one in seen] == [
-        ("reset", {"prompt": "who are you?", "seed": 3}),
-        ("step", {"text": "hello"}),
-        ("step", {"text": "hello"}),
-    ]
+        load_environment(RolloutSection(environment=(f"{tmp_path}/tools.py:bad",)))

@@ -13,11 +13,13 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
+from http import HTTPStatus
 from typing import Any, NamedTuple
 
 from raylm.config.data import DataSection
 from raylm.data.templates.table import chat_template
 from raylm.engines.tool_parsers import parser_of_template
+from raylm.training.rollouts.programs import CONTEXT_IS_FULL
 
 _MODEL = "policy"
 
@@ -67,6 +69,8 @@ class Conversation:
     def __init__(self, tokenizer: Any, sampling: Callable[[Any, int], Any]) -> None:
         """sampling: returns the SamplingParams for those of a request, and its number in the conversation."""
         self._tokenizer, self._sampling = tokenizer, sampling
+        self.is_full = False
+        """Whether the last prompt was refused as too long."""
         self._calls: list[_Call] = []
         self._continued: set[int] = set()
         self._num_calls, self._num_given = 0, 0
@@ -121,7 +125,8 @@ class Conversation:
                     answer = replace(answer, token_ids=joined[0], logprobs=joined[1])
                 self._end(before, tokens.answered(answer))
                 self.text = self._tokenizer.decode(answer.token_ids, skip_special_tokens=True)
-                self.is_truncated = answer.finish_reason == "length"
+                self.is_truncated |= answer.finish_reason == "length"
+                self.is_full = False
             yield output
 
     def _begin(self, ids: list[int]) -> tuple[int | None, Tokens]:
@@ -192,10 +197,11 @@ class Endpoint:
         if name not in self._conversations:
             await PlainTextResponse("This conversation has ended.", 404)(scope, receive, send)
             return
+        conversation = self._conversations[name]
         body = await Request(scope, receive).body()
         if body:
             content = json.loads(body)
-            self._conversations[name].read(content)
+            conversation.read(content)
             body = json.dumps({**content, "model": _MODEL}).encode()
         message: dict[str, Any] | None = {"type": "http.request", "body": body}
 
@@ -204,9 +210,18 @@ class Endpoint:
             first, message = message, None
             return first or await receive()
 
-        token = _CURRENT.set(self._conversations[name])
+        is_error = False
+
+        async def send_checked(part: dict[str, Any]) -> None:
+            nonlocal is_error
+            is_error |= part.get("status", 0) >= HTTPStatus.BAD_REQUEST
+            if is_error and CONTEXT_IS_FULL.search(part.get("body", b"").decode(errors="replace")):
+                conversation.is_full = True
+            await send(part)
+
+        token = _CURRENT.set(conversation)
         try:
-            await self._app({**scope, "path": f"/{path.rstrip('/')}", "raw_path": None}, receive_changed, send)
+            await self._app({**scope, "path": f"/{path.rstrip('/')}", "raw_path": None}, receive_changed, send_checked)
         finally:
             _CURRENT.reset(token)
 

@@ -19,7 +19,7 @@ from raylm.engines.offline import engine_environment, load_engine, row_seed
 from raylm.models.folder import as_folder
 from raylm.ray_session import results_of
 from raylm.training.rollouts.endpoint import Conversation, Endpoint, Tokens, start_endpoint
-from raylm.training.rollouts.programs import Outcome, Programs
+from raylm.training.rollouts.programs import LIMIT_REACHED, SEED_BITS, Outcome, Programs, Seeds
 
 logger = logging.getLogger(__name__)
 
@@ -44,9 +44,9 @@ class Prompt(NamedTuple):
 class Answer(NamedTuple):
     """An answer to a prompt, or a whole conversation.
 
-    sequences: its tokens, several if a program has changed what was said before. is_truncated: the last answer has
-    reached the maximum length. turns: all messages after the prompt, if a program has talked to the model. outcome: how
-    this program ended.
+    sequences: its tokens, several if a program has changed what was said before. is_truncated: an answer has
+    reached the maximum length, or a limit has ended the conversation. turns: all messages after the prompt, if a
+    program has talked to the model. outcome: how this program ended.
     """
 
     sequences: list[Tokens]
@@ -254,13 +254,14 @@ class RolloutEngine:
         key, sampling = request.key, self._sampling
         conversation = Conversation(self._tokenizer, lambda given, call: sampling(given, key and f"{key}:{call}"))
         with self._endpoint.serving(conversation) as address:
-            outcome = await programs.run(request.prompt.row, address)
+            outcome = await programs.run(request.prompt.row, address, seeds_of(request, self._config))
+        is_truncated = conversation.is_truncated or conversation.is_full or LIMIT_REACHED in outcome.problem
         if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no answer was awaited
             reason = outcome.problem and f": {outcome.problem}"
             outcome = Outcome(None, f"has not got an answer of the model{reason}", has_failed=True)
         # Only an agent knows its prompt.
         text = "\n".join(map(describe_message, conversation.messages if self._section.agent else conversation.turns))
-        return [Answer(conversation.sequences, text, conversation.is_truncated, conversation.turns, outcome)]
+        return [Answer(conversation.sequences, text, is_truncated, conversation.turns, outcome)]
 
     def _sampling(self, given: Any, key: str | None) -> Any:
         """Returns the parameters of a request. Other samplers than that of the temperature would make the probabilities
@@ -282,6 +283,20 @@ class RolloutEngine:
 def opened_tag(tokenizer: Any, prompt_ids: Sequence[int]) -> str:
     """Returns the tag with which a prompt opens the thinking of the model, or an empty text."""
     return "".join(_OPENED.findall(tokenizer.decode(prompt_ids[-_TAG_TOKENS:])))
+
+
+def seeds_of(request: Request, config: TrainConfig) -> Seeds:
+    """Returns the seeds of a conversation. The keys of the conversations about one prompt are `GROUP:SAMPLE`.
+
+    The seeds of an evaluation depend on the row and its place in its file, so each evaluation has the same tasks.
+    """
+    assert config.rollout is not None
+    key = request.key or f"{os.path.basename(request.prompt.place)}:{request.prompt.row}"
+    group = key.rpartition(":")[0] if request.key and config.rollout.samples > 1 else key
+    return Seeds(
+        conversation=row_seed(config.run.seed, f"program {key}") % 2**SEED_BITS,
+        group=row_seed(config.run.seed, f"group {group}") % 2**SEED_BITS,
+    )
 
 
 def describe_message(message: Mapping[str, Any]) -> str:

@@ -3,11 +3,10 @@
 import asyncio
 import inspect
 import json
-import re
-import signal
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from types import MethodType, SimpleNamespace
 from typing import Any
 
@@ -16,31 +15,80 @@ from transformers.utils import get_json_schema
 
 from raylm.config.rollout import RolloutSection
 from raylm.errors import ConfigError, first_line
+from raylm.training.rollouts.programs import CONTEXT_IS_FULL, LIMIT_REACHED, Assignment
+from raylm.training.rollouts.remote_environment import RemoteEnvironment
+from raylm.training.rollouts.supervisor import Context
 from raylm.training.user_code import describe_error, load_function
 
 Message = dict[str, Any]
+Tools = Mapping[str, Callable[..., Any]]
+
+_HOOKS = ("reset", "step", "get_reward")
+"""Optional methods of an environment (docs/online-training.md). The other public ones are tools, except `_CLOSERS`."""
+_CLOSERS = ("close", "aclose")
+"""Methods that release an environment. One that needs arguments is a tool, such as `close(ticket)`."""
 
 
-_NO_TOOLS = {"reset", "step", "get_reward"}
-"""Optional methods of an environment (docs/online-training.md). The other public ones are tools."""
+@dataclass(frozen=True)
+class Environment:
+    """A loaded `rollout.environment`."""
+
+    source: type | SimpleNamespace | None
+    """The user's class, the user's functions, or None for an OpenEnv server."""
+    schemas: list[Message]
+    """The tools in OpenAI's format."""
+
+    @property
+    def lacks_reward(self) -> bool:
+        """Whether it is a class without `get_reward`."""
+        return isinstance(self.source, type) and not hasattr(self.source, "get_reward")
+
+    def play(self, section: RolloutSection, assignment: Assignment, context: Context) -> object:
+        """Has one conversation with the model. Returns the reward of the environment, or None."""
+        names = [schema["function"]["name"] for schema in self.schemas]
+        instance: Any
+        if isinstance(self.source, type):
+            instance = self.source()
+            # From the class, because an attribute of the object can have the name of a tool.
+            tools = {name: MethodType(getattr(self.source, name), instance) for name in names}
+        else:
+            instance = self.source or RemoteEnvironment(section, assignment.seeds.group, context)
+            tools = {name: getattr(instance, name) for name in names}
+        _open(instance, tools, context)
+        _converse(section, instance, tools, self.schemas, assignment, context)
+        return context.wait(instance.get_reward()) if hasattr(instance, "get_reward") else None
 
 
-def load_environment(setting: str | Sequence[str]) -> tuple[Callable[[], Any], list[Message]]:
-    """Returns a function that creates the environment of a conversation, and the schemas of its tools in OpenAI's
-    format.
+def load_environment(section: RolloutSection) -> Environment:
+    """Imports the environment of a run. Raises ConfigError, also for a tool without types or descriptions."""
+    if section.is_remote:
+        return Environment(None, [])
+    loaded = [load_function(path, "rollout.environment") for path in section.program_paths]
+    source: type | SimpleNamespace
+    functions: Tools
+    if isinstance(loaded[0], type):
+        source = loaded[0]
+        public = [name for name in dir(source) if not name.startswith("_")]
+        names = [name for name in public if inspect.isfunction(inspect.getattr_static(source, name))]
+        functions = {name: MethodType(getattr(source, name), source) for name in names}  # without the argument self
+    else:
+        functions = {function.__name__: function for function in loaded}
+        source = SimpleNamespace(**functions)
+    tools = {name: function for name, function in functions.items() if _is_tool(name, function)}
+    schemas = _schemas(list(tools.values()))
+    for name, schema in zip(tools, schemas, strict=True):
+        schema["function"]["name"] = name  # an alias or a decorator can give the function another name
+    return Environment(source, schemas)
 
-    setting: `rollout.environment`. Raises ConfigError, also for a tool without types or descriptions.
-    """
-    if isinstance(setting, str) and setting.startswith(("ws://", "wss://")):
-        return lambda: RemoteEnvironment(setting), []
-    paths = [setting] if isinstance(setting, str) else setting
-    loaded = [load_function(path, "rollout.environment") for path in paths]
-    if isinstance(created := loaded[0], type):
-        names = [name for name in dir(created) if not name.startswith("_") and name not in _NO_TOOLS]
-        methods = [name for name in names if inspect.isfunction(inspect.getattr_static(created, name))]
-        tools = [MethodType(getattr(created, name), created) for name in methods]  # without the argument self
-        return created, _schemas(tools)
-    return lambda: SimpleNamespace(**{function.__name__: function for function in loaded}), _schemas(loaded)
+
+def _is_tool(name: str, function: Callable[..., Any]) -> bool:
+    if name not in _CLOSERS:
+        return name not in _HOOKS
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        return True
+    return False
 
 
 def _schemas(tools: Sequence[Callable[..., Any]]) -> list[Message]:
@@ -51,35 +99,49 @@ def _schemas(tools: Sequence[Callable[..., Any]]) -> list[Message]:
         raise ConfigError("rollout.environment", f"{first_line(error).rstrip('.!')}.", remedy) from None
 
 
-def play(
-    section: RolloutSection,
-    create: Callable[[], Any],
-    tools: list[Message],
-    row: Mapping[str, Any],
-    problems: list[str],
-) -> float | None:
-    """Talks to the model in the name of an environment. Returns the reward of the environment.
+def _open(instance: Any, tools: Tools, context: Context) -> None:
+    """Enters an environment that is a context manager, and registers what releases an environment."""
+    for enter, leave in (("__aenter__", "__aexit__"), ("__enter__", "__exit__")):
+        if hasattr(instance, enter) and hasattr(instance, leave):
+            context.wait(getattr(instance, enter)())
+            context.call_at_end(leave, partial(getattr(instance, leave), None, None, None))
+            return
+    for name in _CLOSERS:
+        if name not in tools and callable(getattr(instance, name, None)):
+            context.call_at_end(name, getattr(instance, name))
+            return
 
-    create, tools: see `load_environment`. row: see data/online_prompts.py. problems: gets the errors of tools, which
-    the model gets too.
-    """
-    http = DefaultHttpxClient(verify=False)  # the address is on this machine, and loading certificates takes time
-    environment, client = create(), OpenAI(timeout=section.timeout_s, max_retries=0, http_client=http)
+
+def _converse(
+    section: RolloutSection,
+    environment: Any,
+    tools: Tools,
+    schemas: list[Message],
+    assignment: Assignment,
+    context: Context,
+) -> None:
+    # The address is on this machine, so it needs no proxy, and loading certificates takes time.
+    http = DefaultHttpxClient(verify=False, trust_env=False)
+    client = OpenAI(base_url=assignment.address, api_key="none", timeout=None, max_retries=0, http_client=http)
+    row = json.loads(assignment.row)
     prompt, asked = row["prompt"], row.get("asked", {})
     given = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
     messages = in_openai_format(asked.get("messages", given))
-    if hasattr(environment, "reset") and (added := _result(environment.reset(prompt=prompt, **row["columns"]))):
-        messages[-1]["content"] += added
-    options: dict[str, Any] = {"tools": tools} if tools else {}
+    if hasattr(environment, "reset"):
+        task = context.wait(environment.reset(prompt=prompt, **row["columns"]))
+        if task:
+            messages[-1]["content"] += task
+    options: dict[str, Any] = {"tools": schemas} if schemas else {}
     if variables := asked.get("chat_template_kwargs"):
         options["extra_body"] = {"chat_template_kwargs": variables}
     for _ in range(section.max_turns):
+        ask = partial(client.chat.completions.create, model="policy", messages=messages, **options)
         try:
-            response = client.chat.completions.create(model="policy", messages=messages, **options)
+            response = context.wait(asyncio.to_thread(ask))  # background tasks of the environment keep running
         except BadRequestError as error:
-            if re.search("maximum (context|model) length", str(error)):
-                problems.append("the conversation ended because it has reached data.max_seq_len")
-                break
+            if CONTEXT_IS_FULL.search(str(error)):
+                context.report(f"{LIMIT_REACHED} data.max_seq_len")
+                return
             raise
         answer = response.choices[0].message
         messages.append(answer.model_dump(exclude_none=True))
@@ -88,17 +150,16 @@ def play(
                 "role": "tool",
                 "tool_call_id": call.id,
                 "name": call.function.name,
-                "content": _call(environment, call.function, section.tool_timeout_s, problems),
+                "content": _call(tools, call.function, context),
             }
             for call in answer.tool_calls or ()
         ]
         if not reply and hasattr(environment, "step"):
-            with _time_limit(section.tool_timeout_s):
-                reply = _result(environment.step(answer.content or ""))
+            reply = context.call("step", partial(environment.step, answer.content or ""))
         if not reply:
-            break
+            return
         messages += [{"role": "user", "content": reply}] if isinstance(reply, str) else reply
-    return _result(environment.get_reward()) if hasattr(environment, "get_reward") else None
+    context.report(f"{LIMIT_REACHED} rollout.max_turns")
 
 
 def in_openai_format(messages: Sequence[Message]) -> list[Message]:
@@ -119,71 +180,19 @@ def in_openai_format(messages: Sequence[Message]) -> list[Message]:
     return changed
 
 
-def _call(environment: Any, call: Any, timeout_s: float, problems: list[str]) -> str:
+def _call(tools: Tools, call: Any, context: Context) -> str:
     """Returns the result of a tool as text, or what went wrong."""
-    tool = None if call.name in _NO_TOOLS or call.name.startswith("_") else getattr(environment, call.name, None)
-    if tool is None:
+    if call.name not in tools:
         return f"Error: there is no tool {call.name}."
+    tool = tools[call.name]
     try:
         arguments = json.loads(call.arguments or "{}")
         inspect.signature(tool).bind(**arguments)
     except (ValueError, TypeError) as error:
         return f"Error: {first_line(error)}"
     try:
-        with _time_limit(timeout_s):
-            result = _result(tool(**arguments))
+        result = context.call(call.name, partial(tool, **arguments))
     except Exception as error:  # the user's code may raise anything
-        problems.append(f"{call.name} {describe_error(error)}")
+        context.report(f"{call.name} {describe_error(error)}")
         return f"Error: {type(error).__name__}: {first_line(error)}"
     return result if isinstance(result, str) else json.dumps(result, ensure_ascii=False, default=str)
-
-
-def _result(value: Any) -> Any:
-    """Returns the value of a function, which can be asynchronous."""
-    return asyncio.run(value) if inspect.iscoroutine(value) else value
-
-
-@contextmanager
-def _time_limit(seconds: float) -> Iterator[None]:
-    """Raises TimeoutError in the main thread after some time, also in the middle of a regular expression."""
-
-    def stop(*_: Any) -> None:
-        raise TimeoutError(f"no result after {seconds:g} s")
-
-    signal.signal(signal.SIGALRM, stop)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-
-
-class RemoteEnvironment:
-    """An environment on an OpenEnv server, with a session for each conversation."""
-
-    def __init__(self, address: str) -> None:
-        from websockets.sync.client import connect
-
-        self._session, self._reward = connect(address.rstrip("/").removesuffix("/ws") + "/ws"), 0.0
-
-    def reset(self, prompt: Any, **columns: Any) -> str:
-        """Returns the first observation."""
-        return str(self._ask("reset", {"prompt": prompt, **columns})["observation"])
-
-    def step(self, text: str) -> str | None:
-        """Sends the answer as the action {"text": …}."""
-        reply = self._ask("step", {"text": text})
-        self._reward += reply["reward"] or 0.0
-        return None if reply["done"] else str(reply["observation"])
-
-    def get_reward(self) -> float:
-        """Returns the sum of the rewards."""
-        return self._reward
-
-    def _ask(self, kind: str, data: Message) -> Message:
-        self._session.send(json.dumps({"type": kind, "data": data}))
-        reply = json.loads(self._session.recv())
-        if reply["type"] == "error":
-            raise RuntimeError(f"the environment answered: {reply['data']}")
-        found: Message = reply["data"]
-        return found

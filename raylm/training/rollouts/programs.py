@@ -1,35 +1,46 @@
 """Runs the programs that talk to the model in online training: agents, and environments with tools.
 
-Each conversation has a process of its own, so a program can use signals, global variables and OPENAI_BASE_URL as if it
-ran alone. One that crashes or never returns costs only its own conversation. The processes are forked from one that has
-loaded the program, which takes a few milliseconds.
+The contract with these programs (docs/online-training.md, "What a program can rely on"):
+
+1. Process. Each conversation has its own process, which imports the program's module (program_server.py).
+2. Random numbers. Each conversation has its own seed, which depends only on `run.seed` and its place in the run. The
+   conversations about one prompt also get a common seed (program_seeds.py).
+3. Variables. Only for an agent, OPENAI_BASE_URL is the trained model. An environment keeps the user's variables.
+4. Tools. The model can call only the tools whose schemas it gets (environments.py).
+5. Event loop. All asynchronous calls of a conversation run in one event loop.
+6. Time limits. The parent process enforces them, so a program cannot disable them (supervisor.py).
+7. End. `close` and Python's exit handlers run, also after an error or a timeout. Then all child processes are ended.
+
+    engine: Programs --socket--> fork server --fork--> supervisor --fork--> conversation --> its child processes
+
+The fork server has imported the installed packages that the program needs. Importing the program itself there would be
+faster, but all conversations would share its clients and random generators.
 """
 
 import asyncio
-import faulthandler
-import inspect
-import itertools
 import json
 import os
+import pickle
 import re
-import shlex
-import signal
+import secrets
+import shutil
+import socket
 import subprocess
 import sys
-import tempfile
-from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
-from multiprocessing import Pipe, get_context
-from multiprocessing.connection import Connection, wait
-from typing import IO, Any, NamedTuple, NoReturn
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 from raylm.config.rollout import RolloutSection
-from raylm.training.rollouts.environments import load_environment, play
-from raylm.training.user_code import describe_error, load_function
+from raylm.errors import ConfigError
 
-_MAX_PROCESSES = 512
-_FRAME = re.compile(r'File "(.*)", line (\d+) in (.*)')
+LIMIT_REACHED = "the conversation ended because it has reached"
+"""Start of the problem that an environment reports if its conversation was not complete."""
+CONTEXT_IS_FULL = re.compile("maximum (context|model) length")
+"""Part of vLLM's error for a prompt that is too long."""
+SEED_BITS = 31
+"""Size of the seeds. All common generators accept such numbers."""
+
+_MAX_CONVERSATIONS = 512
 
 
 class Outcome(NamedTuple):
@@ -41,137 +52,130 @@ class Outcome(NamedTuple):
     has_failed: bool = False
 
 
+@dataclass(frozen=True)
+class Seeds:
+    """The seed of a conversation, and the seed that it shares with the other conversations about its prompt."""
+
+    conversation: int
+    group: int
+
+
+@dataclass(frozen=True)
+class Assignment:
+    """The input of a conversation. See `Programs.run`."""
+
+    row: str
+    address: str
+    seeds: Seeds
+
+
+@dataclass(frozen=True)
+class LoadedProgram:
+    """What an import shows about a program."""
+
+    tools: tuple[dict[str, Any], ...] = ()
+    """Schemas of the tools of an environment."""
+    lacks_reward: bool = False
+    """Whether it is an environment class without `get_reward`."""
+    libraries: tuple[str, ...] = ()
+    """Modules that the fork server can import in advance."""
+
+
+def load_program(section: RolloutSection) -> LoadedProgram:
+    """Imports the agent or environment in another process, in which OPENAI_BASE_URL leads to no model.
+
+    Raises ConfigError if the program cannot be loaded, or if its command does not exist.
+    """
+    setting = "rollout.agent" if section.agent else "rollout.environment"
+    if section.is_command:
+        if not shutil.which(section.command[0]):
+            problem = f"{section.command[0]} is not an executable file or a command on the PATH."
+            raise ConfigError(setting, problem, "Use file.py:name, or a command such as `python agent.py`.")
+        return LoadedProgram()
+    if section.is_remote:
+        return LoadedProgram()
+    process, connection = _start_python("send_loaded_program", section)
+    with process, connection, connection.makefile("rb") as stream:
+        reply = stream.read()
+    if not reply:
+        raise ConfigError(setting, f"the process that loads it ended with exit code {process.returncode}.")
+    loaded: LoadedProgram | ConfigError = pickle.loads(reply)  # noqa: S301  (from our own process)
+    if isinstance(loaded, ConfigError):
+        raise loaded
+    return loaded
+
+
 class Programs:
     """Starts the program of a run once for each conversation. Belongs to an event loop."""
 
     def __init__(self, section: RolloutSection) -> None:
-        self._section, self._free = section, asyncio.Semaphore(_MAX_PROCESSES)
-        self._numbers, self._running = itertools.count(), dict[int, asyncio.Future[Outcome]]()
-        self._connection: Connection | None = None
+        self._section = section
+        self._free = asyncio.Semaphore(_MAX_CONVERSATIONS)
+        self._lock = asyncio.Lock()
+        self._server: tuple[subprocess.Popen[bytes], socket.socket] | None = None
 
-    async def run(self, row: str, address: str) -> Outcome:
-        """Runs the program for a dataset row. row: see data/online_prompts.py. address: of an OpenAI endpoint."""
+    async def run(self, row: str, address: str, seeds: Seeds | None = None) -> Outcome:
+        """Runs the program for a dataset row, and returns when all its processes have ended. If the call is canceled,
+        or if this process ends, the program is stopped as after a timeout.
+
+        row: see data/online_prompts.py. address: of an OpenAI endpoint. seeds: None draws new ones.
+        """
+        seeds = seeds or Seeds(secrets.randbits(SEED_BITS), secrets.randbits(SEED_BITS))
         async with self._free:
-            connection = self._connection = self._connection or self._start()
-            number, ended = next(self._numbers), asyncio.get_running_loop().create_future()
-            self._running[number] = ended
-            connection.send((number, row, address))
-            outcome: Outcome = await ended
-            return outcome
+            try:
+                reply = await self._exchange(pickle.dumps(Assignment(row, address, seeds)))
+            except ConnectionError:
+                reply = b""
+        if not reply:
+            return Outcome(None, "could not run: the process that starts it has ended", has_failed=True)
+        outcome: Outcome = pickle.loads(reply)  # noqa: S301  (from our own process)
+        return outcome
 
-    def _start(self) -> Connection:
-        ours, theirs = Pipe()
-        code = f"from {__name__} import serve; serve()"
-        command = [sys.executable, "-c", code, str(theirs.fileno()), self._section.model_dump_json()]
-        subprocess.Popen(command, pass_fds=[theirs.fileno()])
-        theirs.close()
-        asyncio.get_running_loop().add_reader(ours.fileno(), self._receive, ours)
+    def close(self) -> None:
+        """Ends the fork server. It also ends with this process."""
+        if self._server:
+            process, connection = self._server
+            connection.close()
+            process.kill()
+            process.wait()
+            self._server = None
+
+    async def _exchange(self, assignment: bytes) -> bytes:
+        """Sends an assignment to a new supervisor. Returns its reply, which is empty if it was killed."""
+        async with self._lock:  # in a thread, because sending blocks while the server imports packages
+            connection = await asyncio.to_thread(self._connect)
+        reader, writer = await asyncio.open_unix_connection(sock=connection)
+        try:
+            writer.write(assignment)
+            return await reader.read()
+        finally:
+            writer.close()
+
+    def _connect(self) -> socket.socket:
+        """Returns a socket to a new supervisor. Starts the fork server, or replaces it if it was killed."""
+        if self._server is None or self._server[0].poll() is not None:
+            self.close()
+            self._server = _start_python("serve", self._section)
+        ours, theirs = socket.socketpair()
+        with theirs:
+            socket.send_fds(self._server[1], [b"."], [theirs.fileno()])
         return ours
 
-    def _receive(self, connection: Connection) -> None:
-        try:
-            number, outcome = connection.recv()
-            self._running.pop(number).set_result(outcome)
-        except (EOFError, OSError):  # it was killed, or could not load the program; the next call starts another one
-            asyncio.get_running_loop().remove_reader(connection.fileno())
-            connection.close()
-            self._connection = None
-            while self._running:
-                problem = "could not run: the process that starts it has ended"
-                self._running.popitem()[1].set_result(Outcome(None, problem, has_failed=True))
 
-
-def load_program(section: RolloutSection) -> Callable[[dict[str, Any], list[str]], Any]:
-    """Returns a function that talks to the endpoint in OPENAI_BASE_URL. Its arguments are a row, and a list to which it
-    adds problems that do not end the conversation."""
-    if section.agent is None:
-        assert section.environment is not None
-        return partial(play, section, *load_environment(section.environment))
-    if not section.is_command:
-        agent = load_function(section.agent, "rollout.agent")
-        return lambda row, problems: agent({"prompt": row["prompt"], **row["columns"]})
-    command = shlex.split(section.agent)
-
-    def run(row: dict[str, Any], problems: list[str]) -> None:
-        subprocess.run(command, input=json.dumps({"prompt": row["prompt"], **row["columns"]}), text=True, check=True)
-
-    return run
-
-
-def serve() -> None:
-    """Forks a process for each row that arrives, and sends its outcome. Ends with the other side of the connection."""
-    connection, section = Connection(int(sys.argv[1])), RolloutSection.model_validate_json(sys.argv[2])
-    program, context = load_program(section), get_context("fork")
-    running: dict[Any, tuple[int, Any, Connection, IO[bytes]]] = {}
-    while True:
-        for ready in wait([connection, *running]):
-            if ready is connection:
-                try:
-                    number, row, address = connection.recv()
-                except EOFError:
-                    for _, process, _, _ in running.values():
-                        _kill_group(process.pid)
-                    return
-                reader, writer = Pipe(duplex=False)
-                trace = tempfile.TemporaryFile()  # noqa: SIM115  (closed with the process)
-                arguments = (connection, writer, trace, program, section.timeout_s, row, address)
-                process = context.Process(target=_converse, args=arguments)
-                process.start()
-                writer.close()
-                running[process.sentinel] = number, process, reader, trace
-            else:
-                number, process, reader, written = running.pop(ready)
-                process.join()
-                _kill_group(process.pid)  # what it has started
-                try:
-                    outcome = reader.recv()
-                except EOFError:
-                    outcome = _describe_end(process.exitcode, written, section)
-                reader.close()
-                written.close()
-                connection.send((number, outcome))
-
-
-def _converse(
-    connection: Connection,
-    writer: Connection,
-    trace: IO[bytes],
-    program: Callable[..., Any],
-    timeout_s: float,
-    row: str,
-    address: str,
-) -> NoReturn:
-    """Runs in the process of a conversation."""
-    connection.close()
-    os.setsid()
-    os.environ |= {"OPENAI_BASE_URL": address, "OPENAI_API_KEY": "none"}
-    faulthandler.dump_traceback_later(timeout_s, exit=True, file=trace)  # also ends code that holds Python's lock
-    problems: list[str] = []
-    try:
-        reward = program(json.loads(row), problems)
-        if inspect.iscoroutine(reward):
-            reward = asyncio.run(reward)
-        try:
-            outcome = Outcome(None if reward is None else float(reward), "; ".join(problems))
-        except (TypeError, ValueError):
-            outcome = Outcome(None, f"returned {reward!r:.80} instead of a number", has_failed=True)
-    except BaseException as error:  # the user's code may raise anything
-        outcome = Outcome(None, describe_error(error), has_failed=True)
-    writer.send(outcome)
-    sys.stdout.flush()
-    os._exit(0)  # without waiting for threads
-
-
-def _describe_end(code: int, trace: IO[bytes], section: RolloutSection) -> Outcome:
-    trace.seek(0)
-    frames = _FRAME.findall(trace.read().decode(errors="replace"))
-    if not frames:
-        return Outcome(None, f"ended its process with exit code {code}", has_failed=True)
-    own = [frame for frame in frames if not frame[0].startswith((sys.prefix, sys.base_prefix))]
-    file, line, name = (own or frames)[0]
-    return Outcome(None, f"did not end within {section.timeout_s:g} s ({file}, line {line}, in {name})", True)
-
-
-def _kill_group(process_id: int) -> None:
-    with suppress(ProcessLookupError, PermissionError):
-        os.killpg(process_id, signal.SIGKILL)
+def _start_python(function: str, section: RolloutSection) -> "tuple[subprocess.Popen[bytes], socket.socket]":
+    """Calls a function of program_server.py in a new Python process. Returns the process and a socket to it."""
+    code = (
+        "import json, sys; sys.path[:] = json.loads(sys.argv.pop()); "
+        f"from raylm.training.rollouts.program_server import main, {function}; main({function})"
+    )
+    ours, theirs = socket.socketpair()
+    with theirs:
+        arguments = [str(theirs.fileno()), section.model_dump_json(), json.dumps(list(map(str, sys.path)))]
+        process = subprocess.Popen(
+            [sys.executable, "-c", code, *arguments],
+            stdin=subprocess.DEVNULL,
+            pass_fds=[theirs.fileno()],
+            env={"PYTHONHASHSEED": "0", **os.environ},  # the order of a set is the same in each run
+            start_new_session=True,  # it stops the programs in order when the socket closes, also after ctrl-c
+        )
+    return process, ours

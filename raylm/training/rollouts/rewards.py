@@ -32,8 +32,7 @@ from raylm.data.sources import SourceFile
 from raylm.data.store import TokenizerSource, row_tokenizer
 from raylm.errors import ConfigError, ModelError
 from raylm.models.folder import as_folder, exported_model, has_score_head
-from raylm.training.rollouts.environments import load_environment
-from raylm.training.rollouts.programs import Outcome, load_program
+from raylm.training.rollouts.programs import LoadedProgram, Outcome, load_program
 from raylm.training.user_code import describe_error, load_function
 
 logger = logging.getLogger(__name__)
@@ -54,8 +53,11 @@ def is_function(path: str) -> bool:
     return ":" in path and "://" not in path
 
 
-def check_rewards(section: RolloutSection) -> None:
-    """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head."""
+def check_rewards(section: RolloutSection) -> LoadedProgram:
+    """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head.
+
+    Returns what the import of the agent or environment has shown. It takes seconds, so callers do not repeat it.
+    """
     from raylm.models.load import load_config
 
     if section.replay and not any(Path(section.replay).glob("rounds/round-*")):
@@ -65,13 +67,11 @@ def check_rewards(section: RolloutSection) -> None:
             load_function(source.path)
         elif not has_score_head(load_config(ModelSection(path=exported_model(source.path))).architectures):
             raise ModelError(source.path, "is not a reward model.", "Train one with objective.name=reward.")
-    if section.converses:
-        load_program(section)
-    if section.environment and not section.rewards:
-        environment, _ = load_environment(section.environment)
-        if isinstance(environment, type) and not hasattr(environment, "get_reward"):
-            problem = "has no method get_reward, and rollout.rewards is not set, so answers have no reward."
-            raise ConfigError("rollout.environment", f"{section.environment} {problem}")
+    program = load_program(section) if section.converses else LoadedProgram()
+    if program.lacks_reward and not section.rewards:
+        problem = "has no method get_reward, and rollout.rewards is not set, so answers have no reward."
+        raise ConfigError("rollout.environment", f"{section.environment} {problem}")
+    return program
 
 
 def check_arguments(section: RolloutSection, row: str) -> None:
