@@ -81,6 +81,8 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
 AGENT = """
 from openai import OpenAI
 
+client = OpenAI()
+
 def solve(row):
     "Three turns, the second one streamed."
     messages = [{"role": "user", "content": row["prompt"]}]

@@ -214,7 +214,8 @@ def test_a_conversation_without_an_answer_says_why(tokenizer: Any) -> None:
     class Engine(RolloutEngine):
         def __init__(self) -> None:
             self._tokenizer, self._section = tokenizer, RolloutSection(agent="true")
-            self._config = make_config(Path("model"), Path("run"), "objective.name=grpo", "rollout.agent=true")
+            settings = ("objective.name=grpo", "rollout.agent=true", "rollout.max_tokens=8")
+            self._config = make_config(Path("model"), Path("run"), *settings)
             self._lock, self._endpoint = asyncio.Lock(), Endpoint(None, 0)
 
     programs = AsyncMock(**{"run.return_value": Outcome(1.0, "has reached data.max_seq_len")})

@@ -9,12 +9,12 @@ import gc
 import os
 import random
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 
-Generator = random.Random | np.random.BitGenerator | torch.Generator
+Generator: TypeAlias = random.Random | np.random.BitGenerator | torch.Generator
 
 _ENTROPY = random.Random(0)
 """Source of the seeds of generators that are created without one."""
