@@ -107,7 +107,12 @@ class RolloutSection(Section):
     def command(self) -> list[str]:
         """The executable and the arguments of an `agent` that is a command."""
         assert self.agent is not None
-        return [self.agent] if os.path.isfile(self.agent) else shlex.split(self.agent)
+        if os.path.isfile(self.agent):  # its path can have spaces
+            return [self.agent]
+        try:
+            return shlex.split(self.agent) or [self.agent]
+        except ValueError:  # an open quote; the check before the start refuses this command
+            return [self.agent]
 
     @property
     def is_remote(self) -> bool:
@@ -127,8 +132,6 @@ class RolloutSection(Section):
     def check_agent(cls, value: str | None) -> str | None:
         if value and value.endswith(".py") and (" " not in value or _is_file(value)):
             raise ValueError(f"names no function: write {value}:NAME, or the command python {shlex.quote(value)}")
-        if value and not (_is_file(value) or _is_file(value.rpartition(":")[0]) or shlex.split(value)):
-            raise ValueError("is empty")  # shlex.split raises ValueError for a quotation mark that is not closed
         return value
 
     @field_validator("engine")

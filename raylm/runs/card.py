@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from raylm.addresses import hide_secrets
+from raylm.addresses import hide_arguments, hide_secrets
 from raylm.config.load import to_yaml
 from raylm.config.settings import flat_settings
 from raylm.config.tree import TrainConfig
@@ -114,7 +114,7 @@ def _public_settings(attempt: Attempt) -> dict[str, Any]:
     if attempt.is_session:
         settings = {key: value for key, value in settings.items() if key != "data.train"}
     if config.rollout and config.rollout.is_command:
-        program, *arguments = shlex.split(settings["rollout.agent"])
+        program, *arguments = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
         scripts = [word for word in arguments[:1] if word.endswith((".py", ".sh", ".js"))]
         hidden = ["REMOVED"] if len(arguments) > len(scripts) else []
         settings["rollout.agent"] = shlex.join([program, *scripts, *hidden])

@@ -51,8 +51,9 @@ def _names_by_setting(config: TrainConfig) -> dict[str, list[str]]:
         environment = rollout.environment or ()
         names["rollout.rewards"] = [source.path for source in rollout.rewards]
         names["rollout.environment"] = [environment] if isinstance(environment, str) else list(environment)
-        agent = rollout.agent or ""
-        names["rollout.agent"] = shlex.split(hide_arguments(agent)) if rollout.is_command else [agent]
+        names["rollout.agent"] = [rollout.agent or ""]
+        if rollout.is_command:
+            names["rollout.agent"] = shlex.split(hide_arguments(shlex.join(rollout.command)))
     return {setting: values for setting, values in names.items() if any(values)}
 
 

@@ -13,7 +13,7 @@ from raylm.config.load import load_config
 from raylm.config.rollout import RolloutSection
 from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError
-from raylm.training.before_start import with_absolute_inputs
+from raylm.training.resolve import with_absolute_inputs
 from raylm.training.rollouts.endpoint import Endpoint
 from raylm.training.rollouts.engine import Prompt, Request, RolloutEngine, seeds_of
 from raylm.training.rollouts.programs import LIMIT_REACHED, Outcome, Seeds, load_program

@@ -27,8 +27,8 @@ from urllib.request import getproxies
 from raylm.config.rollout import RolloutSection
 from raylm.errors import ConfigError
 from raylm.training.rollouts.programs import Assignment, LoadedProgram, Outcome, Seeds
-from raylm.training.rollouts.supervisor import Context, ProgramFailure, is_installed, supervise
-from raylm.training.user_code import load_function
+from raylm.training.rollouts.supervisor import Context, ProgramFailure, supervise
+from raylm.training.user_code import is_user_file, load_function
 
 _ADDRESS_VARIABLES = ("OPENAI_BASE_URL", "OPENAI_API_BASE")
 """Variables with the address of the model. LangChain and LiteLLM also read the second one."""
@@ -252,7 +252,7 @@ class _LibraryRecorder:
             for name, module in modules.items()
             if name not in self._former_modules
             and name.partition(".")[0] not in self._excluded
-            and is_installed(getattr(module, "__dict__", {}).get("__file__") or "")
+            and not is_user_file(getattr(module, "__dict__", {}).get("__file__") or "")
         )
 
     def _note_change(self, name: str) -> None:
@@ -266,7 +266,7 @@ class _LibraryRecorder:
 
     def _packages_in_import(self) -> set[str]:
         frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code.co_name == "<module>"]
-        names = [frame.f_globals.get("__name__", "") for frame in frames if is_installed(frame.f_code.co_filename)]
+        names = [frame.f_globals.get("__name__", "") for frame in frames if not is_user_file(frame.f_code.co_filename)]
         return {name.partition(".")[0] for name in names} - self._excluded
 
 

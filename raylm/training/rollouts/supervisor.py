@@ -25,13 +25,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, Pipe, wait
-from pathlib import Path
 from typing import IO, Any, Generic, NoReturn, TypeVar
 
 import psutil
 
 from raylm.config.rollout import RolloutSection
-from raylm.training.user_code import describe_error
+from raylm.training.user_code import describe_error, is_user_file
 
 T = TypeVar("T")
 
@@ -204,12 +203,6 @@ class Context:
             raise Interrupted
 
 
-def is_installed(file: str) -> bool:
-    """Returns whether a file belongs to Python, to an installed package or to raylm, and not to the user's project."""
-    folders = (os.path.dirname(os.__file__) + os.sep, str(Path(__file__).parents[2]) + os.sep, "<frozen ")
-    return file.startswith(folders) or "/site-packages/" in file or "/dist-packages/" in file
-
-
 def _kill_awaited_children() -> None:
     """Kills the processes for which the exit handler of `multiprocessing` would wait. It ends daemons itself."""
     for child in multiprocessing.active_children():
@@ -223,7 +216,7 @@ def _finalize(former_modules: set[str]) -> None:
     gc.collect()
     for name in [name for name in reversed(sys.modules) if name not in former_modules]:
         namespace = getattr(sys.modules.get(name), "__dict__", {})
-        if namespace.get("__file__") and not is_installed(namespace["__file__"]):
+        if namespace.get("__file__") and is_user_file(namespace["__file__"]):
             while namespace:
                 namespace.popitem()  # the last name first, so that destructors can still use the imports
     gc.collect()
@@ -347,7 +340,7 @@ class _Supervisor:
         """Returns the line of the user's code at which the child was interrupted, or an empty text."""
         self._trace.seek(0)
         for file, line, name in _FRAME.findall(self._trace.read().decode(errors="replace")):
-            if not is_installed(file) and file != "<string>":
+            if is_user_file(file) and not file.startswith("<"):
                 return f" ({file}, line {line}, in {name})"
         return ""
 
