@@ -81,9 +81,11 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
 AGENT = """
 from openai import OpenAI
 
+client = OpenAI()
+
 def solve(row):
     "Three turns, the second one streamed."
-    client, messages = OpenAI(), [{"role": "user", "content": row["prompt"]}]
+    messages = [{"role": "user", "content": row["prompt"]}]
     for turn in range(3):
         reply = client.chat.completions.create(model="gpt-5", messages=messages, top_p=0.5, stream=turn == 1)
         if turn == 1:
