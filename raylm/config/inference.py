@@ -68,6 +68,8 @@ class GenerateConfig(Section):
     logprobs: int | None = Field(None, ge=0)
     """Return the log-probability of each token of the answer, and of this many of the most likely tokens at its
     position. They are computed before temperature and top_p are applied."""
+    token_ids: bool | None = None
+    """`true`: return the token ids of each answer."""
     structured: dict[str, Any] = {}
     """Constraint for the answers: {json: SCHEMA}, {regex: PATTERN}, {choice: [TEXT, …]} or {grammar: EBNF}."""
 

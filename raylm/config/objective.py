@@ -190,6 +190,11 @@ class ObjectiveSection(Section):
         return "divergence" in self.row.settings
 
     @property
+    def needs_rewards(self) -> bool:
+        """Whether the answers of section `rollout` must have rewards. Otherwise, rewards are only measured."""
+        return not (self.is_online and self.distills)
+
+    @property
     def compares_online(self) -> bool:
         """Whether generated answers are compared with the model before training."""
         return self.name == "online_dpo" or bool(self.settings.get("kl_weight") and not self.teacher)

@@ -136,7 +136,7 @@ TRL:
   desirable_weight: "`objective.desirable_weight`"
   undesirable_weight: "`objective.undesirable_weight`"
   center_rewards_coefficient: "`objective.centering`"
-  reward_funcs: "`rollout.rewards=file.py:name`; the functions work unchanged"
+  reward_funcs: "`rollout.rewards=file.py:name`; the functions have the same signature"
   reward_weights: "`rollout.rewards`, with a `weight` for each"
   num_generations: "`rollout.samples`"
   max_completion_length: "`rollout.max_tokens`"

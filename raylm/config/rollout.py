@@ -61,10 +61,10 @@ class RolloutSection(Section):
     """Maximum time of a conversation with `environment` or `agent`. Later ones have no reward."""
     steps_per_round: int = Field(1, ge=1)
     """Number of optimizer steps for which answers are generated at a time. More steps need fewer updates of the
-    engines' weights, but train on older answers."""
+    engines' weights, but train on older answers. Only the policy gradients correct for this."""
     max_age: int = Field(0, ge=0)
     """Number of rounds that are generated ahead, while earlier ones are trained on. The answers are then older by this
-    number of rounds. Saves time if engines and workers have their own GPUs."""
+    number of rounds, which only the policy gradients correct. Saves time if engines and workers have their own GPUs."""
     num_engines: int = Field(1, ge=1)
     """Number of vLLM engines."""
     engine: dict[str, Any] = {}
@@ -72,8 +72,9 @@ class RolloutSection(Section):
     reward_timeout_s: float = Field(60.0, gt=0)
     """Maximum time of a call of a reward function, which rates the answers to one prompt."""
     max_unscored_share: float = Field(0.1, ge=0, le=1)
-    """Maximum fraction of answers without a reward, for example because a function failed, as the mean of 8 rounds. The
-    run stops above it, but not because of a single call."""
+    """Maximum fraction of answers without a reward, for example because a function failed, as the mean of 8 rounds or
+    evaluations. The run stops above it, or if no answer of a round has a reward, but not because of a single call. 0:
+    it stops at the first such answer. 1: it never stops."""
     replay: Location | None = None
     """Run directory of an earlier run. Its recorded answers are trained on again, without generating any. No engine is
     started, unless `data.eval` needs one."""

@@ -39,7 +39,7 @@ from raylm.evaluation.report import (
     write_report,
 )
 from raylm.evaluation.tasks import load_tasks, questions_of, read_raw
-from raylm.evaluation.writing import check_functions, write_answers
+from raylm.evaluation.writing import REWARD_ERRORS, check_functions, write_answers
 from raylm.inference.identity import describe
 from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
@@ -193,9 +193,10 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
             rows[place] = replace(rows[place], is_answered=True)
         num_files += len(files)
         jobs.append(_Job(source.metric_name, files, rows))
+    has_server = any(is_address(model) for model in (config.model, config.against) if model)
     for job in jobs:
         if job.task and job.task.rewards:
-            check_functions(job.task.rewards, job.rows[0].row)
+            check_functions(job.task.rewards, job.rows[0].row, has_server=has_server)
     names = [job.name for job in jobs]
     if twice := next((name for name in names if names.count(name) > 1), None):
         raise ConfigError("data", f"two tasks or datasets are named {twice}.", "Set `name` of a dataset.")
@@ -218,11 +219,15 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
             identity["input"]["the reward functions"] = digests
     output = str(folder / f"{job.name}.jsonl")
     try:
-        return ResultLog(output, identity)
+        results = ResultLog(output, identity)
     except RunDirError:
         if not config.overwrite:
             raise
         return ResultLog(output, identity, overwrite=True)
+    if results.totals.failed.keys().isdisjoint(REWARD_ERRORS):
+        return results
+    results.close()
+    return ResultLog(output, identity, overwrite=True)  # the texts are kept, and rated again
 
 
 def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:

@@ -2,7 +2,6 @@
 (endpoint.py)."""
 
 import json
-import math
 import os
 import re
 from collections.abc import Sequence
@@ -20,8 +19,18 @@ from raylm.evaluation.tasks import Question
 from raylm.files import write_whole
 from raylm.inference.generate import run_generation
 from raylm.ray_session import ray_session
+from raylm.training.rollouts.scores import Score, Status, most_common_problem
 
 Line = dict[str, Any]
+
+_UNSCORED = {
+    Status.NO_OPINION: "without a reward",
+    Status.FAILED: "with a failed reward",
+    Status.DIVERGED: "with a diverged reward",
+}
+"""The `error_kind` of the results without a reward."""
+REWARD_ERRORS = (_UNSCORED[Status.FAILED], _UNSCORED[Status.DIVERGED])
+"""Kinds of errors after which the next evaluation rates the texts again."""
 
 
 def write_answers(
@@ -55,15 +64,18 @@ def write_answers(
     return lines
 
 
-def check_functions(rewards: Rewards, row: str) -> None:
-    """Raises ConfigError for reward functions that cannot be loaded or need columns that a row lacks, and ModelError
-    for models that are no reward models. row: see Question."""
+def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> None:
+    """Raises ConfigError for reward functions that cannot be loaded or need arguments that they would not get, and
+    ModelError for models that are no reward models. row: see Question. has_server: whether a server answers."""
     from raylm.training.rollouts.rewards import check_arguments, check_rewards
 
     section = RolloutSection(rewards=rewards)
+    unavailable = {"trainer_state": "only a training has it"}
+    if has_server:
+        unavailable["completion_ids"] = "a server returns no token ids"
     try:
         check_rewards(section)
-        check_arguments(section, row)
+        check_arguments(section, row, unavailable)
     except ConfigError as error:
         raise ConfigError("rewards", error.problem, error.remedy) from None
 
@@ -85,6 +97,7 @@ def _write(
         template_kwargs=config.template_kwargs,
         max_tokens=task.max_tokens,
         stop=task.stop,
+        token_ids=True if task.rewards else None,
         max_model_len=config.max_seq_len,
         num_replicas=config.num_replicas,
         cluster_address=config.cluster_address,
@@ -95,35 +108,42 @@ def _write(
 
 def rate(config: EvaluateConfig, task: TaskSection, questions: Sequence[Question], texts: Sequence[Line]) -> list[Line]:
     """Returns the reward of each text, from the sources in `rewards`. Raises ConfigError if no text has one."""
+    from raylm.training.rollouts.rewards import Group
     from raylm.training.rollouts.rewards import Rewards as Scorers
 
-    answered = [place for place, text in enumerate(texts) if not text.get("error")]
-    values = [math.nan] * len(texts)
+    # Two models must get the same arguments, and a server returns no ids.
+    has_ids = not any(is_address(model) for model in (config.model, config.against) if model)
+    groups = {
+        place: Group(question.row, [text["answer"]], [text["token_ids"]] if has_ids else None)
+        for place, (question, text) in enumerate(zip(questions, texts, strict=True))
+        if not text.get("error")
+    }
     with ray_session(config.cluster_address, num_cpus=os.cpu_count() or 1):
-        rewards = Scorers(RolloutSection(rewards=task.rewards, max_unscored_share=1))
+        rewards = Scorers(RolloutSection(rewards=task.rewards))
         try:
-            totals, _ = rewards.score([(questions[place].row, [texts[place]["answer"]]) for place in answered])
-        except ConfigError as error:
-            raise ConfigError("rewards", error.problem, "Fix it, and run the same command again.") from None
+            scores = [rating.score for (rating,) in rewards.score(list(groups.values()))]
         finally:
             rewards.close()
-    for place, value in zip(answered, totals.tolist(), strict=True):
-        values[place] = value
-    return [_rated(*one) for one in zip(questions, texts, values, strict=True)]
+    if scores and all(score.status != Status.SCORED for score in scores):
+        problem = f"no answer has a reward. {most_common_problem(scores)}."
+        raise ConfigError("rewards", problem, "Fix this, and run the same command again.")
+    by_place = dict(zip(groups, scores, strict=True))
+    return [_rated(question, texts[place], by_place.get(place)) for place, question in enumerate(questions)]
 
 
-def _rated(question: Question, text: Line, reward: float) -> Line:
-    if text.get("error"):
+def _rated(question: Question, text: Line, score: Score | None) -> Line:
+    """score: None if the model has not answered."""
+    if score is None:
         return {"id": question.id, "error": text["error"], "error_kind": text["error_kind"]}
-    if math.isnan(reward):
-        return {"id": question.id, "error": "has no reward.", "error_kind": "without a reward"}
+    if score.status != Status.SCORED:
+        return {"id": question.id, "error": f"{score.problem}.", "error_kind": _UNSCORED[score.status]}
     prompt = question.prompts[0]
     return {
         "id": question.id,
         "question": prompt if isinstance(prompt, str) else prompt[-1]["content"],
         "expected": question.choices[0],
         "answer": text["answer"],
-        "reward": reward,
+        "reward": score.reward,
         "notes": ["truncated"] * (text["finish_reason"] == "length"),
     }
 

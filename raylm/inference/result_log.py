@@ -66,6 +66,10 @@ class ResultLog:
         return self
 
     def __exit__(self, *_: Any) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Releases the lock of the output."""
         if self._log:
             with suppress(OSError):  # a full disk was reported when the batch was added
                 self._log.close()

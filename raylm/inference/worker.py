@@ -260,6 +260,8 @@ class Answerer:
 
     def _answer(self, output: Any) -> dict[str, Any]:
         answer = {"answer": output.text, "finish_reason": output.finish_reason, "tokens": len(output.token_ids)}
+        if self._config.token_ids:
+            answer["token_ids"] = list(output.token_ids)
         if output.logprobs is not None:
             answer["logprobs"] = [
                 self._logprob(token, likely) for token, likely in zip(output.token_ids, output.logprobs, strict=True)

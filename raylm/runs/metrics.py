@@ -17,7 +17,19 @@ from raylm.files import write_whole
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
-_SHARED = ("loss", "accuracy", "margin", "chosen_reward", "rejected_reward", "kl", "loss_tokens")
+_SHARED = ("loss", "accuracy", "margin", "chosen_reward", "rejected_reward", "kl", "teacher_agrees", "loss_tokens")
+_REWARDS = ("reward", "unscored", "unscored_no_opinion", "unscored_failed", "unscored_diverged")
+_EVALUATED_ANSWERS = (*(f"eval/{name}" for name in _REWARDS), "eval/answer_tokens")
+_TRAINED_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "train/flat_prompts")
+_ONLINE = (
+    "train/answer_tokens",
+    "train/truncated",
+    "train/clipped",
+    "train/sampler_gap",
+    "time/weights_s",
+    "time/generation_s",
+    "time/rewards_s",
+)
 METRIC_NAMES = (
     *(f"{part}/{name}" for part in ("train", "eval") for name in _SHARED),
     "eval/perplexity",
@@ -36,6 +48,9 @@ METRIC_NAMES = (
     "memory/device_allocated_gib",
     "memory/device_peak_gib",
     "memory/device_reserved_gib",
+    *_EVALUATED_ANSWERS,
+    *_TRAINED_REWARDS,
+    *_ONLINE,
 )
 """All metrics that metrics.jsonl can contain. Which ones depends on the objective, device, precision and evaluation.
 With several evaluation sets, there is also `eval/NAME/loss` for each."""
@@ -43,11 +58,22 @@ With several evaluation sets, there is also `eval/NAME/loss` for each."""
 
 def metrics_of(config: TrainConfig) -> list[str]:
     """Returns the metrics that a run reports, without those of evaluation tasks."""
-    evaluates = config.data.has_evaluation
-    names = [name for name in METRIC_NAMES if evaluates or not name.startswith("eval/")]
-    names += [f"eval/{name}/loss" for name in config.data.eval_names]
-    names += ["train/reward"] if config.objective.is_online and config.rollout and config.rollout.rewards else []
-    return names + (["eval/reward"] if config.rollout and evaluates else [])
+    rollout = config.rollout
+    is_online = config.objective.is_online
+    evaluation = {name for name in METRIC_NAMES if name.startswith("eval/")}
+    omitted = set[str]()
+    if not config.data.has_evaluation:
+        omitted |= evaluation
+    if not rollout:
+        omitted.update(_EVALUATED_ANSWERS)
+    if not (is_online and rollout and (rollout.rewards or rollout.converses)):
+        omitted.update(_TRAINED_REWARDS)
+    if is_online:  # its evaluation only rates answers
+        omitted |= evaluation - {"eval/loss", *_EVALUATED_ANSWERS}
+    else:
+        omitted.update(_ONLINE)
+    dataset_names = () if is_online else config.data.eval_names
+    return [name for name in METRIC_NAMES if name not in omitted] + [f"eval/{name}/loss" for name in dataset_names]
 
 
 class MetricsWriter:

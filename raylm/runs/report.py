@@ -1,6 +1,7 @@
 """Creates report.html of a run."""
 
 import json
+import math
 import re
 import time
 from collections.abc import Sequence
@@ -180,7 +181,8 @@ def _sample_answers(run: RunDir) -> list[dict[str, Any]]:
         groups: dict[int, list[dict[str, Any]]] = {}
         for row in feather.read_table(file, columns=["step", "group", "prompt", "text", "reward"]).to_pylist():
             groups.setdefault(row["group"], []).append(row)
-        by_reward = [sorted(group, key=lambda row: row["reward"] or 0.0) for group in list(groups.values())[:4]]
+        scored = [[row for row in group if not math.isnan(row["reward"])] or group for group in groups.values()]
+        by_reward = [sorted(group, key=lambda row: row["reward"]) for group in scored[:4]]
         for row in (row for group in by_reward for row in (group[-1], group[0])):
             prompt = json.loads(row["prompt"])["prompt"]
             shown = prompt if isinstance(prompt, str) else prompt[-1]["content"]

@@ -52,7 +52,7 @@ def check_before_start(resolved: ResolvedRun) -> None:
     if config.rollout:
         from raylm.training.rollouts.rewards import check_rewards
 
-        check_rewards(config.rollout)
+        check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
     source = resolved.tokenizer
     tokenizer = source.load()
     if config.rollout and config.rollout.environment:

@@ -45,7 +45,7 @@ def share_prompts(batch: Batch) -> SharedRow:
     sequences = iter(zip([0, *ends], ends, strict=False))
     for size in batch.group_sizes:
         group = list(islice(sequences, size))
-        common = _common_length([ids[start:end] for start, end in group])
+        common = common_length([ids[start:end] for start, end in group])
         number, beginning = (len(places), add(group[0][0], group[0][0] + common, -1)) if common else (-1, ids[:0])
         for start, end in group:
             copies += [beginning, add(start + common, end, number)]
@@ -59,7 +59,7 @@ def share_prompts(batch: Batch) -> SharedRow:
     return SharedRow(row, torch.tensor(continues), copied)
 
 
-def _common_length(sequences: list[np.ndarray]) -> int:
+def common_length(sequences: list[np.ndarray]) -> int:
     """Returns the number of tokens with which all sequences begin. At least one token of each is not counted."""
     if len(sequences) == 1:
         return 0

@@ -251,7 +251,7 @@ def _check_metric(metric: str, config: TrainConfig) -> None:
         tasks = load_tasks(config.evaluation.tasks, folder=config.evaluation.task_data)
         known += [f"eval/{name}/accuracy" for name in tasks]
     if metric not in known:
-        if metric in METRIC_NAMES:
+        if metric in METRIC_NAMES and metric.startswith("eval/") and not config.data.has_evaluation:
             remedy = "Set data.eval or data.eval_share, or choose another metric."
             raise ConfigError("metric", f"{metric} needs data.eval.", remedy)
         raise ConfigError("metric", f"{metric!r} is not a metric of a run.", nearest(metric, known))

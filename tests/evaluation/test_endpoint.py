@@ -12,6 +12,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, ServingError
+from tests.tiny import build_tiny_model
 
 SCORE = "def short(prompts, completions, limit):\n    return [float(len(c) <= n) for c, n in zip(completions, limit)]\n"
 
@@ -90,6 +91,60 @@ def test_a_function_scores_the_answers_of_two_models(
     assert [row["change"] for row in result.answers["rows"]] == ["reward -1"] * 19 + ["reward +0"]
     assert "secret-key" not in Path(result.report).read_text()
     assert main([*arguments, *overrides, "--fail-if", "worse"]) == 3
+
+
+FLAKY = """
+import pathlib
+
+def short(completions):
+    number, is_down = int(completions[0].split()[1]), pathlib.Path(__file__).with_name("down").exists()
+    if is_down and number == 1:
+        raise ConnectionError
+    return [None if number == 0 else float("nan") if is_down and number < 4 else 1.0]
+
+def constant(completions):
+    return [None if completions[0] == "question 0" else 0.5]
+"""
+
+
+def test_a_failed_reward_is_not_a_result(url: str, settings: dict[str, Any], ray_cluster: Any, tmp_path: Path) -> None:
+    """Neither if all calls fail, nor if some do. The second function must not hide it."""
+    functions = tmp_path / "score.py"
+    settings |= {"model": f"{url}#echo", "rewards": [f"{functions}:short", f"{functions}:constant"]}
+    functions.write_text(FLAKY.replace("[1]", "[2]"))
+    with pytest.raises(ConfigError, match=r"no answer has a reward\. .*IndexError.* run the same command again"):
+        raylm.evaluate(settings)
+    functions.write_text(FLAKY)
+    (tmp_path / "down").touch()
+    (result,) = raylm.evaluate(settings).results
+    assert result.notes == {"echo": {"without a reward": 1, "with a failed reward": 1, "with a diverged reward": 2}}
+    assert result.scores["echo"].value == 1.5
+    (tmp_path / "down").unlink()
+    (result,) = raylm.evaluate(settings).results
+    assert (result.rows, result.notes) == (19, {"echo": {"without a reward": 1}})
+    assert len(Server.requests) == 20
+
+
+@pytest.mark.parametrize(
+    ("argument", "reason"),
+    [("completion_ids", "a server returns no token ids"), ("trainer_state", "only a training has it")],
+)
+def test_arguments_that_an_evaluation_lacks_are_refused(
+    url: str, settings: dict[str, Any], tmp_path: Path, argument: str, reason: str
+) -> None:
+    (tmp_path / "score.py").write_text(SCORE.replace("limit):", f"{argument}):"))
+    with pytest.raises(ConfigError, match=f"has the argument {argument}, but it is not passed: {reason}"):
+        raylm.evaluate({"model": f"{url}#echo", **settings})
+
+
+@pytest.mark.slow
+def test_a_function_gets_the_token_ids_of_a_local_model(
+    settings: dict[str, Any], ray_cluster: Any, tmp_path: Path
+) -> None:
+    model = build_tiny_model(tmp_path / "tiny", hidden_size=128)  # vLLM supports no smaller heads on CPUs
+    (tmp_path / "score.py").write_text("def short(completion_ids):\n    return list(map(len, completion_ids))\n")
+    (result,) = raylm.evaluate({"model": str(model), "max_tokens": 3, "limit": 2, **settings}).results
+    assert result.scores["tiny"].value == 3
 
 
 def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:

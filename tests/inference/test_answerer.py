@@ -137,6 +137,11 @@ def test_impossible_tokens_have_a_finite_log_probability(tmp_path: Path, tokeniz
     assert line["logprobs"][0]["logprob"] == -9999.0
 
 
+def test_token_ids_are_returned_on_request(tmp_path: Path, tokenizer: Any) -> None:
+    (line,) = answered(tmp_path, {"a.jsonl": row()}, Loop({40: -0.5}), tokenizer, token_ids=True)
+    assert line["token_ids"] == [40]
+
+
 def test_files_of_the_same_name_draw_apart_and_rows_with_ids_by_these(tmp_path: Path, tokenizer: Any) -> None:
     def seeds(files: dict[str, str]) -> list[int]:
         loop = Loop()

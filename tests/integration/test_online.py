@@ -124,6 +124,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
         runs[row["group"], row["sample"]] += (np.diff(masks.astype(int)) == 1).sum()
         assert row["text"].count("and then?") == 2
         assert np.isnan(row["reward"]) == (json.loads(row["prompt"])["columns"]["bonus"] == 1)
+        assert row["status"] == ("failed" if np.isnan(row["reward"]) else "scored")
     assert list(runs.values()) == [3] * 8
 
 

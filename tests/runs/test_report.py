@@ -188,7 +188,7 @@ def test_a_report_of_online_training_has_rewards_and_answers(tmp_path: Path) -> 
     prompt = json.dumps({"prompt": "Say yes.", "columns": {}})
     rows = [
         {"step": 0, "group": 0, "prompt": prompt, "text": text, "reward": r}
-        for text, r in (("No.", 0.0), ("Yes.", 1.0))
+        for text, r in (("No.", 0.0), ("Yes.", 1.0), ("Failed.", float("nan")))
     ]
     feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rounds/round-000000.feather")
     page = Page(write_report(tmp_path).read_text())

@@ -45,7 +45,7 @@ class Rater:
     def start(self) -> torch.dtype:
         return torch.float32
 
-    def evaluate(self, weights: Weights) -> dict[str, float]:
+    def evaluate(self, weights: Weights, num_steps: int) -> dict[str, float]:
         """The reward falls with each evaluation."""
         return {"eval/reward": -float(read_meta(weights.folder).step), "eval/answer_tokens": 4.0}
 
@@ -63,6 +63,17 @@ def test_rewards_of_answers_are_a_metric_of_any_training(tiny_model_dir: Path, t
     assert rewards == [0.0, -1.0]
     assert len([line for line in lines if "eval/loss" in line]) == 2
     assert max(line["step"] for line in lines) == 2, "stopped early, because the reward has fallen"
+
+
+def test_an_evaluation_without_any_reward_selects_no_checkpoint(tiny_model_dir: Path, tmp_path: Path) -> None:
+    class Failing(Rater):
+        def evaluate(self, weights: Weights, num_steps: int) -> dict[str, float]:
+            return {"eval/unscored": 1.0}
+
+    settings = ("data.eval=e.json", "training.max_steps=1", "rollout.max_tokens=8", "rollout.rewards=r.py:f")
+    config = make_config(tiny_model_dir, tmp_path / "run", *settings, "checkpoint.metric=eval/reward")
+    run_in_process(config, Rows(), evaluation=lambda: [Rows(seed=1).batch(range(24))], rollouts=Failing)
+    assert read_meta(tmp_path / "run/checkpoints/step-00000001").score is None
 
 
 def test_rewards_without_data_eval_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from raylm.training.objective_factory import make_objective
 from raylm.training.policy import PolicyObjective
 from raylm.training.rollouts.batches import batches_of_step
 from raylm.training.rollouts.rounds import ROUND_SCHEMA
+from raylm.training.shared_prefix import share_prompts
 
 VOCABULARY, WIDTH = 6, 5
 ANSWERS = torch.tensor(list(product(range(VOCABULARY), repeat=2)))
@@ -199,6 +200,7 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
         config_of("grpo"),
         rank=0,
         world_size=1,
+        shares_prompts=True,
     )
     assert batch.samples is not None
     assert batch.samples.advantages[3:].tolist() == pytest.approx([-0.5773] * 5, abs=1e-4)
@@ -215,7 +217,7 @@ def test_truncated_answers_can_be_masked() -> None:
 
 def test_online_dpo_gets_the_best_and_the_worst_answer() -> None:
     table = make_round([[0.5, 0, 1], [1, 1, 1], [NAN, 0, 1]])
-    [batch] = batches_of_step(table, 0, config_of("online_dpo"), rank=0, world_size=1)
+    [batch] = batches_of_step(table, 0, config_of("online_dpo"), rank=0, world_size=1, shares_prompts=True)
     chosen = [ids.tolist() for ids in batch.input_ids[0].split(batch.seq_lengths.tolist())]
     first, last = [10, 11], [10, 11, 12, 13]
     assert chosen == [first + [100] * 3, first + [100] * 2, last + [102] * 3, last + [102] * 2]
@@ -231,6 +233,39 @@ def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None
     assert len({len(batches) for batches in ranks}) == 1
     assert sum(batch.loss_tokens for batches in ranks for batch in batches) == 18
     assert all(batch.num_tokens <= 3 * 16 for batches in ranks for batch in batches)
+
+
+@pytest.mark.parametrize("name", ["grpo", "online_distill"])
+@pytest.mark.parametrize(
+    ("first_tokens", "shares_prompts", "expected"),
+    [
+        ([5, 5, 5], False, [11, 12, 13]),
+        ([5, 5, 5], True, [16]),
+        ([5, 5, 6], True, [13, 13]),  # an agent has sent another prompt
+    ],
+)
+def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
+    name: str, first_tokens: list[int], shares_prompts: bool, expected: list[int]
+) -> None:
+    """Prompts of 10 tokens, answers of 1 to 3, and rows of 16."""
+    rows = [
+        row | {"prompt_ids": [token] * 10, "answer_ids": [100 + row["sample"]] * len(row["answer_ids"])}
+        for row, token in zip(make_round([[1, 0, 0]]).to_pylist(), first_tokens, strict=True)
+    ]
+    config = config_of(name, *["objective.teacher=t"] * (name == "online_distill"))
+    table = pa.Table.from_pylist(rows, ROUND_SCHEMA)
+    batches = batches_of_step(table, 0, config, rank=0, world_size=1, shares_prompts=shares_prompts)
+    computed = [share_prompts(batch).batch if shares_prompts else batch for batch in batches]
+    assert sorted(batch.num_tokens for batch in computed) == expected
+
+
+def test_distillation_skips_failed_conversations_but_not_failed_rewards() -> None:
+    rows = [
+        row | {"status": "failed", "program_failed": row["sample"] == 1} for row in make_round([[NAN] * 3]).to_pylist()
+    ]
+    config = config_of("online_distill", "objective.teacher=t")
+    [batch] = batches_of_step(pa.Table.from_pylist(rows, ROUND_SCHEMA), 0, config, rank=0, world_size=1)
+    assert batch.seq_lengths.tolist() == [3, 5]
 
 
 def test_a_step_without_differences_has_no_labels() -> None:

@@ -23,7 +23,15 @@ from raylm.data.tokenize import RAW_SCHEMA
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.training.rollouts.advantages import advantages_of, best_and_worst, has_signal, penalize_length
-from raylm.training.rollouts.rewards import FunctionScorer, ModelScorer, check_arguments, load_function
+from raylm.training.rollouts.rewards import (
+    FunctionScorer,
+    Group,
+    ModelScorer,
+    TrainerState,
+    check_arguments,
+    check_rewards,
+    load_function,
+)
 
 NAN = math.nan
 REWARDS = np.array([[1.0, 0.0, 0.5, 0.5], [2.0, 2.0, 2.0, 2.0], [NAN, 3.0, 1.0, NAN], [NAN, NAN, NAN, NAN]])
@@ -66,7 +74,23 @@ def faulty(completions):
         raise ValueError("no such key")
     if completions[0] == "short":
         return [1.0]
-    return [1.0, None]
+    if completions[0] == "exit":
+        raise SystemExit(1)
+    wrong = {"mapping": {0: 1.0, 1: 1.0}, "nothing": None, "nan": iter([float("nan"), "1"])}
+    return wrong.get(completions[0], [1.0, None])
+
+class Brevity:
+    def __call__(self, completion_ids, trainer_state, **others):
+        return [-len(ids) * trainer_state.global_step / trainer_state.max_steps for ids in completion_ids]
+
+brevity = Brevity()
+
+def of_environments(environments, **others): ...
+
+def logs(completions, log_extra=None, threshold=0.5): ...
+
+class Chat:
+    def step(self, text): ...
 """
 
 
@@ -81,28 +105,61 @@ def row(prompt: Any, **columns: Any) -> str:
     return json.dumps({"prompt": prompt, "columns": columns})
 
 
+def rate(scorer: FunctionScorer | ModelScorer, group: Group, state: TrainerState | None = None) -> list[float]:
+    return [score.reward for score in scorer.score(group, state)]
+
+
 def test_functions_get_lists_and_the_columns_of_the_row(functions: Path) -> None:
     scorer = FunctionScorer(f"{functions}:by_word")
-    assert scorer.score(row("a", word="x"), ["x y", "z"])[0] == [1.0, 0.0]
-    assert scorer.score(row("b", word="z"), ["x y", "z"])[0] == [0.0, 1.0]
+    assert rate(scorer, Group(row("a", word="x"), ["x y", "z"])) == [1.0, 0.0]
+    assert rate(scorer, Group(row("b", word="z"), ["x y", "z"])) == [0.0, 1.0]
     chat = FunctionScorer(f"{functions}:of_chat")
-    assert chat.score(row([{"role": "user", "content": "hi"}], other=1), ["four", ""])[0] == [4.0, 0.0]
+    assert rate(chat, Group(row([{"role": "user", "content": "hi"}], other=1), ["four", ""])) == [4.0, 0.0]
 
 
-def test_answers_without_a_reward_have_a_reason(functions: Path) -> None:
-    scorer = FunctionScorer(f"{functions}:faulty")
-    found = [scorer.score(row("a"), [name, "b"]) for name in ("raise", "short", "fine")]
-    np.testing.assert_array_equal([values for values, _ in found], [[NAN, NAN], [NAN, NAN], [1.0, NAN]])
-    assert [problem for _, problem in found] == [
-        f"raised ValueError: no such key ({functions}, line 11)",
-        "returned [1.0] instead of 2 numbers",
-        "returned no number",
-    ]
+@pytest.mark.parametrize(
+    ("text", "statuses", "problem"),
+    [
+        ("raise", ["failed", "failed"], "raised ValueError: no such key ({functions}, line 11)"),
+        ("exit", ["failed", "failed"], "raised SystemExit: 1 ({functions}, line 15)"),
+        ("short", ["failed", "failed"], "returned [1.0] instead of 2 numbers"),
+        ("mapping", ["failed", "failed"], "returned {{0: 1.0, 1: 1.0}} instead of 2 numbers"),
+        ("nothing", ["failed", "failed"], "returned None instead of 2 numbers"),
+        ("nan", ["diverged", "failed"], "returned '1' instead of a number"),
+        ("fine", ["scored", "no_opinion"], "returned None"),
+    ],
+)
+def test_answers_without_a_reward_have_a_reason(functions: Path, text: str, statuses: list[str], problem: str) -> None:
+    scores = FunctionScorer(f"{functions}:faulty").score(Group(row("a"), [text, "b"]))
+    assert [score.status for score in scores] == statuses
+    assert scores[1].problem == problem.format(functions=functions)
+
+
+def test_functions_get_token_ids_and_the_step_as_in_trl(functions: Path) -> None:
+    check_arguments(RolloutSection(rewards=f"{functions}:brevity"), row("a"))
+    group = Group(row("a"), ["x y", "z"], [[5, 6], [7]])
+    assert rate(FunctionScorer(f"{functions}:brevity"), group, TrainerState(1, 4)) == [-0.5, -0.25]
+
+
+def test_arguments_of_trl_that_are_not_passed_are_named(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(ConfigError, match=r"the argument environments, but it is not passed: .* get_reward"):
+        check_arguments(RolloutSection(rewards=f"{functions}:of_environments"), row("a"))
+    check_arguments(RolloutSection(rewards=f"{functions}:of_environments"), row("a", environments=["a column"]))
+    check_arguments(RolloutSection(rewards=f"{functions}:logs"), row("a"))
+    (warning,) = caplog.messages
+    assert warning.startswith(f"The argument log_extra of {functions}:logs keeps its default value")
+
+
+def test_an_environment_needs_a_reward_unless_rewards_are_optional(functions: Path) -> None:
+    section = RolloutSection(environment=f"{functions}:Chat")
+    check_rewards(section, needs_rewards=False)
+    with pytest.raises(ConfigError, match="has no method get_reward"):
+        check_rewards(section)
 
 
 def test_arguments_must_be_columns_of_the_dataset(functions: Path) -> None:
     check_arguments(RolloutSection(rewards=f"{functions}:by_word"), row("a", word="x"))
-    with pytest.raises(ConfigError, match=r"the argument word, .* no such column.*completions, other"):
+    with pytest.raises(ConfigError, match=r"the argument word, .* no such column.*trainer_state, other"):
         check_arguments(RolloutSection(rewards=f"{functions}:by_word"), row("a", other="x"))
 
 
@@ -154,6 +211,6 @@ def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir
         {"messages": [asked], "chat_template_kwargs": {"mood": "sad"}},
     )
     model = ModelScorer(str(tmp_path), use_gpu=False)
-    scores = [model.score(row, ["A model."])[0] for row in rows]
+    scores = [rate(model, Group(row, ["A model."])) for row in rows]
     assert scores[0] == pytest.approx(scores[1], rel=1e-5)
     assert len({round(score, 4) for (score,) in scores[1:]}) == 4

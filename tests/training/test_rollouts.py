@@ -10,9 +10,11 @@ import torch
 from pyarrow import feather
 
 from raylm.config.tree import TrainConfig
+from raylm.errors import CheckpointError
 from raylm.runs.checkpoint import newest_checkpoint
-from raylm.runs.metrics import read_metrics
+from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
+from raylm.training.callbacks.base import Callback, Run
 from raylm.training.job import WorkerData, WorkerJob
 from raylm.training.rollouts.rounds import ROUND_SCHEMA, RoundMaker
 from raylm.training.worker import run_worker
@@ -62,12 +64,20 @@ def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
     return folder
 
 
-def train_online(rank: int, world_size: int, config: TrainConfig, start_from: Path | None = None) -> None:
+def train_online(
+    rank: int,
+    world_size: int,
+    config: TrainConfig,
+    start_from: Path | None = None,
+    callbacks: tuple[Callback, ...] = (),
+) -> None:
     """A worker without Ray and without engines."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
     start = (lambda: RoundMaker(config, run.rounds, None, None, ())) if rank == 0 else None  # type: ignore[arg-type]
-    job = WorkerJob(config, run, config.training.max_steps or STEPS, (STEPS,), {"setting": 1}, start_from)
+    job = WorkerJob(
+        config, run, config.training.max_steps or STEPS, (STEPS,), {"setting": 1}, start_from, callbacks=callbacks
+    )
     run_worker(job, WorkerData(lambda: (), None, rollouts=start), torch.device("cpu"), rank=rank, world_size=world_size)
 
 
@@ -141,6 +151,50 @@ def test_the_kl_term_has_a_value_after_the_first_step(alone: Any) -> None:
     values = [line["train/kl"] for line in read_metrics(alone("kl")) if "train/kl" in line]
     assert values[0] == pytest.approx(0, abs=1e-6)
     assert min(values[1:]) > 1e-6
+
+
+@pytest.mark.parametrize("objective", ["kl", "dpo", "distill"])
+def test_each_metric_can_select_a_checkpoint(
+    alone: Any, options: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, objective: str
+) -> None:
+    logged = {name for line in read_metrics(alone(objective)) for name in line} - {"step", "time"}
+    assert logged <= set(metrics_of(online_config(tiny_model_dir, tmp_path, recorded, *options(objective))))
+
+
+def test_only_runs_that_generate_answers_have_their_metrics(tiny_model_dir: Path, tmp_path: Path) -> None:
+    def select(*settings: str) -> list[str]:
+        known = metrics_of(make_config(tiny_model_dir, tmp_path, *settings))
+        return [name for name in ("train/reward", "eval/answer_tokens", "eval/perplexity") if name in known]
+
+    agent = ("rollout.agent=a.py:solve", "rollout.max_tokens=8")
+    assert select("data.eval=e.json") == ["eval/perplexity"]
+    assert select("data.eval=e.json", *agent) == ["eval/answer_tokens", "eval/perplexity"]
+    assert select("objective.name=grpo", *agent) == ["train/reward"]
+    assert select("objective.name=grpo", "data.eval=e.json", *agent) == ["train/reward", "eval/answer_tokens"]
+
+
+@pytest.mark.parametrize("attention", ["segments", "sdpa"])
+def test_micro_batches_exceed_a_row_only_if_prompts_are_computed_once(
+    alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, attention: str
+) -> None:
+    sizes: list[int] = []
+
+    class Sizes(Callback):
+        def before_step(self, run: Run) -> None:
+            sizes.extend(batch.num_tokens for batch in run.micro_batches)
+
+    settings = [*OBJECTIVES["kl"], f"model.attention={attention}", "data.max_seq_len=20"]
+    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings), callbacks=(Sizes(),))
+    assert (max(sizes) > 20) == (attention == "segments")
+    assert_same(tmp_path, alone("kl"))
+
+
+def test_a_replay_that_is_too_long_can_be_finished(recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = ("training.max_steps=5", "checkpoint.interval_steps=3")
+    with pytest.raises(CheckpointError, match=r"Set training\.max_steps=4, and continue with training\.resume=auto"):
+        train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
+    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded), tmp_path / "checkpoints/step-00000003")
+    assert (tmp_path / "checkpoints/step-00000004").is_dir()
 
 
 def test_the_kl_term_can_have_a_teacher(alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,7 @@ from raylm.config.tree import TrainConfig
 from raylm.data.online_prompts import read_prompts
 from raylm.data.store import TokenizerSource
 from raylm.errors import ConfigError
+from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import plan_order
 from raylm.training.job import WorkerData, WorkerJob
@@ -32,13 +34,14 @@ from raylm.training.rollouts.engine import (
     start_engines,
 )
 from raylm.training.rollouts.programs import Outcome
-from raylm.training.rollouts.rewards import Rewards
+from raylm.training.rollouts.rewards import Group, Rewards
 from raylm.training.rollouts.rounds import RoundMaker
 from raylm.training.worker import run_worker
 from tests.training.support import CPU, make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 NAN = np.nan
+ROW = json.dumps({"prompt": "a", "columns": {}})
 
 FUNCTIONS = """
 import os, pathlib, re, signal, time
@@ -73,6 +76,15 @@ def thinks(completions):
     if (HERE / "broken").exists():
         raise ValueError("the judge does not answer")
     return [float(re.match("(?s)^<think>.*</think>", text) is not None) for text in completions]
+
+def judge(completions):
+    state = (HERE / "judge").read_text()
+    if state == "failed":
+        raise ConnectionError("the judge is down")
+    return [{"diverged": float("inf"), "no_opinion": None}.get(state, len(text)) for text in completions]
+
+def by_tokens(completions, completion_ids, trainer_state):
+    return [sum(ids) + trainer_state.global_step / trainer_state.max_steps for ids in completion_ids]
 """
 
 
@@ -87,7 +99,7 @@ def score(source: str, *texts: str, **settings: Any) -> list[float]:
     """Returns the rewards of prompts with one answer each."""
     rewards = Rewards(RolloutSection(rewards=source, **settings))
     try:
-        return rewards.score([(json.dumps({"prompt": "a", "columns": {}}), [text]) for text in texts])[0].tolist()
+        return [rating.score.reward for (rating,) in rewards.score([Group(ROW, [text]) for text in texts])]
     finally:
         rewards.close()
 
@@ -102,16 +114,26 @@ def test_calls_that_wait_run_in_parallel(functions: Path) -> None:
 
 
 def test_a_failed_call_costs_only_its_answers(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
-    rewards = Rewards(RolloutSection(rewards=f"{functions}:faulty", reward_timeout_s=2))
-    row, fine = json.dumps({"prompt": "a", "columns": {}}), ["fine"] * 5
-    found, _ = rewards.score([(row, [text]) for text in ("crash", "hang", "raise", *fine)])
-    np.testing.assert_array_equal(found, [NAN, NAN, NAN, 1, 1, 1, 1, 1])
+    """The second source rates all answers, which must not hide the failures of the first."""
+    rewards = Rewards(RolloutSection(rewards=[f"{functions}:faulty", f"{functions}:thinks"], reward_timeout_s=2))
+    progress: list[str] = []
+    ratings = rewards.score([Group(ROW, [text]) for text in ("crash", "hang", "raise", "fine")], None, progress.append)
+    rewards.close()
+    assert [rating.score.status for (rating,) in ratings] == ["failed", "failed", "failed", "scored"]
+    np.testing.assert_array_equal([rating.by_source for (rating,) in ratings], [*[[NAN, 0]] * 3, [1, 0]])
     for problem in ("crashed its process", "did not return within 2 s", "raised ValueError: no such key"):
         assert f"judges.py:faulty {problem}" in caplog.text
-    rewards.score([(row, [text]) for text in ("raise", "raise", *fine, "fine")])
-    with pytest.raises(ConfigError, match="2 of 8 answers have no reward"):  # 7/8 of a round, more than 8 x 0.1
-        rewards.score([(row, [text]) for text in ("raise", "raise", *fine, "fine")])
+    assert sorted(progress) == [f"rewards {number} of 8" for number in range(1, 9)]
+
+
+def test_the_reward_of_a_program_is_another_source(functions: Path) -> None:
+    """The function would raise an error for the conversation that has failed, and so fail the others."""
+    rewards = Rewards(RolloutSection(rewards=f"{functions}:faulty", agent="a.py:solve"))
+    outcomes = [Outcome(None, "raised KeyError", has_failed=True), Outcome(2.0), Outcome(None), Outcome(NAN)]
+    (ratings,) = rewards.score([Group(ROW, ["raise", "a", "b", "c"], outcomes=outcomes)])
     rewards.close()
+    assert [rating.score.status for rating in ratings] == ["failed", "scored", "scored", "diverged"]
+    np.testing.assert_array_equal([rating.score.reward for rating in ratings], [NAN, 3, 1, NAN])
 
 
 def online_config(model: Path, folder: Path, functions: Path, *overrides: str) -> TrainConfig:
@@ -145,7 +167,7 @@ def make_rounds(config: TrainConfig) -> tuple[RoundMaker, Any]:
     table, _ = read_prompts(config.data.train, config.data, source, max_tokens=100, seed=0)
     engine = Engine()
     plan = plan_order(config, table.lengths, None)  # type: ignore[arg-type]
-    return RoundMaker(config, RunDir(Path(config.run.dir)).rounds, table, plan, [engine]), engine
+    return RoundMaker(config, RunDir(Path(config.run.dir)).rounds, table, plan, [engine], table), engine
 
 
 def test_answers_begin_with_the_tag_that_the_prompt_has_opened(tokenizer: Any) -> None:
@@ -206,6 +228,121 @@ def test_complete_answers_are_kept_if_the_engine_fails(tiny_model_dir: Path, fun
     table = maker.make(0, Weights(0, tmp_path))
     maker.close()
     assert (table.num_rows, len(engine.asked)) == (4, 2)
+
+
+def train(config: TrainConfig, maker: RoundMaker) -> list[dict[str, Any]]:
+    """Trains for two steps from the start, as `training.resume=auto` does without a checkpoint. Returns the metrics."""
+    run = RunDir(Path(config.run.dir))
+    run.path.mkdir(exist_ok=True)
+    job = WorkerJob(config, run, 2, (4,), {"setting": 1}, None)
+    assert run_worker(job, WorkerData(rollouts=lambda: maker), CPU, rank=0, world_size=1).steps == 2
+    return read_metrics(run.path)
+
+
+def values_of(lines: list[dict[str, Any]], name: str) -> list[float]:
+    return [line[name] for line in lines if name in line]
+
+
+def make_conversations(config: TrainConfig, end: Callable[[str], Outcome]) -> tuple[RoundMaker, list[str]]:
+    """Returns a maker of rounds with a program, and the keys of its conversations. end: key -> outcome."""
+    import ray
+
+    maker, engine = make_rounds(config)
+
+    def converse(weights: Weights, request: Request) -> Any:
+        engine.asked.append(str(request.key))
+        tokens = Tokens(request.prompt.ids, [5, 6, 7], [-5.0, 0.0, -5.0], [0, -1, 0])
+        return ray.put([Answer([tokens], "4", False, None, end(str(request.key)))])
+
+    engine.answer.remote = converse
+    return maker, engine.asked
+
+
+AGENT = ("rollout.rewards=[]", "rollout.agent=a.py:solve")
+ENDS = {
+    "failed": Outcome(None, "raised ConnectionError", has_failed=True),
+    "diverged": Outcome(NAN),
+    "no_opinion": Outcome(None),
+}
+
+
+@pytest.mark.parametrize("status", ENDS)
+def test_a_repaired_program_repeats_only_the_conversations_without_a_reward(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str
+) -> None:
+    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "rollout.max_unscored_share=0")
+    maker, _ = make_conversations(config, lambda key: ENDS[status] if key.endswith(":1") else Outcome(0.0))
+    with pytest.raises(ConfigError, match=r"2 of 4 answers have no reward\. rollout\.agent r.* Fix this"):
+        train(config, maker)
+    maker, keys = make_conversations(config, lambda key: Outcome(1.0))
+    assert values_of(train(config, maker), "train/reward") == [0.5, 1.0]
+    assert [key[-2:] for key in keys if key.startswith("0:")] == [":1", ":1"]
+
+
+@pytest.mark.parametrize(
+    ("status", "objective"), [("failed", "online_dpo"), ("diverged", "dapo"), ("no_opinion", "grpo")]
+)
+def test_without_a_limit_a_run_ends_although_no_answer_has_a_reward(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str, objective: str
+) -> None:
+    settings = (*AGENT, f"objective.name={objective}", "data.eval=e.json")
+    config = online_config(tiny_model_dir, tmp_path, functions, *settings)
+    with pytest.raises(ConfigError, match=r"set rollout\.max_unscored_share=1"):
+        train(config, make_conversations(config, lambda key: ENDS[status])[0])
+    config = online_config(tiny_model_dir, tmp_path, functions, *settings, "rollout.max_unscored_share=1")
+    lines = train(config, make_conversations(config, lambda key: ENDS[status])[0])
+    assert values_of(lines, f"train/unscored_{status}") == [1, 1]
+    assert values_of(lines, f"eval/unscored_{status}") == [1]
+    logged = {name for line in lines for name in line} - {"step", "time"}
+    assert logged.isdisjoint({"train/reward", "eval/reward", "eval/loss"})
+    assert logged <= set(metrics_of(config))
+    assert feather.read_table(tmp_path / "run/rounds/round-000001.feather")["status"].to_pylist() == [status] * 4
+
+
+def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path
+) -> None:
+    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "data.eval=e.json")
+    maker, _ = make_conversations(config, lambda key: ENDS["failed"] if key == "None" else Outcome(1.0))
+    with pytest.raises(ConfigError, match="8 of 8 answers have no reward"):
+        train(config, maker)
+    maker, keys = make_conversations(config, lambda key: Outcome(2.0))
+    assert values_of(train(config, maker), "eval/reward") == [2]
+    assert keys == ["None"] * 8
+
+
+def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    """After the repair, the same answers are rated again. A judge without an opinion is not broken."""
+    sources = f"rollout.rewards=['{functions}:judge', '{functions}:by_tokens']"
+    config = online_config(tiny_model_dir, tmp_path, functions, sources, "training.max_steps=2")
+    maker, engine = make_rounds(config)
+    for state, problem in (("failed", "raised ConnectionError: the judge is down"), ("diverged", "returned inf")):
+        (tmp_path / "judge").write_text(state)
+        with pytest.raises(ConfigError, match=rf"4 of 4 answers have no reward\. .*judges\.py:judge {problem}"):
+            maker.make(0, Weights(0, tmp_path))
+    (tmp_path / "judge").write_text("no_opinion")
+    lines = train(config, maker)
+    assert values_of(lines, "train/reward") == [18, 18 + 1 / 2]  # the sum of the ids, and the part of the run
+    assert len(engine.asked) == 4
+
+
+def test_distillation_needs_no_reward_of_a_program(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    settings = ("objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "data.eval=e.json")
+    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, *settings, "rollout.max_unscored_share=0")
+    lines = train(config, make_conversations(config, lambda key: Outcome(None))[0])
+    assert values_of(lines, "train/loss_tokens") == [8, 8]
+    assert values_of(lines, "eval/answer_tokens") == [2]
+
+
+def test_rating_is_progress(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    """`RatedAnswers` reports each change to the heartbeat. The ids of a conversation are those that were sampled."""
+    settings = ("rollout.agent=a.py:solve", f"rollout.rewards={functions}:by_tokens")
+    config = online_config(tiny_model_dir, tmp_path, functions, *settings)
+    maker, _ = make_conversations(config, lambda key: Outcome(None))
+    table = maker.make(0, Weights(0, tmp_path))
+    maker.close()
+    assert maker.progress.startswith("rewards ")
+    assert table["reward"].to_pylist() == [12] * 4
 
 
 def test_a_conversation_without_an_answer_says_why(tokenizer: Any) -> None:

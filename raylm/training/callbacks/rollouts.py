@@ -21,6 +21,7 @@ from raylm.training.checkpoint_writer import CheckpointWriter
 from raylm.training.rollouts.advantages import has_signal
 from raylm.training.rollouts.batches import batches_of_step, number_answers
 from raylm.training.rollouts.engine import Weights, place_for_weights
+from raylm.training.rollouts.scores import describe_rewards
 
 if TYPE_CHECKING:
     from raylm.training.rollouts.rounds import RoundMaker
@@ -75,7 +76,8 @@ class RatedAnswers(Callback):
         if has_averages:  # which the evaluation uses in place of the weights
             self._weights = None
         weights = self._publish(run)
-        metrics: dict[str, float] = self._wait(run, self._submit(lambda maker: maker.evaluate(weights)), "evaluates")
+        pending = self._submit(lambda maker: maker.evaluate(weights, run.job.num_steps))
+        metrics: dict[str, float] = self._wait(run, pending, "evaluates")
         if has_averages:
             self._weights = None
         return metrics
@@ -106,7 +108,8 @@ class RatedAnswers(Callback):
         return self._threads.submit(function, self._maker) if self._maker else Future()
 
     def _wait(self, run: Run, pending: "Future[Any]", doing: str) -> Any:
-        """Returns the result of rank 0's future on all ranks. The run is not stuck as long as answers arrive."""
+        """Returns the result of rank 0's future on all ranks. The run is not stuck as long as answers or rewards
+        arrive."""
         run.beat(doing)
         is_first, seen = run.strategy.rank == 0, ""
         while True:
@@ -133,6 +136,13 @@ class Rollouts(RatedAnswers):
         self._started = dict[int, Future[pa.Table]]()
         self._seconds = dict[str, float]()
 
+    def start(self, run: Run) -> None:
+        """See Callback."""
+        super().start(run)
+        # A teacher gets the same micro-batches, and may have another attention implementation.
+        can_share = run.strategy.module.shares_prompts and not run.config.objective.teacher
+        self._shares_prompts = int(run.strategy.sum_numbers([int(can_share)])) == run.strategy.world_size
+
     def before_step(self, run: Run) -> None:
         """See Callback."""
         number, size = run.step // self._section.steps_per_round, self._section.steps_per_round
@@ -144,13 +154,15 @@ class Rollouts(RatedAnswers):
                     self._started[ahead] = self._start_round(run, ahead)
             self._number, self._round = number, self._wait(run, self._started.pop(number), "generates answers")
         rank, world_size = run.strategy.rank, run.strategy.world_size
-        run.micro_batches = batches_of_step(self._round, run.step, run.config, rank=rank, world_size=world_size)
+        run.micro_batches = batches_of_step(
+            self._round, run.step, run.config, rank=rank, world_size=world_size, shares_prompts=self._shares_prompts
+        )
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Logs the rewards of the step."""
         rows = self._round.filter(pc.equal(self._round["step"], run.step - 1))
         has_rewards = bool(self._section.rewards) or self._section.converses
-        run.log(describe_answers(rows, self._section.samples, has_rewards=has_rewards))
+        run.log(describe_answers(rows, has_rewards=has_rewards))
         is_first = run.step - 1 == self._number * self._section.steps_per_round
         if self._maker and is_first:
             former, self._seconds = self._seconds, dict(self._maker.seconds)
@@ -164,9 +176,9 @@ class Rollouts(RatedAnswers):
                 )
 
     def evaluate(self, run: Run) -> dict[str, float]:
-        """See RatedAnswers. The loss is the negative reward."""
+        """See RatedAnswers. The loss is the negative reward. Both are omitted if no answer has a reward."""
         metrics = super().evaluate(run)
-        return {"eval/loss": -metrics["eval/reward"], **metrics}
+        return {"eval/loss": -metrics["eval/reward"], **metrics} if "eval/reward" in metrics else metrics
 
     def _start_round(self, run: Run, number: int) -> "Future[pa.Table]":
         """Starts to read or generate a round. Called by all ranks, because all have a part of the weights."""
@@ -178,22 +190,22 @@ class Rollouts(RatedAnswers):
         return self._submit(lambda maker: maker.make(number, weights))
 
 
-def describe_answers(rows: pa.Table, samples: int, *, has_rewards: bool = True) -> dict[str, float]:
-    """Returns metrics of the answers of a step. rows: ROUND_SCHEMA, with `samples` answers to each prompt."""
+def describe_answers(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
+    """Returns metrics of the answers of a step. Those of the rewards are omitted if no answer has one. rows:
+    ROUND_SCHEMA."""
     answer_of, first = number_answers(rows)
-    rewards = rows["reward"].to_numpy()[first].astype(np.float64)
-    known = rewards[np.isfinite(rewards)]
     counts = [(np.asarray(steps.values) >= 0).sum() for steps in rows["weights_steps"]]
-    answers = {
+    metrics = {
         "train/answer_tokens": float(np.bincount(answer_of, counts).mean()),
         "train/truncated": float(np.asarray(rows["is_truncated"])[first].mean()),
     }
     if not has_rewards:
-        return answers
-    return {
-        **answers,
-        "train/reward": float(known.mean()) if len(known) else 0.0,
-        "train/reward_std": float(known.std()) if len(known) else 0.0,
-        "train/unscored": 1.0 - len(known) / len(rewards),
-        "train/flat_prompts": 1.0 - float(has_signal(rewards.reshape(-1, samples)).mean()),
-    }
+        return metrics
+    rewards = rows["reward"].to_numpy()[first].astype(np.float64)
+    metrics |= describe_rewards("train", rewards.tolist(), rows["status"].take(first).to_pylist())
+    if "train/reward" in metrics:
+        by_prompt = rewards.reshape(len(pc.unique(rows["group"])), -1)
+        is_scored = np.isfinite(by_prompt).any(1)
+        metrics["train/reward_std"] = float(np.nanstd(rewards))
+        metrics["train/flat_prompts"] = 1.0 - float(has_signal(by_prompt[is_scored]).mean())
+    return metrics

@@ -31,7 +31,8 @@ class EarlyStopping(Callback):
         section, patience = run.config.checkpoint, run.config.training.early_stopping_patience
         score = section.score(run.metrics)
         if score is None:
-            if section.metric.startswith("eval/") and "eval/loss" in run.metrics and self._best == float("inf"):
+            has_all_metrics = "eval/loss" in run.metrics and run.metrics.get("eval/unscored") != 1  # else no reward
+            if section.metric.startswith("eval/") and has_all_metrics and self._best == float("inf"):
                 problem = "is not a metric of this evaluation."
                 remedy = f"{nearest(section.metric, run.metrics)} Then continue with training.resume=auto."
                 raise ConfigError(f"checkpoint.metric={section.metric}", problem, remedy)

@@ -14,12 +14,17 @@ from raylm.data.pack import best_fit
 from raylm.data.table import ROW
 from raylm.training.batch import Batch, Samples, batch_of, empty_batch
 from raylm.training.rollouts.advantages import advantages_of, best_and_worst, has_signal
+from raylm.training.shared_prefix import common_length
 
 
-def batches_of_step(table: pa.Table, step: int, config: TrainConfig, *, rank: int, world_size: int) -> list[Batch]:
+def batches_of_step(
+    table: pa.Table, step: int, config: TrainConfig, *, rank: int, world_size: int, shares_prompts: bool = False
+) -> list[Batch]:
     """Returns a rank's micro-batches of a step. All ranks get the same number.
 
     table: the round of the step (ROUND_SCHEMA). Answers without an advantage are only computed for a KL term.
+    shares_prompts: whether the common beginning of a group is computed once (shared_prefix.py), so that more answers
+    fit into a micro-batch. It must be the same on all ranks.
     """
     rows, is_pairs = table.filter(pc.equal(table["step"], step)), config.objective.name == "online_dpo"
     prompts, answers, log_probs, steps = (
@@ -27,13 +32,13 @@ def batches_of_step(table: pa.Table, step: int, config: TrainConfig, *, rank: in
         for name in ("prompt_ids", "answer_ids", "log_probs", "weights_steps")
     )
     masks = [one >= 0 for one in steps]  # True for tokens that the model has sampled
-    lengths = np.array([[len(prompt), len(answer)] for prompt, answer in zip(prompts, answers, strict=True)])
-    known = dict[bytes, int]()
-    same = np.array([known.setdefault(prompt.tobytes(), place) for place, prompt in enumerate(prompts)])
+    token_ids = [np.concatenate(parts) for parts in zip(prompts, answers, strict=True)]
 
     def size(group: Sequence[int]) -> int:
-        """Returns the number of tokens of some sequences if common prompts are computed once."""
-        return int(lengths[list(set(same[group])), 0].sum() + lengths[group, 1].sum())
+        """Returns the number of tokens that a forward pass computes for a group of sequences."""
+        members = [token_ids[place] for place in group]
+        repeated = (len(members) - 1) * common_length(members) if shares_prompts else 0
+        return sum(map(len, members)) - repeated
 
     answer_of, first = number_answers(rows)
     rewards = rows["reward"].to_numpy()[first].reshape(len(pc.unique(rows["group"])), -1)  # (prompts, samples)
@@ -45,7 +50,7 @@ def batches_of_step(table: pa.Table, step: int, config: TrainConfig, *, rank: in
         pairs = np.arange(len(rewards))[:, None] * rewards.shape[1] + best_and_worst(rewards)
         groups = last[pairs[has_signal(rewards)]].tolist()
     else:
-        is_used = counts > 0
+        is_used = (counts > 0) & ~rows["program_failed"].fill_null(False).to_numpy()
         if not config.objective.distills:
             advantages = advantages_of(rewards, config.objective.settings["advantages"]).ravel()
             totals = np.bincount(answer_of, counts, len(first))
@@ -58,7 +63,7 @@ def batches_of_step(table: pa.Table, step: int, config: TrainConfig, *, rank: in
     batches = []
     for packed in best_fit(sizes, max(capacity, int(sizes.max(initial=0)))):
         members = np.concatenate([groups[number] for number in packed])
-        ids = [np.concatenate([prompts[place], answers[place]]) for place in members]
+        ids = [token_ids[place] for place in members]
         labeled = [np.concatenate([np.zeros(len(prompts[place]), bool), masks[place]]) for place in members]
         sequences = tuple(len(groups[number]) for number in packed)
         places = np.array([(step, place, 0, 0) for place in (members[::2] if is_pairs else members)], ROW)

@@ -2,7 +2,7 @@
 
 Functions have the signature of TRL's: `f(prompts, completions, **columns)` returns a number for each completion. They
 run in Ray actors, so an error, a crash or an endless loop cannot harm the training. Each call rates the answers to one
-prompt, so a failed call costs only these answers.
+prompt, so a failed call costs only these answers. scores.py has the rules for answers without a reward.
 
 Functions run in the main thread, because some use signals, such as math-verify. If the calls of a round take long, more
 processes start, for functions that wait for a server. A quick function keeps its global variables in one process.
@@ -10,17 +10,16 @@ processes start, for functions that wait for a server. A quick function keeps it
 
 import asyncio
 import inspect
+import itertools
 import json
 import logging
-import math
-from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import dataclass, replace
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
-
-import numpy as np
 
 from raylm.config.data import DataSection, SourceSection
 from raylm.config.rollout import RewardSection, RolloutSection
@@ -30,10 +29,11 @@ from raylm.data.formats import ParsedRow
 from raylm.data.schema import RowProblem
 from raylm.data.sources import SourceFile
 from raylm.data.store import TokenizerSource, row_tokenizer
-from raylm.errors import ConfigError, ModelError
+from raylm.errors import ConfigError, ModelError, first_line
 from raylm.models.folder import as_folder, exported_model, has_score_head
 from raylm.training.rollouts.environments import load_environment
 from raylm.training.rollouts.programs import Outcome, load_program
+from raylm.training.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.training.user_code import describe_error, load_function
 
 logger = logging.getLogger(__name__)
@@ -41,12 +41,48 @@ logger = logging.getLogger(__name__)
 _MAX_PROCESSES, _PATIENCE_S = 16, 1.0
 """Maximum number of processes of a function, and the time after which another one starts if calls wait."""
 
-_ROUNDS = 8  # to which `max_unscored_share` applies
-_MAX_REWARD = 1e30
-"""Larger rewards would be infinite in fp32."""
+_NOT_PASSED = {
+    "environments": "each environment is in the process of its conversation. Return the reward from its get_reward",
+    "log_extra": "reward functions cannot add columns to the recorded answers",
+    "log_metric": "reward functions cannot add metrics",
+}
+"""Arguments that TRL passes to reward functions and raylm does not -> the reason."""
 
 Answers = Sequence[str | list[dict[str, Any]]]
 """The answers to a prompt: their texts, or the messages of several turns."""
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """The answers to a prompt.
+
+    row: the prompt, see data/online_prompts.py. token_ids: the sampled tokens of each answer, None if they are unknown.
+    outcomes: how the program of each answer ended, empty without a program.
+    """
+
+    row: str
+    answers: Answers
+    token_ids: Sequence[list[int]] | None = None
+    outcomes: Sequence[Outcome] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class TrainerState:
+    """The argument `trainer_state` of reward functions, with the names of transformers.
+
+    global_step: number of steps before the round or the evaluation. max_steps: number of steps of the run.
+    """
+
+    global_step: int
+    max_steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class Rating:
+    """The score of an answer, and the reward of each source: NaN if it gave none. A program is the last source."""
+
+    score: Score
+    by_source: list[float]
 
 
 def is_function(path: str) -> bool:
@@ -54,8 +90,11 @@ def is_function(path: str) -> bool:
     return ":" in path and "://" not in path
 
 
-def check_rewards(section: RolloutSection) -> None:
-    """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head."""
+def check_rewards(section: RolloutSection, *, needs_rewards: bool = True) -> None:
+    """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head.
+
+    needs_rewards: see `ObjectiveSection.needs_rewards`.
+    """
     from raylm.models.load import load_config
 
     if section.replay and not any(Path(section.replay).glob("rounds/round-*")):
@@ -67,28 +106,34 @@ def check_rewards(section: RolloutSection) -> None:
             raise ModelError(source.path, "is not a reward model.", "Train one with objective.name=reward.")
     if section.converses:
         load_program(section)
-    if section.environment and not section.rewards:
+    if needs_rewards and section.environment and not section.rewards:
         environment, _ = load_environment(section.environment)
         if isinstance(environment, type) and not hasattr(environment, "get_reward"):
             problem = "has no method get_reward, and rollout.rewards is not set, so answers have no reward."
             raise ConfigError("rollout.environment", f"{section.environment} {problem}")
 
 
-def check_arguments(section: RolloutSection, row: str) -> None:
-    """Raises ConfigError for a reward function that needs an argument that the dataset does not have. row: JSON text of
-    the first prompt (data/online_prompts.py)."""
+def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str, str] | None = None) -> None:
+    """Raises ConfigError for a reward function that needs an argument that it would not get. Warns if an argument of
+    TRL keeps its default value.
+
+    row: JSON text of the first prompt (data/online_prompts.py). unavailable: arguments that a training has and the
+    caller does not -> the reason.
+    """
     columns = json.loads(row)["columns"]
+    reasons = {**_NOT_PASSED, **(unavailable or {})}
+    passed = [name for name in ("prompts", "completions", "completion_ids", "trainer_state") if name not in reasons]
+    available = [*passed, *columns]
     for source in filter(lambda source: is_function(source.path), section.rewards):
-        parameters = inspect.signature(load_function(source.path)).parameters.values()
-        names = [one.name for one in parameters if one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL)]
-        needed = [one.name for one in parameters if one.name in names and one.default is one.empty]
-        missing = [name for name in needed if name not in ("prompts", "completions", *columns)]
-        if missing:
-            raise ConfigError(
-                "rollout.rewards",
-                f"{source.path} has the argument {missing[0]}, but the dataset has no such column.",
-                f"Available: prompts, completions, {', '.join(columns)}.",
-            )
+        for name, parameter in inspect.signature(load_function(source.path)).parameters.items():
+            if name in available or parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL):
+                continue
+            if parameter.default is parameter.empty:
+                reason = f"it is not passed: {reasons[name]}" if name in reasons else "the dataset has no such column"
+                problem = f"{source.path} has the argument {name}, but {reason}."
+                raise ConfigError("rollout.rewards", problem, f"Available: {', '.join(available)}.")
+            if name in reasons:
+                logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
 
 
 class FunctionScorer:
@@ -99,26 +144,31 @@ class FunctionScorer:
         parameters = inspect.signature(self._function).parameters.values()
         self._names = None if any(one.kind == one.VAR_KEYWORD for one in parameters) else {p.name for p in parameters}
 
-    def score(self, row: str, answers: Answers) -> tuple[list[float], str]:
-        """Returns the rewards of the answers to a prompt, NaN for those without one, and why they have none. row: the
-        prompt, see data/online_prompts.py."""
-        values, problem = [math.nan] * len(answers), "returned no number"
+    def score(self, group: Group, state: TrainerState | None = None) -> list[Score]:
+        """Returns the score of each answer to a prompt. state: None outside of a training."""
+        count = len(group.answers)
         try:
-            found = self._call(row, answers)
-            if hasattr(found, "__len__") and len(found) == len(answers):
-                values = [math.nan if one is None or not abs(one) < _MAX_REWARD else float(one) for one in found]
-            else:
-                problem = f"returned {found!r:.80} instead of {len(answers)} numbers"
-        except Exception as error:  # the user's code may raise anything
+            values = self._call(group, state)
+            if isinstance(values, Iterable) and not isinstance(values, str | bytes | Mapping | Set):
+                values = list(values)
+                if len(values) == count:
+                    return [read_score(value) for value in values]
+            problem = f"returned {values!r:.80} instead of {count} numbers"
+        except BaseException as error:  # the user's code may raise anything
             problem = describe_error(error)
-        return values, problem
+        return [Score(Status.FAILED, problem=problem)] * count
 
-    def _call(self, row: str, answers: Answers) -> Any:
-        loaded: Mapping[str, Any] = json.loads(row)
+    def _call(self, group: Group, state: TrainerState | None) -> Any:
+        loaded: Mapping[str, Any] = json.loads(group.row)
+        answers = group.answers
         prompt, count = loaded["prompt"], len(answers)
         completions = _as_turns(answers) if isinstance(prompt, list) else list(answers)
-        arguments = {key: [value] * count for key, value in loaded["columns"].items()}
+        arguments: dict[str, Any] = {key: [value] * count for key, value in loaded["columns"].items()}
         arguments |= {"prompts": [prompt] * count, "completions": completions}
+        if group.token_ids is not None:
+            arguments["completion_ids"] = list(group.token_ids)
+        if state is not None:
+            arguments["trainer_state"] = state
         if self._names is not None:
             arguments = {key: value for key, value in arguments.items() if key in self._names}
         values = self._function(**arguments)
@@ -147,20 +197,22 @@ class ModelScorer:
         self._encoder = Encoder(tokenizer)
         self._model = RewardModel(folder, path, torch.device("cuda" if use_gpu else "cpu"))
 
-    def score(self, row: str, answers: Answers) -> tuple[list[float], str]:
+    def score(self, group: Group, state: TrainerState | None = None) -> list[Score]:
         """See FunctionScorer."""
-        loaded = json.loads(row)
+        loaded = json.loads(group.row)
         prompt = loaded["prompt"]
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
         asked = loaded.get("asked", {"messages": messages})
         encoded: list[Tokens | RowProblem] = []
-        for turns in _as_turns(answers):
+        for turns in _as_turns(group.answers):
             conversation = {**asked, "messages": [*asked["messages"], *turns]}
             rendering = self._rows.render(ParsedRow("conversation", conversation), 0)
             encoded += self._encoder.encode(rendering.sequences[-1:])
         scores = iter(self._model.scores([one for one in encoded if isinstance(one, Tokens)]))
-        values = [math.nan if isinstance(one, RowProblem) else next(scores) for one in encoded]
-        return values, next((str(one) for one in encoded if isinstance(one, RowProblem)), "")
+        return [
+            read_score(next(scores)) if isinstance(one, Tokens) else Score(Status.FAILED, problem=str(one).rstrip("."))
+            for one in encoded
+        ]
 
 
 class Scorers:
@@ -183,36 +235,45 @@ class Scorers:
         self._free.put(actor)
         self._loaded = actor.__ray_ready__.remote()
 
-    def score(self, groups: Sequence[tuple[str, Answers]]) -> list[tuple[list[float], str]]:
-        """Returns the result of FunctionScorer.score for each prompt with its answers."""
+    def score(
+        self, groups: Sequence[Group], state: TrainerState | None, on_call: Callable[[], None]
+    ) -> list[list[Score]]:
+        """Returns the result of FunctionScorer.score for each group. on_call: called after each group."""
         import ray
 
         limit = _MAX_PROCESSES if is_function(self._source.path) else 1
         ray.wait([self._loaded])
         with ThreadPoolExecutor(limit) as pool:
-            calls = [pool.submit(self._rate, *group) for group in groups]
+            calls = [pool.submit(self._rate, group, state) for group in groups]
+            for call in calls:
+                call.add_done_callback(lambda _: on_call())
             while waiting := wait(calls, _PATIENCE_S).not_done:
                 if len(self.actors) < min(len(waiting), limit) and ray.wait([self._loaded], timeout=0)[0]:
                     self._start()
-        return [call.result() for call in calls]
+        return [[_name_source(score, self._source.path) for score in call.result()] for call in calls]
 
-    def _rate(self, row: str, answers: Answers) -> tuple[list[float], str]:
-        """Makes a call in a free process. If it crashes or takes too long, its answers have no reward."""
+    def _rate(self, group: Group, state: TrainerState | None) -> list[Score]:
+        """Makes a call in a free process. If it crashes or takes too long, its answers have failed."""
         import ray
 
+        if not group.answers:
+            return []
         actor = self._free.get()
         try:
             ray.get(actor.__ray_ready__.remote())  # the time limit does not include loading
-            return ray.get(actor.score.remote(row, answers), timeout=self._timeout_s)
-        except (ray.exceptions.GetTimeoutError, ray.exceptions.RayActorError) as error:
+            scores: list[Score] = ray.get(actor.score.remote(group, state), timeout=self._timeout_s)
+            return scores
+        except ray.exceptions.RayTaskError as error:  # of a reward model, such as a lack of memory
+            problem = f"raised {type(error.cause).__name__}: {first_line(error.cause)}"
+        except ray.exceptions.RayError as error:
             self.actors.remove(actor)
             ray.kill(actor)
             is_late = isinstance(error, ray.exceptions.GetTimeoutError)
             problem = f"did not return within {self._timeout_s:g} s" if is_late else "crashed its process"
-            return [math.nan] * len(answers), problem
         finally:
             if actor in self.actors:
                 self._free.put(actor)
+        return [Score(Status.FAILED, problem=problem)] * len(group.answers)
 
 
 class Rewards:
@@ -221,43 +282,34 @@ class Rewards:
     def __init__(self, section: RolloutSection) -> None:
         self._section = section
         self._scorers = [Scorers(source, section.reward_timeout_s) for source in section.rewards]
-        self._unscored: deque[float] = deque(maxlen=_ROUNDS)
+        self._program = "rollout.agent" if section.agent else "rollout.environment"
 
     def score(
-        self, groups: Sequence[tuple[str, Answers]], outcomes: Sequence[Outcome] = ()
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Returns the rewards of all answers, (answers,), and those of each source, (answers, sources). NaN: no reward.
+        self,
+        groups: Sequence[Group],
+        state: TrainerState | None = None,
+        on_progress: Callable[[str], None] = lambda progress: None,
+    ) -> list[list[Rating]]:
+        """Returns the rating of each answer of each group, and logs the errors. The reward of a program is another
+        source. Conversations that have failed are not passed to the other sources.
 
-        outcomes: of the programs that talked to the model, for each answer. Their rewards are another source. If a
-        source has no reward for an answer, the others count, but a failed program has no reward. Raises ConfigError if
-        no answer has a reward, or if more than `max_unscored_share` of the last rounds have none, but not because of a
-        single call.
+        state: None outside of a training. on_progress: called with texts such as `rewards 3 of 16`.
         """
-        if not (self._scorers or outcomes):
-            count = sum(len(answers) for _, answers in groups)
-            return np.full(count, np.nan), np.zeros((count, 0))
+        complete = [_drop_failed(group) for group in groups]
+        num_done = itertools.count(1)
+
+        def on_call() -> None:
+            on_progress(f"rewards {next(num_done)} of {len(groups) * len(self._scorers)}")
+
         with ThreadPoolExecutor(max(1, len(self._scorers))) as pool:
-            results = list(pool.map(lambda scorer: scorer.score(groups), self._scorers))
-        columns, problems = [], Counter[str]()
-        for source, calls in zip(self._section.rewards, results, strict=True):
-            columns.append(np.array([value for values, _ in calls for value in values], np.float64))
-            for values, problem in calls:
-                problems[f"rollout.rewards: {source.path} {problem}"] += sum(map(math.isnan, values))
-        weights = [source.weight for source in self._section.rewards]
-        if outcomes:
-            columns.append(np.array([math.nan if one.reward is None else one.reward for one in outcomes]))
-            weights.append(1.0)
-            name = "rollout.agent" if self._section.agent else "rollout.environment"
-            problems += Counter(f"{name}: {one.problem}" for one in outcomes if one.problem)
-        by_source = np.stack(columns, axis=1)
-        total = np.where(np.isfinite(by_source), by_source * weights, 0.0).sum(1)
-        total[~np.isfinite(by_source).any(1)] = np.nan
-        total[[place for place, one in enumerate(outcomes) if one.has_failed]] = np.nan
-        if not self._scorers:
-            silent = sum(not one.problem for one, value in zip(outcomes, total, strict=True) if math.isnan(value))
-            problems[f"{name} returned no reward, and rollout.rewards is not set"] = silent
-        self._report(+problems, np.isnan(total), len(groups))
-        return total, by_source
+            results = list(pool.map(lambda scorers: scorers.score(complete, state, on_call), self._scorers))
+        problems = Counter[str]()
+        ratings = [
+            self._combine(group, [result[place] for result in results], problems) for place, group in enumerate(groups)
+        ]
+        for problem, count in problems.items():
+            logger.warning("%s (%d of %d answers)", problem, count, sum(map(len, ratings)))
+        return ratings
 
     def close(self) -> None:
         """Ends the processes of all sources, even if a function hangs."""
@@ -266,14 +318,40 @@ class Rewards:
         for actor in [actor for scorers in self._scorers for actor in scorers.actors]:
             ray.kill(actor)
 
-    def _report(self, problems: Counter[str], is_unscored: np.ndarray, num_calls: int) -> None:
-        unscored, count, limit = int(is_unscored.sum()), len(is_unscored), self._section.max_unscored_share
-        for problem, number in problems.items():
-            logger.warning("%s (%d of %d answers)", problem, number, count)
-        self._unscored.append(unscored / count)
-        allowed = max(limit * _ROUNDS, 1 / num_calls) if limit else 0.0
-        if unscored and (sum(self._unscored) > allowed or (unscored == count and num_calls > 1)):
-            text = f"{unscored} of {count} answers have no reward; rollout.max_unscored_share={limit:g} is the limit."
-            remedy = "Fix the program, or raise the limit. Then continue with training.resume=auto."
-            where = "rollout.rewards" if self._scorers else "rollout"
-            raise ConfigError(where, " ".join((text, *(f"{one}." for one in [*problems][:1]))), remedy)
+    def _combine(self, group: Group, by_source: Sequence[Sequence[Score]], problems: Counter[str]) -> list[Rating]:
+        """Returns the ratings of a group. by_source: for each source, the scores of the answers that have not failed.
+        problems: gets the number of answers with each problem."""
+        weights = [source.weight for source in self._section.rewards] + ([1.0] if group.outcomes else [])
+        remaining = [iter(scores) for scores in by_source]
+        ratings = []
+        for _, outcome in itertools.zip_longest(group.answers, group.outcomes):
+            if outcome and outcome.has_failed:
+                scores = [Score(Status.NO_OPINION)] * len(by_source)
+            else:
+                scores = [next(source) for source in remaining]
+            if outcome:
+                scores.append(_name_source(score_of(outcome), self._program))
+            if outcome and outcome.problem and not outcome.has_failed:  # such as a tool that raised an error
+                problems[f"{self._program}: {outcome.problem}"] += 1
+            total = add_scores(scores, weights)
+            problems.update({score.problem for score in (*scores, total) if score.is_error})
+            ratings.append(Rating(total, [score.reward for score in scores]))
+        return ratings
+
+
+def score_of(outcome: Outcome) -> Score:
+    """Returns the score that a program has given its conversation."""
+    return Score(Status.FAILED, problem=outcome.problem) if outcome.has_failed else read_score(outcome.reward)
+
+
+def _name_source(score: Score, name: str) -> Score:
+    return score if score.status == Status.SCORED else replace(score, problem=f"{name} {score.problem}")
+
+
+def _drop_failed(group: Group) -> Group:
+    """Removes the conversations that have failed. A function may raise an error for them, which would fail all."""
+    if not group.outcomes:
+        return group
+    is_kept = [not outcome.has_failed for outcome in group.outcomes]
+    token_ids = group.token_ids and list(itertools.compress(group.token_ids, is_kept))
+    return Group(group.row, list(itertools.compress(group.answers, is_kept)), token_ids)

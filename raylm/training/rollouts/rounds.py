@@ -11,15 +11,18 @@ The steps of a round:
 
 A resumed run reads the file, so it repeats its steps exactly and generates no answer twice. The cost is about 12 bytes
 per token on disk. Each answer is written to a file `answers-…` as soon as it is complete, until the round is, so
-neither a killed run nor a failed reward function loses any.
+neither a killed run nor a failed reward function loses any. A resumed run rates these answers again, and repeats the
+conversations that have failed.
 """
 
 import hashlib
+import itertools
 import json
 import logging
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +40,9 @@ from raylm.training.rollouts.advantages import has_signal, penalize_length
 from raylm.training.rollouts.endpoint import Tokens
 from raylm.training.rollouts.engine import Answer, Engines, Prompt, Request, Weights
 from raylm.training.rollouts.programs import Outcome
-from raylm.training.rollouts.rewards import Rewards
+from raylm.training.rollouts.rewards import Group, Rating, Rewards, TrainerState, score_of
+from raylm.training.rollouts.scores import Score, Status, UnscoredLimit, describe_rewards
+from raylm.words import counted
 
 logger = logging.getLogger(__name__)
 
@@ -58,12 +63,24 @@ ROUND_SCHEMA = pa.schema(
         ("is_truncated", pa.bool_()),
         ("rewards", pa.list_(pa.float32())),
         ("reward", pa.float32()),
+        ("status", pa.string()),
+        ("problem", pa.string()),
+        ("program_failed", pa.bool_()),
     ]
 )
 """One row per sequence of tokens, usually one per answer. `step`: the step (from 0) that trains on it. `group`: number
 of the prompt in the round. `sample`: number of the answer to the prompt. `place`: file and row of the prompt.
 `log_probs`, `weights_steps`: see Tokens. `rewards`: of each source. `reward`: their weighted sum, NaN without a
-reward."""
+reward. `status`, `problem`: see Score. `program_failed`: the agent or the environment did not finish the
+conversation."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Sampled:
+    """The answers to a prompt. rows: of ROUND_SCHEMA, without `step` and `group`. scores: of each answer."""
+
+    rows: list[dict[str, Any]]
+    scores: list[Score]
 
 
 def read_prompts_at(table: TokenTable, indices: Sequence[int]) -> list[Prompt]:
@@ -98,8 +115,11 @@ class RoundMaker:
         self._has_engines, self._evaluation = bool(engines), evaluation
         if engines:
             self._engines, self._rewards = Engines(engines), Rewards(config.rollout)
+        max_share = config.rollout.max_unscored_share
+        self._limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)
+        self._evaluation_limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)
         self.progress = ""
-        """What the round has reached, such as `answers 120 of 512`."""
+        """What the round has reached, such as `answers 120 of 512` or `rewards 3 of 64`."""
         self.seconds: dict[str, float] = {}
         """Seconds since the start by phase: weights, generation, rewards."""
 
@@ -118,10 +138,18 @@ class RoundMaker:
     def make(self, number: int, weights: Weights) -> pa.Table:
         """Generates, rewards and records a round, or the steps that its record lacks. Several threads can make rounds.
 
-        Raises ConfigError if too many answers have no reward.
+        Raises ConfigError if too many answers have no reward, and CheckpointError with `rollout.replay`.
         """
         if self._section.replay:
-            raise CheckpointError(self._section.replay, "has fewer steps than this run.", "Lower training.max_steps.")
+            recorded = set(self.recorded(number)["step"].to_pylist())
+            count = next(
+                step for step in itertools.count(number * self._section.steps_per_round) if step not in recorded
+            )
+            raise CheckpointError(
+                self._section.replay,
+                f"has the answers of {counted(count, 'step')}, fewer than this run.",
+                f"Set training.max_steps={count}, and continue with training.resume=auto.",
+            )
         with self._timed("weights"):
             self._engines.load(weights)
         first = number * self._section.steps_per_round
@@ -132,13 +160,14 @@ class RoundMaker:
         self._folder.mkdir(parents=True, exist_ok=True)
         keys = [f"{step}:{index}" for step, index in indices]
         groups = self._sample([index for _, index in indices], keys, weights, number)
+        self._limit.check(number, [group.scores for group in groups])
         if self._settings.get("refill"):
             self._refill(groups, number, weights)
         self._engines.rest()
         rows = [
             {**row, "step": step, "group": group}
             for group, ((step, _), answers) in enumerate(zip(indices, groups, strict=True), known.num_rows)
-            for row in answers
+            for row in answers.rows
         ]
         table = pa.concat_tables([known, pa.Table.from_pylist(rows, ROUND_SCHEMA)])
         sink = pa.BufferOutputStream()
@@ -148,16 +177,18 @@ class RoundMaker:
             path.unlink()
         return table
 
-    def evaluate(self, weights: Weights) -> dict[str, float]:
-        """Returns the mean reward and length of the most likely answers to the evaluation prompts."""
+    def evaluate(self, weights: Weights, num_steps: int) -> dict[str, float]:
+        """Returns the mean reward and length of the most likely answers to the evaluation prompts, and the fractions
+        without a reward. num_steps: of the run. Raises ConfigError if too many answers have no reward."""
         assert self._evaluation is not None
         self._engines.load(weights)
         prompts = read_prompts_at(self._evaluation, range(len(self._evaluation.lengths)))
         answers = self._answer(prompts, None, weights)
         self._engines.rest()
-        reward = float(np.nanmean(self._score(prompts, answers)[0]))
-        length = float(np.mean([answer.num_tokens for (answer,) in answers]))
-        return {"eval/reward": reward, "eval/answer_tokens": length}
+        scores = [rating.score for (rating,) in self._rate(prompts, answers, TrainerState(weights.step, num_steps))]
+        self._evaluation_limit.check(weights.step, [[score] for score in scores])
+        metrics = describe_rewards("eval", [score.reward for score in scores], [score.status for score in scores])
+        return {**metrics, "eval/answer_tokens": float(np.mean([answer.num_tokens for (answer,) in answers]))}
 
     def close(self) -> None:
         """Ends the processes of engines and rewards."""
@@ -173,29 +204,36 @@ class RoundMaker:
         finally:
             self.seconds[phase] = self.seconds.get(phase, 0.0) + time.perf_counter() - began
 
-    def _sample(
-        self, indices: Sequence[int], keys: Sequence[str], weights: Weights, number: int
-    ) -> list[list[dict[str, Any]]]:
-        """Returns the answers to prompts of a round with their rewards, as rows of ROUND_SCHEMA. keys: see Request."""
+    def _sample(self, indices: Sequence[int], keys: Sequence[str], weights: Weights, number: int) -> list[_Sampled]:
+        """Returns the answers to prompts of a round with their rewards. keys: see Request."""
         prompts = read_prompts_at(self._prompts, indices)
         digest = hashlib.blake2b(repr((indices, keys)).encode(), digest_size=8).hexdigest()
         with self._timed("generation"):
             groups = self._answer(prompts, keys, weights, self._folder / f"answers-{number:06d}-{digest}.jsonl")
         with self._timed("rewards"):
-            rewards, by_source = self._score(prompts, groups)
-        answers = [answer for group in groups for answer in group]
-        limit, overlong = self._section.max_tokens, self._settings.get("overlong_tokens", 0)
-        lengths = np.array([longest_answer(answer) for answer in answers])
-        rewards = penalize_length(rewards, lengths, max_tokens=limit, overlong_tokens=overlong)
-        size = self._section.samples
-        return [
-            [
-                {"sample": sample, "rewards": by_source[number], "reward": rewards[number], **row}
-                for sample, (number, answer) in enumerate(enumerate(group, place * size))
-                for row in _describe(prompt, answer)
-            ]
-            for place, (prompt, group) in enumerate(zip(prompts, groups, strict=True))
-        ]
+            state = TrainerState(number * self._section.steps_per_round, self._plan.num_steps)
+            ratings = self._rate(prompts, groups, state)
+        return [self._to_rows(*group) for group in zip(prompts, groups, ratings, strict=True)]
+
+    def _to_rows(self, prompt: Prompt, answers: Sequence[Answer], ratings: Sequence[Rating]) -> _Sampled:
+        """Converts the rated answers to a prompt to rows. Their rewards include the penalty for long answers."""
+        rewards = penalize_length(
+            np.array([rating.score.reward for rating in ratings]),
+            np.array([longest_answer(answer) for answer in answers]),
+            max_tokens=self._section.max_tokens,
+            overlong_tokens=self._settings.get("overlong_tokens", 0),
+        )
+        rows = []
+        for sample, (answer, rating) in enumerate(zip(answers, ratings, strict=True)):
+            rated = {
+                "sample": sample,
+                "rewards": rating.by_source,
+                "reward": rewards[sample],
+                "status": rating.score.status.value,
+                "problem": rating.score.problem.encode(errors="replace").decode(),  # Arrow refuses lone surrogates
+            }
+            rows += [rated | row for row in _describe(prompt, answer)]
+        return _Sampled(rows, [rating.score for rating in ratings])
 
     def _answer(
         self, prompts: Sequence[Prompt], keys: Sequence[str] | None, weights: Weights, log: Path | None = None
@@ -209,7 +247,8 @@ class RoundMaker:
             for place, prompt in enumerate(prompts)
             for part in range(parts)
         ]
-        found = _read_answers(log) if log else {}
+        logged = _read_answers(log) if log else {}
+        found = {place: answers for place, answers in logged.items() if not any(map(self._must_repeat, answers))}
         missing = [place for place in range(len(requests)) if place not in found]
         with log.open("a") if log else nullcontext() as file:
             for place, answers in self._engines.answer(weights, [requests[place] for place in missing]):
@@ -222,23 +261,44 @@ class RoundMaker:
             [answer for part in range(parts) for answer in found[place * parts + part]] for place in range(len(prompts))
         ]
 
-    def _score(self, prompts: Sequence[Prompt], groups: Sequence[Sequence[Answer]]) -> tuple[np.ndarray, np.ndarray]:
-        texts = [[answer.turns or answer.text for answer in group] for group in groups]
-        outcomes = [answer.outcome for group in groups for answer in group if answer.outcome]
-        return self._rewards.score(
-            [(prompt.row, group) for prompt, group in zip(prompts, texts, strict=True)], outcomes
-        )
+    def _must_repeat(self, answer: Answer) -> bool:
+        """Whether a program has left its conversation without a reward, so that rating it again cannot help."""
+        if answer.outcome is None:
+            return False
+        score = score_of(answer.outcome)
+        is_only_source = self._config.objective.needs_rewards and not self._section.rewards
+        return score.is_error or (is_only_source and score.status == Status.NO_OPINION)
 
-    def _refill(self, groups: list[list[dict[str, Any]]], number: int, weights: Weights) -> None:
+    def _rate(
+        self, prompts: Sequence[Prompt], answers: Sequence[Sequence[Answer]], state: TrainerState
+    ) -> list[list[Rating]]:
+        groups = [
+            Group(
+                prompt.row,
+                [answer.turns or answer.text for answer in group],
+                [_sampled_ids(answer) for answer in group],
+                [answer.outcome for answer in group if answer.outcome],
+            )
+            for prompt, group in zip(prompts, answers, strict=True)
+        ]
+        return self._rewards.score(groups, state, self._set_progress)
+
+    def _set_progress(self, progress: str) -> None:
+        self.progress = progress
+
+    def _refill(self, groups: list[_Sampled], number: int, weights: Weights) -> None:
         """Replaces groups with equal rewards by those of other prompts. Source: DAPO, arXiv:2503.14476, section 3.2."""
         draw = np.random.default_rng([self._config.run.seed, number])
+        scores = [group.scores for group in groups]  # also of the groups that are replaced
         for attempt in range(_REFILL_ATTEMPTS):
-            rewards = np.array([list({row["sample"]: row["reward"] for row in group}.values()) for group in groups])
-            flat = np.flatnonzero(~has_signal(rewards)).tolist()
+            rewards = [list({row["sample"]: row["reward"] for row in group.rows}.values()) for group in groups]
+            flat = np.flatnonzero(~has_signal(np.array(rewards))).tolist()
             if not flat:
                 return
             indices = draw.choice(len(self._prompts.lengths), len(flat)).tolist()
             drawn = self._sample(indices, [f"refill {number}:{attempt}:{place}" for place in flat], weights, number)
+            scores += [group.scores for group in drawn]
+            self._limit.check(number, scores)
             for place, group in zip(flat, drawn, strict=True):
                 groups[place] = group
 
@@ -255,8 +315,19 @@ def _describe(prompt: Prompt, answer: Answer) -> list[dict[str, Any]]:
             "prompt": prompt.row,
             "text": answer.text,
             "is_truncated": answer.is_truncated,
+            "program_failed": bool(answer.outcome and answer.outcome.has_failed),
         }
         for tokens in answer.sequences or [Tokens([])]  # of a program that failed at the start
+    ]
+
+
+def _sampled_ids(answer: Answer) -> list[int]:
+    """Returns the tokens that the model has sampled, without the replies of a program."""
+    return [
+        token
+        for tokens in answer.sequences
+        for token, step in zip(tokens.token_ids, tokens.weights_steps, strict=True)
+        if step >= 0
     ]
 
 
