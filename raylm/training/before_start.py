@@ -53,7 +53,7 @@ def check_before_start(resolved: ResolvedRun) -> None:
     if config.rollout:
         from raylm.training.rollouts.rewards import check_rewards
 
-        has_tools = bool(check_rewards(config.rollout).tools)
+        has_tools = bool(check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards).tools)
     source = resolved.tokenizer
     tokenizer = source.load()
     if has_tools:
