@@ -96,6 +96,18 @@ def config_of(name: str, ranks: int, folder: Path, strategy: str = "fsdp", metho
     return load_config(TrainConfig, {**tree, "training": training})
 
 
+def load_module(config: Any) -> Any:
+    """Returns the model of a run on the CPU, as a strategy gets it."""
+    import torch
+
+    from raylm.training.loading import load_weights
+    from raylm.training.prepare import make_module
+    from raylm.training.roles import policy_of
+
+    cpu = torch.device("cpu")
+    return make_module(load_weights(policy_of(config), cpu, "fp32"), config, cpu, "fp32")
+
+
 def join(rank: int, ranks: int, store: Path) -> None:
     """Makes this process a rank."""
     import torch
@@ -112,7 +124,6 @@ def run_zero_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
 
     from raylm.config.deepspeed import deepspeed_config
     from raylm.optim.build import build_optimizer
-    from raylm.training.prepare import load_module
     from raylm.training.strategies.deepspeed import DeepspeedStrategy
 
     join(rank, ranks, folder / "zero-store")
@@ -128,7 +139,7 @@ def run_zero_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
                 with starting:
                     super()._start_engine()
 
-        module = load_module(config, cpu, "fp32")
+        module = load_module(config)
         section = deepspeed_config(config, hidden_size=1024, world_size=ranks)
         strategy = Measured(module, lambda named, c=config: build_optimizer(named, c.optimizer), cpu, section)
     share = sum(p.ds_tensor.nbytes for p in strategy.module.parameters()) / MIB
@@ -149,7 +160,6 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     from raylm.training.checkpoint_writer import CheckpointWriter
     from raylm.training.finish import export_checkpoint
     from raylm.training.loop import train_step
-    from raylm.training.prepare import load_module
     from raylm.training.strategies.fsdp import FsdpStrategy
 
     join(rank, ranks, folder / "store")
@@ -157,7 +167,7 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
 
     def load(name: str, method: str = "full") -> FsdpStrategy:
         config = config_of(name, ranks, folder, method=method)
-        module = load_module(config, cpu, "fp32")
+        module = load_module(config)
         return FsdpStrategy(module, lambda named: build_optimizer(named, config.optimizer), cpu, config.fsdp_or_default)
 
     def step(strategy: FsdpStrategy) -> None:
@@ -200,7 +210,6 @@ def run_qlora_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     import torch.distributed as dist
 
     from raylm.optim.build import build_optimizer
-    from raylm.training.prepare import load_module
     from raylm.training.strategies.fsdp import FsdpStrategy
 
     join(rank, ranks, folder / "qlora-store")
@@ -208,7 +217,7 @@ def run_qlora_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     for name in ("tiny", "smaller"):
         config = config_of(name, ranks, folder, method="qlora")
         with Peak() as loading:
-            module = load_module(config, cpu, "fp32")
+            module = load_module(config)
             FsdpStrategy(
                 module, lambda named, c=config: build_optimizer(named, c.optimizer), cpu, config.fsdp_or_default
             )

@@ -24,13 +24,12 @@ from raylm.data.readers import RawRow
 from raylm.data.rows import parse_text
 from raylm.data.schema import RowProblem, as_row_problem, conversation_of, load_json, parse_messages
 from raylm.data.sources import SourceFile, list_files
-from raylm.errors import ModelError
 from raylm.inference.identity import describe
 from raylm.inference.output import check_output
 from raylm.inference.progress import Progress
 from raylm.inference.reading import READ_CPUS, from_table, read_unfinished, to_table
 from raylm.inference.result_log import ResultLog
-from raylm.models.folder import as_folder, exported_model, has_score_head
+from raylm.models.folder import as_folder, exported_model
 from raylm.ray_session import ray_session
 
 logger = logging.getLogger(__name__)
@@ -70,20 +69,11 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
 
 def _check_model(config: ScoreConfig) -> int:
     """Returns the maximum length of a conversation in tokens. Raises ModelError if the model has no score head."""
-    from raylm.models.load import check_max_seq_len, load_config
     from raylm.models.rope import max_positions
-    from raylm.training.reward_model import ROW_TOKENS
+    from raylm.training.loading import check_config
+    from raylm.training.roles import ROW_TOKENS, command_model_of
 
-    section = ModelSection(path=config.model)
-    model_config = load_config(section)
-    if not has_score_head(model_config.architectures):
-        raise ModelError(
-            config.model,
-            "has no score head, so it is not a reward model.",
-            "Train one with objective.name=reward, and use its run directory.",
-        )
-    if config.max_seq_len:
-        check_max_seq_len(section, model_config, config.max_seq_len)
+    model_config = check_config(command_model_of(ModelSection(path=config.model), config.max_seq_len, scores=True))
     return config.max_seq_len or max_positions(model_config) or ROW_TOKENS
 
 
@@ -124,9 +114,9 @@ class ScoreStage:
     ) -> None:
         import torch
 
-        from raylm.data.encode import Encoder
         from raylm.data.store import TokenizerSource, row_tokenizer
-        from raylm.training.reward_model import RewardModel
+        from raylm.training.reward_model import BoundedEncoder, RewardModel
+        from raylm.training.roles import command_model_of
 
         if not use_gpu:
             torch.set_num_threads(config.num_cpus)
@@ -138,10 +128,12 @@ class ScoreStage:
             template_kwargs=config.template_kwargs,
             role_map=config.role_map,
         )
-        self._files, self._role_map, self._max_seq_len = files, config.role_map, max_seq_len
+        self._files = files
+        self._role_map = config.role_map
         self._rows = row_tokenizer(files, section, source, tokenizer, text_only=True)
-        self._encoder = Encoder(tokenizer)
-        self._model = RewardModel(folder, config.model, torch.device("cuda" if use_gpu else "cpu"))
+        self._encoder = BoundedEncoder(tokenizer, max_seq_len)
+        use = command_model_of(ModelSection(path=folder), config.max_seq_len, scores=True)
+        self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
 
     def __call__(self, table: pa.Table) -> pa.Table:
         """Adds scores to batches from `raylm.inference.reading`."""
@@ -190,8 +182,6 @@ class ScoreStage:
                 (tokens,) = self._encoder.encode([self._rows.render(answer, file).sequences[-1]])
                 if isinstance(tokens, RowProblem):
                     raise tokens
-                if len(tokens.input_ids) > self._max_seq_len:
-                    raise RowProblem(f"has {len(tokens.input_ids)} tokens, more than max_seq_len={self._max_seq_len}.")
                 sequences.append(tokens)
             return row, sequences
         except Exception as error:

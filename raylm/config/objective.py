@@ -116,8 +116,12 @@ class ObjectiveSection(Section):
     """`sft`: your own loss, as `file.py:name`: a function of the log-probabilities of the trained tokens that returns
     the loss of each (docs/training.md). Evaluations still measure the next-token loss."""
     teacher: Location | None = None
-    """`distill` and `online_distill`: the model to learn from: hub id, folder or run directory. It must have the same
-    vocabulary. Policy gradients: the model of the KL term, in place of the model before training."""
+    """`distill` and `online_distill`: the model to learn from: hub id, folder or run directory. Each token of the model
+    must have the same id in it. Policy gradients: the model of the KL term, in place of the model before training."""
+    teacher_revision: str | None = None
+    """Branch, tag or commit of the teacher on the hub."""
+    teacher_trust_remote_code: bool = False
+    """Run Python code from the repository of the teacher. Enable it only for authors you trust."""
     divergence: Literal["forward", "reverse"] | None = None
     """`distill` and `online_distill`: direction of the KL divergence. `forward`: the model covers all that the teacher
     may say (the default of `distill`). `reverse`: it avoids what the teacher would not say (the default of
@@ -213,7 +217,10 @@ class ObjectiveSection(Section):
     @model_validator(mode="after")
     def check_settings(self) -> Self:
         for key in type(self).model_fields:
-            if key != "name" and getattr(self, key) is not None and key not in self.row.settings:
+            if key.startswith("teacher_"):
+                if getattr(self, key) and not self.teacher:
+                    raise ValueError(f"{key} needs objective.teacher. Set it, or remove {key}")
+            elif key != "name" and getattr(self, key) is not None and key not in self.row.settings:
                 used = ", ".join(self.row.settings) or "no other key"
                 raise ValueError(f"{key} is not used by objective.name={self.name}, which uses {used}. Remove it")
         return self

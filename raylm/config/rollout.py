@@ -11,6 +11,7 @@ from raylm.errors import ConfigError
 
 RESERVED = {
     "model": "model.path",
+    "revision": "model.revision",
     "max_model_len": "data.max_seq_len",
     "seed": "run.seed",
     "worker_extension_cls": "nothing, because raylm needs it",
@@ -28,6 +29,10 @@ class RewardSection(Section):
     """Factor of its rewards in the sum over all sources."""
     num_gpus: float = Field(0.0, ge=0)
     """GPUs for a reward model, such as 0.5. 0: it runs on CPUs."""
+    revision: str | None = None
+    """Branch, tag or commit of a reward model on the hub."""
+    trust_remote_code: bool = False
+    """Run Python code from the repository of a reward model. Enable it only for authors you trust."""
 
 
 Rewards = Annotated[tuple[Annotated[RewardSection, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]

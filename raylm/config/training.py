@@ -196,6 +196,9 @@ class LoraSection(Section):
     new_rows: bool = True
     """Also train and save the rows that `raylm vocab extend` added to the model. If false, the new tokens are not
     learned."""
+    trainable_token_indices: tuple[Annotated[int, Field(ge=0)], ...] = ()
+    """Ids of further tokens whose rows in the embedding and the output layer are trained, such as an end token that a
+    base model has not learned. vLLM can then serve the exported model, but not the adapter."""
 
 
 class LisaSection(Section):

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from raylm.config.data import DataSection, SourceSection
 from raylm.config.objective import PROMPTS
-from raylm.data.prompt_encoder import PromptEncoder
+from raylm.data.prompt_encoder import PLAIN, PromptEncoder
 from raylm.data.questions import QuestionReader
 from raylm.data.readers import place_in_file
 from raylm.data.report import DataReport, make_table
@@ -21,6 +21,7 @@ from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources import SourceFile, list_files
 from raylm.data.store import TokenizerSource, read_files
 from raylm.data.table import TokenTable
+from raylm.data.templates.table import AUTO, chat_template
 from raylm.data.tokenize import TOKENS_SCHEMA, digest_of
 
 PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("place", pa.string())).append(pa.field("row", pa.large_string()))
@@ -93,10 +94,12 @@ def reward_arguments(row: Mapping[str, Any], messages: Sequence[Mapping[str, Any
 
 
 def end_token_ids(tokenizer: Any, name: str, section: DataSection) -> list[int]:
-    """Returns the control tokens that end an answer with the templates of the prompts. name: name of the model."""
-    names = [source.template or section.template for source in (*section.train, *section.eval)]
-    encoders = _encoders(names, tokenizer, name, section)
-    return sorted({token for encoder in encoders.values() for token in encoder.stop_token_ids})
+    """Returns the control tokens that end an answer with the templates of the datasets, or with `data.template`, which
+    sessions and agents use. name: name of the model."""
+    settings = {section.template, *(source.template for source in (*section.train, *section.eval) if source.template)}
+    settings -= {PLAIN} if tokenizer.chat_template else {PLAIN, AUTO}
+    templates = [chat_template(setting, tokenizer, name, section.template_options) for setting in settings]
+    return sorted({tokenizer.convert_tokens_to_ids(token) for template in templates for token in template.end_tokens()})
 
 
 def _encoders(names: Sequence[str], tokenizer: Any, model: str, section: DataSection) -> dict[str, PromptEncoder]:

@@ -9,8 +9,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raylm.config.inference import GenerateConfig
+from raylm.config.sections import ModelSection
 from raylm.errors import ConfigError, ModelError, nearest
 from raylm.models.folder import read_model_config
+from raylm.models.rope import rope_overrides
 from raylm.sockets import shorten_for_socket
 
 # Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead.
@@ -71,6 +73,22 @@ def shorten_socket_paths() -> None:
     short_folder = shorten_for_socket(folder, socket_name=str(uuid.uuid4()))
     if short_folder != folder:
         os.environ["VLLM_RPC_BASE_PATH"] = short_folder
+
+
+def model_options(section: ModelSection, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns vLLM's arguments with those that make it load the same model as a training with this section `model`.
+
+    options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.
+    """
+    from raylm.models.load import load_config
+
+    arguments = {"trust_remote_code": section.trust_remote_code, **options, "revision": section.revision}
+    if section.rope is not None:
+        overrides = dict(options.get("hf_overrides") or {})
+        for key, value in rope_overrides(load_config(section)).items():
+            overrides[key] = {**overrides.get(key, {}), **value} if key == "text_config" else value
+        arguments["hf_overrides"] = overrides
+    return arguments
 
 
 def load_engine(

@@ -10,7 +10,6 @@ from raylm.errors import ConfigError, nearest
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.likelihood import Scorer
 from raylm.evaluation.tasks import Question, load_tasks
-from raylm.models.folder import as_folder
 from raylm.training.callbacks.base import Run
 from raylm.training.callbacks.evaluation import Evaluation
 
@@ -43,7 +42,7 @@ class TaskScores(Evaluation):
         )
         self._scorer = Scorer(settings, [])
         needs_chat = any(task.chat for task, _ in self._tasks.values())
-        self._scorer.load_tokenizer(as_folder(run.config.model.path, run.config.model.revision), needs_chat)
+        self._scorer.load_tokenizer(run.config.model, needs_chat)
         forward = strategy.module if strategy.has_full_weights else strategy.loss
         self._scorer.use(strategy.module, forward, run.precision, strategy.device)
         super().start(run)

@@ -18,8 +18,6 @@ from raylm.data.pack import best_fit
 from raylm.data.sources import SourceFile
 from raylm.evaluation.tasks import Question, SourceRow
 
-ROW_TOKENS = 4096
-"""Maximum number of tokens in a forward pass, unless a single question is longer."""
 CHUNK_TOKENS = 512
 """Answer tokens whose logits exist at the same time."""
 SHOWN_CHARS = 300
@@ -55,36 +53,36 @@ class Scorer:
 
         Raises ModelError, if possible before reading the weights.
         """
-        from raylm.models.precision import load_frozen
         from raylm.training.hardware import resolve_precision
-        from raylm.training.module import LossModule, check_model, try_shared_prompts
+        from raylm.training.loading import freeze_model, load_checked
+        from raylm.training.roles import command_model_of
 
-        self.load_tokenizer(folder, needs_chat)
+        section = ModelSection(path=folder)
+        self.load_tokenizer(section, needs_chat)
         precision = resolve_precision(self._config.precision, self._device)
         self._module = None  # frees the memory of the former model
-        module = LossModule(load_frozen(ModelSection(path=folder), self._device, precision=precision)).eval()
-        check_model(module, folder, packing=True, precision=precision, may_change=True)
-        try_shared_prompts(module, precision)
+        use = command_model_of(section, self._config.max_seq_len, scores=False)
+        module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
         self.use(module, module, precision, self._device)
 
-    def load_tokenizer(self, folder: str, needs_chat: bool) -> None:
-        """Loads the tokenizer and the chat template of a model. Raises ModelError."""
-        from raylm.data.store import TokenizerSource, row_tokenizer
+    def load_tokenizer(self, section: ModelSection, needs_chat: bool) -> None:
+        """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
+        from raylm.data.store import row_tokenizer
         from raylm.data.templates.table import chat_template
         from raylm.data.tokenize import automatic_bos
-        from raylm.models.load import check_max_seq_len, load_config
         from raylm.models.rope import max_positions
         from raylm.training.batch_reader import BatchReader
+        from raylm.training.loading import check_config, tokenizer_source
+        from raylm.training.roles import ROW_TOKENS, command_model_of
 
-        config, section, source = self._config, ModelSection(path=folder), TokenizerSource(folder, folder)
+        config = self._config
+        model_config = check_config(command_model_of(section, config.max_seq_len, scores=False))
+        source = tokenizer_source(section)
         self._tokenizer = source.load()
         self._bos = automatic_bos(self._tokenizer)
         self._template = (
-            chat_template(config.template, self._tokenizer, folder, config.template_kwargs) if needs_chat else None
+            chat_template(config.template, self._tokenizer, source.name, config.template_kwargs) if needs_chat else None
         )
-        model_config = load_config(section)
-        if config.max_seq_len:
-            check_max_seq_len(section, model_config, config.max_seq_len)
         self._max_seq_len = config.max_seq_len or max_positions(model_config) or ROW_TOKENS
         data = DataSection(
             train=config.data or "none",
@@ -184,6 +182,8 @@ class Scorer:
 
     def _likelihoods(self, groups: Sequence[Group]) -> list[list[Likelihood]]:
         """Returns the likelihood of each sequence in each group."""
+        from raylm.training.roles import ROW_TOKENS
+
         lengths = np.array([sum(len(part.input_ids) for part in group) for group in groups], np.int64)
         results: list[list[Likelihood]] = [[] for _ in groups]
         for members in best_fit(lengths, max(ROW_TOKENS, int(lengths.max(initial=0)))):

@@ -140,6 +140,12 @@ def adopt_settings(section: LoraSection) -> LoraSection:
         "modules_to_save": tuple(sorted({*(config.get("modules_to_save") or ())} - {"score", "classifier"})),
         **({"new_rows": True} if config.get("trainable_token_indices") else {}),
     }
+    listed = config.get("trainable_token_indices") or {}  # a list for the embedding, or a list for each layer
+    trained_rows = set(listed) if isinstance(listed, list) else set().union(*listed.values())
+    if not trained_rows.issuperset(section.trainable_token_indices):
+        problem = f"{where} does not contain these rows."
+        remedy = "Merge the adapter with raylm adapter merge, set model.path to the result, and remove lora.adapter."
+        raise ModelError("lora.trainable_token_indices", problem, remedy)
     for key in sorted(section.model_fields_set & settings.keys()):
         value = getattr(section, key)
         if (tuple(sorted(value)) if isinstance(value, tuple) else value) != settings[key]:

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool = False) -> Any:
-    """Adds LoRA adapters to the linear modules of a model. Only they and the rows of new tokens require gradients.
+    """Adds LoRA adapters to the linear modules of a model. Only they and the rows of selected tokens require gradients.
 
     vision_tower: whether modules outside the text decoder of a vision-language model get adapters too.
 
@@ -38,7 +38,8 @@ def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool 
     check_lora(model, section, vision_tower=vision_tower)
     is_scorer = model.get_output_embeddings() is None  # a reward model: PEFT also trains and saves its score head
     targets = _linear_modules(model) if section.target_modules == "all-linear" else list(section.target_modules)
-    trained = {name: list(rows) for name in _trainable_row_layers(model)} if rows and section.new_rows else None
+    token_ids = sorted({*section.trainable_token_indices, *(rows if rows and section.new_rows else ())})
+    trained = dict.fromkeys(_trainable_row_layers(model), token_ids) if token_ids else None
     adapted = get_peft_model(
         model,
         LoraConfig(
@@ -78,6 +79,7 @@ def check_lora(model: Any, section: LoraSection, *, vision_tower: bool = False) 
     load_into compares its weights with the model.
     """
     _check_heads(model, section)
+    _check_token_indices(model, section)
     if section.adapter is None:
         _check_names(model, section, outside=None if vision_tower else outside_decoder(model))
 
@@ -171,8 +173,8 @@ def _trainable_row_layers(model: Any) -> list[str]:
     if getattr(model.get_output_embeddings(), "bias", None) is not None:
         raise ModelError(
             model.name_or_path,
-            "its output layer has a bias, so new rows cannot be trained alone.",
-            "Set training.method=full, or lora.new_rows=false.",
+            "its output layer has a bias, so single rows cannot be trained.",
+            "Set training.method=full, or lora.new_rows=false without lora.trainable_token_indices.",
         )
     return row_layers(model)
 
@@ -222,6 +224,17 @@ def _check_heads(model: Any, section: LoraSection) -> None:
                 f"{name} is tied: embedding and output layer share a matrix, which a copy would separate.",
                 "Remove it, or set training.method=full.",
             )
+
+
+def _check_token_indices(model: Any, section: LoraSection) -> None:
+    """Raises ModelError if the rows of `lora.trainable_token_indices` do not exist or cannot be trained."""
+    if not section.trainable_token_indices:
+        return
+    num_rows = model.config.get_text_config().vocab_size
+    if max(section.trainable_token_indices) >= num_rows:
+        problem = f"{max(section.trainable_token_indices)} is not a token of the model, which has {num_rows} rows."
+        raise ModelError("lora.trainable_token_indices", problem, "Correct or remove it.")
+    _trainable_row_layers(model)
 
 
 def _check_names(model: Any, section: LoraSection, *, outside: str | None) -> None:

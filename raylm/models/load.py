@@ -3,7 +3,7 @@
 import json
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -46,15 +46,46 @@ def _cannot_load(path: str, error: Exception) -> ModelError:
     return ModelError(path, f"cannot be loaded: {first_line(error)}", remedy)
 
 
-def check_max_seq_len(section: ModelSection, model_config: Any, max_seq_len: int) -> None:
-    """Raises ModelError if `max_seq_len` is above the maximum context of the model."""
+def check_max_seq_len(
+    section: ModelSection,
+    model_config: Any,
+    max_seq_len: int,
+    setting: str = "data.max_seq_len",
+    alternative: str = "extend the context with model.rope",
+) -> None:
+    """Raises ModelError if `max_seq_len` is above the maximum context of the model. setting: its name. alternative:
+    advice other than lowering it."""
     limit = max_positions(model_config)
     if limit is not None and max_seq_len > limit:
         raise ModelError(
-            "data.max_seq_len",
+            setting,
             f"{max_seq_len} is above the maximum context of {section.path}, {limit} tokens.",
-            f"Set data.max_seq_len={limit} or less, or extend the context with model.rope.",
+            f"Set {setting}={limit} or less, or {alternative}.",
         )
+
+
+def quantization_method(stored: Mapping[str, Any]) -> str | None:
+    """Returns the method in a `quantization_config`, or None if it names none. Older files of bitsandbytes have only
+    `load_in_4bit` or `load_in_8bit`."""
+    if stored.get("load_in_4bit") or stored.get("load_in_8bit"):
+        return "bitsandbytes"
+    return stored.get("quant_method")
+
+
+def check_quantization(model_config: Any, name: str) -> None:
+    """Raises ModelError if the weights are quantized in a format that transformers cannot read, such as MLX's."""
+    # Older files of MLX have only the second key.
+    stored = getattr(model_config, "quantization_config", None) or getattr(model_config, "quantization", None)
+    if isinstance(stored, Mapping) and stored and quantization_method(stored) is None:
+        problem = "is quantized in an unknown format, such as MLX's: its config.json has no quant_method."
+        raise ModelError(name, problem, "Use the original model.")
+
+
+def check_attention_support(section: ModelSection, model_config: Any) -> None:
+    """Raises ModelError if the class of a model does not support the implementation that `model.attention` names."""
+    if section.attention != "auto" and section.attention in _unsupported_attention(model_config):
+        where = f"model.attention={section.attention}"
+        raise ModelError(where, "needs a model class that supports it.", "Set model.attention=auto.")
 
 
 def check_chunked_attention(model_config: Any, row_tokens: int) -> None:

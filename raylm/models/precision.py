@@ -2,12 +2,9 @@
 
 from typing import Any
 
-import torch
 from torch import nn
 
-from raylm.config.sections import ModelSection
 from raylm.models.adapters import base_of
-from raylm.models.load import load_model, stored_dtype
 
 
 def weights_as_stored(model: Any, precision: str) -> set[nn.Parameter]:
@@ -39,12 +36,3 @@ def convert_weights(model: Any, precision: str) -> None:
     """Converts the weights of a model to fp32, except those of weights_as_stored."""
     stored = weights_as_stored(model, precision)
     model._apply(lambda tensor: tensor if tensor in stored or not tensor.is_floating_point() else tensor.float())
-
-
-def load_frozen(section: ModelSection, device: torch.device, *, precision: str, scores: bool = False) -> Any:
-    """Loads a model that is not trained. Its matrices keep the data type of the files, which saves half of the memory
-    and changes no output (`weights_as_stored`). See load_model."""
-    model = load_model(section, device, precision=precision, scores=scores, dtype=stored_dtype(section))
-    model.requires_grad_(False)
-    convert_weights(model, precision)
-    return model

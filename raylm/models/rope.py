@@ -14,6 +14,7 @@ from raylm.models.folder import read_model_config
 
 _SCALED_BY_READERS = ("linear", "dynamic")
 _OPTIONS = {"yarn": ("beta_fast", "beta_slow"), "llama3": ("low_freq_factor", "high_freq_factor")}
+_KEPT = ("rope_theta", "partial_rotary_factor", "mrope_section", "mrope_interleaved")
 _LENGTHS = ("max_position_embeddings", "n_positions", "max_seq_len")
 
 
@@ -30,7 +31,7 @@ def scale_rope(model_config: Any, section: RopeSection, name: str) -> None:
     if "rope_theta" not in before:
         raise ModelError(name, "has different rotary positions for each kind of layer.", "Remove model.rope.")
     original = section.original_max_position_embeddings or original_positions(config)
-    kept = {key: before[key] for key in ("rope_theta", "partial_rotary_factor") if key in before}
+    kept = {key: before[key] for key in _KEPT if key in before}
     extended, present = round(original * section.factor), max_positions(config) or 0
     if extended < present:
         raise ModelError(
@@ -53,6 +54,19 @@ def scale_rope(model_config: Any, section: RopeSection, name: str) -> None:
     if section.type not in _SCALED_BY_READERS:
         options["original_max_position_embeddings"] = original
     config.rope_parameters = {**kept, **options}
+
+
+def rope_overrides(model_config: Any) -> dict[str, Any]:
+    """Returns vLLM's `hf_overrides` for the positions of a configuration that `scale_rope` has changed.
+
+    Raises ConfigError for `dynamic`, for which vLLM computes other frequencies than transformers.
+    """
+    config = model_config.get_text_config()
+    if config.rope_parameters["rope_type"] == "dynamic":
+        problem = "cannot be used for generating answers: vLLM would use other frequencies than the training."
+        raise ConfigError("model.rope.type=dynamic", problem, "Set model.rope.type=yarn.")
+    overrides = {"rope_parameters": config.rope_parameters, "max_position_embeddings": config.max_position_embeddings}
+    return overrides if config is model_config else {"text_config": overrides}
 
 
 def max_positions(model_config: Any) -> int | None:

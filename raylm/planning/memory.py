@@ -19,13 +19,13 @@ from raylm.config.sections import ModelSection
 from raylm.config.training import DeepspeedSection, FsdpSection
 from raylm.config.tree import TrainConfig
 from raylm.models.blocks import decoder_blocks, vocabulary_layers
-from raylm.models.folder import exported_model
 from raylm.models.load import structure_of
 from raylm.models.shards import shard_bytes
 from raylm.optim.table import optimizer_row, works_with
 from raylm.planning.optimizer_state import owned_bytes, state_bytes
 from raylm.planning.trace import Traced, trace_micro_batch
 from raylm.training.module import LossModule
+from raylm.training.roles import teacher_of
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)
@@ -165,7 +165,7 @@ def _memory(
     parts = _shapes(module.parameters(), shards if shards_weights else 1, by_rows=is_fsdp)
     weights = sum(math.prod(part) * p.itemsize for part, p in zip(parts, module.parameters(), strict=True))
     if config.objective.teacher:
-        weights += _teacher_bytes(config.objective.teacher, precision) // (shards if is_fsdp else 1)
+        weights += _teacher_bytes(teacher_of(config).section, precision) // (shards if is_fsdp else 1)
     if config.method.quantized:
         saved = _saved_by_nf4(blocks)
         full -= saved
@@ -229,9 +229,9 @@ def _memory(
 
 
 @cache
-def _teacher_bytes(path: str, precision: str) -> int:
+def _teacher_bytes(section: ModelSection, precision: str) -> int:
     """Returns the size of the weights of a teacher, without reading them."""
-    model = structure_of(ModelSection(path=exported_model(path)))
+    model = structure_of(section)
     return _bytes(model.parameters(), FP32 if precision == "fp32" else FP32 // 2)
 
 

@@ -4,11 +4,9 @@
 package, so most errors are raised within a second. `check_processor` runs after Ray has assigned CPUs or GPUs.
 """
 
-from typing import Any
-
 from raylm.config.deepspeed import deepspeed_config
 from raylm.config.tree import TrainConfig
-from raylm.errors import ConfigError, DataError, ModelError, nearest
+from raylm.errors import ConfigError, DataError, nearest
 from raylm.ray_session import check_address
 from raylm.runs.run_dir import check_run_dir
 from raylm.training.resolve import ResolvedRun, resolve
@@ -29,24 +27,16 @@ def check_before_start(resolved: ResolvedRun) -> None:
     from raylm.data.store import row_tokenizer
     from raylm.data.templates.table import chat_template
     from raylm.models.export import check_files
-    from raylm.models.generation import check_generation_config
-    from raylm.models.heads import check_heads
-    from raylm.models.load import check_chunked_attention, check_max_seq_len, load_config, structure_of
     from raylm.optim.build import check_optimizer
-    from raylm.training.distill import check_teacher
     from raylm.training.finish import tokenizer_and_end
-    from raylm.training.prepare import check_compiler, check_method
+    from raylm.training.model_checks import check_embedding, check_models, check_tokenizers
+    from raylm.training.prepare import check_compiler
 
     check_optimizer(config.optimizer)
     section = config.model
-    model_config = load_config(section)
-    check_max_seq_len(section, model_config, config.data.max_seq_len)
-    check_chunked_attention(model_config, config.row_tokens * config.training.micro_batch_size)
-    if (ranks := config.training.sequence_parallel_size) > 1:
-        check_heads(structure_of(section, model_config), ranks)
+    model_config = check_models(config)
     if config.training.compile:
         check_compiler()
-    check_method(config, model_config)
     if config.training.strategy == "deepspeed":
         deepspeed_config(config, hidden_size=model_config.get_text_config().hidden_size)
     if config.rollout:
@@ -63,8 +53,6 @@ def check_before_start(resolved: ResolvedRun) -> None:
         if tools and template_and_parser(tokenizer, config.data)[1] is None:
             problem = "has tools, but the chat template does not show them, or writes calls in an unknown format."
             raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
-    if config.objective.teacher:
-        check_teacher(config.objective.teacher, tokenizer)
     for dataset_files in (resolved.train_files, resolved.eval_files):
         row_tokenizer(dataset_files, config.data, source, tokenizer)
     if config.data.template_kwargs:
@@ -72,23 +60,11 @@ def check_before_start(resolved: ResolvedRun) -> None:
         for name in config.data.template_kwargs.keys() - template.variables:
             remedy = nearest(name, sorted(template.variables)) if template.variables else "Remove it."
             raise DataError("data.template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
-    check_generation_config(source.folder, section.revision, section.path)
+    check_tokenizers(config, model_config, tokenizer)
     tokenizer, _ = tokenizer_and_end(config, tokenizer)
-    _check_tokens(config, tokenizer, model_config.get_text_config().vocab_size)
+    check_embedding(config, tokenizer, model_config, section.path)
     if config.export.enabled:
         check_files(section.path, model_config.save_pretrained, tokenizer.save_pretrained)
-
-
-def _check_tokens(config: TrainConfig, tokenizer: Any, num_rows: int) -> None:
-    """Raises ModelError if the data can contain a token without a row in the embedding. Control tokens count only if
-    the data can contain them: Gemma 3 1B has one for images, which it never uses."""
-    control = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}
-    unused = set() if config.data.allow_special_tokens else control - {tokenizer.bos_token, tokenizer.eos_token}
-    for number, token in sorted((number, token) for token, number in tokenizer.get_vocab().items()):
-        if number >= num_rows and (token not in unused or token in str(tokenizer.chat_template)):
-            problem = f"its tokenizer has the token {token!r} with id {number}, but its embedding only {num_rows} rows."
-            remedy = "Use the tokenizer of the original model, and add tokens with `raylm vocab extend`."
-            raise ModelError(config.model.path, problem, remedy)
 
 
 def check_processor(config: TrainConfig, *, on_gpu: bool) -> None:

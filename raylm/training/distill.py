@@ -1,35 +1,14 @@
 """Distillation: at each label, the model learns the distribution of a larger model, the teacher."""
 
-import logging
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from raylm.config.objective import ObjectiveSection
-from raylm.data.tokenizer import load_tokenizer
-from raylm.errors import ModelError
 from raylm.models.adapters import OutputLayer, output_layer
-from raylm.models.folder import as_folder
 from raylm.training.batch import Batch
 from raylm.training.losses import OutputGradients, compute_logits, labeled_positions, product_dtype, slope_of
-
-logger = logging.getLogger(__name__)
-
-
-def check_teacher(path: str, tokenizer: Any) -> None:
-    """Raises ModelError if a teacher has another vocabulary than the tokenizer of the model. Warns if it has another
-    chat template."""
-    other = load_tokenizer(as_folder(path))
-    if other.get_vocab() != tokenizer.get_vocab():
-        raise ModelError(
-            path,
-            "has another vocabulary than the model, so their probabilities cannot be compared.",
-            f"Train on its answers instead: `raylm generate {path} data=PROMPTS output=answers.jsonl`, then "
-            "`raylm train` with data.train=answers.jsonl and without the section objective.",
-        )
-    if other.chat_template != tokenizer.chat_template:
-        logger.warning("objective.teacher: %s has another chat template than the model, whose template is used", path)
 
 
 class DistillObjective:

@@ -150,13 +150,19 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
 
 @torch.no_grad()
 def check_model(
-    module: LossModule, name: str, *, packing: bool, precision: str = "fp32", may_change: bool = False
+    module: LossModule,
+    name: str,
+    *,
+    packing: bool,
+    precision: str = "fp32",
+    may_change: bool = False,
+    remedy: str = "Set data.packing=false and training.micro_batch_size=1.",
 ) -> None:
     """Compares the outputs of the model with those of eager attention, on short random sequences.
 
     packing: whether to compare packed sequences too. precision: precision of a step. may_change: if the outputs are
-    wrong, use another implementation of attention instead of raising an error (`model.attention=auto`). Raises
-    ModelError if the outputs or the logits differ.
+    wrong, use another implementation of attention instead of raising an error (`model.attention=auto`). remedy: advice
+    if no implementation is right. Raises ModelError if the outputs or the logits differ.
     """
     causal = base_of(module.model)
     device = next(module.parameters()).device
@@ -188,9 +194,7 @@ def check_model(
             name,
             f"gives wrong outputs with model.attention={str(used).removeprefix('raylm_')}"
             + (", or attends across the boundaries of packed sequences." if packing else "."),
-            f"Set model.attention={right[0].removeprefix('raylm_')}."
-            if right
-            else "Set data.packing=false and training.micro_batch_size=1.",
+            f"Set model.attention={right[0].removeprefix('raylm_')}." if right else remedy,
         )
     module.train(was_training)
 

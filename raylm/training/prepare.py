@@ -1,11 +1,10 @@
-"""Prepares a model for training: loads the base, adds adapters, freezes parameters, and enables memory savings."""
+"""Prepares a model for training: adds adapters, freezes parameters, and enables memory savings."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from raylm.config.objective import ANSWERS
 from raylm.config.tree import TrainConfig
@@ -13,8 +12,7 @@ from raylm.dtypes import DTYPES
 from raylm.errors import ConfigError, ModelError
 from raylm.models.adapters import add_lora, add_new_rows, base_of, check_lora, check_new_rows
 from raylm.models.blocks import decoder_blocks
-from raylm.models.folder import has_score_head
-from raylm.models.load import load_for_sharding, load_model, stored_dtype, structure_of
+from raylm.models.load import quantization_method, structure_of
 from raylm.models.precision import convert_weights
 from raylm.models.quantize import check_bitsandbytes, check_quantizable, quantize_weights, use_4bit
 from raylm.models.vision import vision_parts
@@ -30,7 +28,9 @@ def check_quantized_base(config: TrainConfig, stored: dict[str, Any]) -> None:
     path, needs_merging = config.model.path, config.rollout or config.evaluation
     if not stored.get("load_in_4bit") or not config.method.quantized or needs_merging:
         remedy = "Use the original model. 4-bit weights of bitsandbytes need training.method=qlora, without tasks."
-        raise ModelError(path, f"is quantized ({stored['quant_method']}), which this run does not support.", remedy)
+        raise ModelError(
+            path, f"is quantized ({quantization_method(stored)}), which this run does not support.", remedy
+        )
     merge = "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL --output FOLDER"
     logger.warning("%s is quantized, so the run exports only an adapter. To get a merged model: %s", path, merge)
 
@@ -45,9 +45,6 @@ def check_method(config: TrainConfig, model_config: Any) -> None:
         check_bitsandbytes()
     if stored := getattr(model_config, "quantization_config", None):
         check_quantized_base(config, stored)
-    if not scores and has_score_head(model_config.architectures):
-        remedy = "Set objective.name=reward, or use another model."
-        raise ModelError(section.path, "is a reward model, which has no output layer.", remedy)
     if training.method == "lisa":
         check_lisa(config.lisa_or_default, model_config)
     if training.method == "new_rows":
@@ -66,13 +63,13 @@ def check_method(config: TrainConfig, model_config: Any) -> None:
         build_optimizer([(name, p) for name, p in model.named_parameters() if p.requires_grad], config.optimizer)
 
 
-def load_module(config: TrainConfig, device: torch.device, precision: str) -> LossModule:
-    """Loads the model of a run, with its adapters and its objective, on `device`. precision: precision of a step.
+def make_module(model: Any, config: TrainConfig, device: torch.device, precision: str) -> LossModule:
+    """Adds the adapters and the objective of a run to the result of `load_weights`. precision: precision of a step.
 
-    If the strategy shards weights, the model is on the CPU, and most weights are memory-mapped files. The strategy then
-    moves one part after the other to the device, quantizes it for QLoRA, and shards it. Raises ModelError.
+    If the strategy shards weights, the model stays on the CPU, and most weights are memory-mapped files. The strategy
+    then moves one part after the other to the device, quantizes it for QLoRA, and shards it. Raises ModelError.
     """
-    model = prepare_model(_load_base(config, device, precision), config)
+    model = prepare_model(model, config)
     if config.method.quantized:
         is_new = config.lora_or_default.adapter is None
         use_4bit(model, device, compute_dtype=DTYPES[precision], new_norms=is_new)
@@ -81,31 +78,6 @@ def load_module(config: TrainConfig, device: torch.device, precision: str) -> Lo
         quantize_weights(model, device)
         convert_weights(model.to(device), precision)
     return module
-
-
-def _load_base(config: TrainConfig, device: torch.device, precision: str) -> Any:
-    scores = config.objective.row.scores
-    if config.shards_weights or config.method.quantized:
-        return load_for_sharding(config.model, device, precision=precision, scores=scores, rows=_rows_kept(config))
-    return load_model(config.model, device, precision=precision, scores=scores, dtype=stored_dtype(config.model))
-
-
-def _rows_kept(config: TrainConfig) -> Callable[[torch.Size], slice]:
-    """Returns a function from the shape of a weight to the rows of which this rank keeps elements. FSDP shards weights
-    by rows, ZeRO-3 by elements."""
-    if not config.shards_weights:
-        return lambda shape: slice(None)
-    rank, ranks = dist.get_rank(), dist.get_world_size()
-
-    def rows(shape: torch.Size) -> slice:
-        if config.strategy == "deepspeed":
-            size, row = -(-shape.numel() // ranks), shape[1:].numel()
-            return slice(rank * size // row, -(-(rank + 1) * size // row))
-        shards = config.fsdp_or_default.shard_size or ranks
-        size = -(-shape[0] // shards)
-        return slice(rank % shards * size, (rank % shards + 1) * size)
-
-    return rows
 
 
 def prepare_model(model: Any, config: TrainConfig) -> Any:

@@ -1,32 +1,51 @@
 """Scores conversations with a reward model, in packed rows without padding as in training."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import torch
 
-from raylm.config.sections import ModelSection
-from raylm.data.encode import Tokens
+from raylm.data.encode import Encoder, Tokens
 from raylm.data.pack import best_fit
-from raylm.models.precision import load_frozen
+from raylm.data.schema import RowProblem
+from raylm.data.templates.segments import Segment
+from raylm.models.rope import max_positions
 from raylm.training.batch import batch_of
 from raylm.training.hardware import autocast, resolve_precision
-from raylm.training.module import LossModule, check_model
+from raylm.training.loading import freeze_model, load_checked
 from raylm.training.objectives import sequence_scores
+from raylm.training.roles import ROW_TOKENS, ModelUse
 
-ROW_TOKENS = 4096
-"""Maximum number of tokens in a forward pass, unless a single conversation is longer."""
+
+class BoundedEncoder(Encoder):
+    """Rejects conversations that are too long for a reward model, whose scores would have no meaning."""
+
+    def __init__(self, tokenizer: Any, max_seq_len: int | None) -> None:
+        """max_seq_len: in tokens; None for no limit."""
+        super().__init__(tokenizer)
+        self._max_seq_len = max_seq_len
+
+    def encode(self, rows: Sequence[Sequence[Segment]]) -> list[Tokens | RowProblem]:
+        """See Encoder."""
+        return [self._check_length(tokens) for tokens in super().encode(rows)]
+
+    def _check_length(self, tokens: Tokens | RowProblem) -> Tokens | RowProblem:
+        if isinstance(tokens, Tokens) and self._max_seq_len and len(tokens.input_ids) > self._max_seq_len:
+            return RowProblem(f"has {len(tokens.input_ids)} tokens, more than max_seq_len={self._max_seq_len}.")
+        return tokens
 
 
 class RewardModel:
-    """A loaded reward model."""
+    """A loaded reward model. max_seq_len: its context in tokens, or None if it has no limit."""
 
-    def __init__(self, folder: str, name: str, device: torch.device) -> None:
-        """name: for messages. Raises ModelError."""
-        self._device, self._precision = device, resolve_precision("auto", device)
-        model = load_frozen(ModelSection(path=folder), device, precision=self._precision, scores=True)
-        self._module = LossModule(model).eval()
-        check_model(self._module, name, packing=True, precision=self._precision, may_change=True)
+    def __init__(self, use: ModelUse, device: torch.device) -> None:
+        """Raises ModelError."""
+        self._device = device
+        self._precision = resolve_precision("auto", device)
+        frozen = load_checked(use, device, self._precision, lambda model: freeze_model(model, self._precision))
+        self._module = frozen.module
+        self.max_seq_len = max_positions(self._module.model.config)
 
     def scores(self, sequences: Sequence[Tokens]) -> list[float]:
         """Returns the score of each sequence. Sequences of similar length are packed into one forward pass."""

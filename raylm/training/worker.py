@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from raylm.config.deepspeed import deepspeed_config
-from raylm.config.objective import ANSWERS
 from raylm.config.tree import TrainConfig
 from raylm.files import write_whole
 from raylm.models.load import head_dim
@@ -33,9 +32,11 @@ from raylm.training.callbacks.rows import TrainedRows
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.hardware import resolve_precision
 from raylm.training.job import Outcome, WorkerData, WorkerJob
+from raylm.training.loading import load_checked
 from raylm.training.loop import run_loop
-from raylm.training.module import LossModule, check_model, try_shared_prompts
-from raylm.training.prepare import load_module
+from raylm.training.module import LossModule
+from raylm.training.prepare import make_module
+from raylm.training.roles import policy_of
 from raylm.training.scaling import LossScaler
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.table import strategy_class
@@ -65,7 +66,7 @@ def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool])
     if config.objective.teacher:
         from raylm.training.callbacks.teacher import Teacher
 
-        yield Teacher(config.objective.teacher)
+        yield Teacher()
     if config.objective.compares_online or (config.objective.row.needs_reference and data.session):
         from raylm.training.callbacks.initial_policy import InitialPolicy
 
@@ -120,21 +121,19 @@ def run_worker(
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
-    module = load_module(config, device, precision)
-    if events:
-        sizes = [parameter.numel() for parameter in module.parameters()]
-        trained = sum(parameter.numel() for _, parameter in module.trainable())
-        events.write("placing the model", parameters=sum(sizes), trainable_parameters=trained)
-        logger.info(
-            "%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{sum(sizes):,}", 100 * trained / sum(sizes)
+
+    def place(model: Any) -> Strategy:
+        module = make_module(model, config, device, precision)
+        if events:
+            _report_parameters(module, events)
+        return strategy_class(config.strategy)(
+            module,
+            lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=head_dim(module.model.config)),
+            device,
+            *strategy_settings(config, module.model, precision, world_size),
         )
-    strategy: Strategy = strategy_class(config.strategy)(
-        module,
-        lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=head_dim(module.model.config)),
-        device,
-        *strategy_settings(config, module.model, precision, world_size),
-    )
-    strategy.call(lambda: _check(module, config, precision))
+
+    strategy = load_checked(policy_of(config), device, precision, place)
     if (ranks := config.training.sequence_parallel_size) > 1:
         strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=ranks)
     start_step = read_meta(job.start_from).step if job.start_from else 0
@@ -171,13 +170,11 @@ def run_worker(
     return Outcome(run.step, run.stopped, exported_step)
 
 
-def _check(module: LossModule, config: TrainConfig, precision: str) -> None:
-    """Raises ModelError if the model gives wrong outputs for packed sequences."""
-    isolated = config.data.packing or config.training.micro_batch_size > 1
-    may_change = config.model.attention == "auto"
-    check_model(module, config.model.path, packing=isolated, precision=precision, may_change=may_change)
-    if config.objective.row.rows != ANSWERS:
-        try_shared_prompts(module, precision)
+def _report_parameters(module: LossModule, events: EventsWriter) -> None:
+    total = sum(parameter.numel() for parameter in module.parameters())
+    trained = sum(parameter.numel() for _, parameter in module.trainable())
+    events.write("placing the model", parameters=total, trainable_parameters=trained)
+    logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
 
 
 def steps_of(

@@ -26,11 +26,12 @@ from raylm.planning.report import _parts, _totals, plan_lines
 from raylm.training.batch import batch_of
 from raylm.training.loop import train_step
 from raylm.training.module import LossModule
-from raylm.training.prepare import load_module, prepare_model
+from raylm.training.prepare import prepare_model
 from raylm.training.strategies.single import SingleStrategy
 from tests import in_driver
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model, build_tokenizer
+from tests.training.support import load_module
 
 CPU = torch.device("cpu")
 SIZES = {"hidden_size": 128, "intermediate_size": 320, "max_position_embeddings": 512, "num_hidden_layers": 3}

@@ -18,6 +18,10 @@ from raylm.training.batch import Batch, batch_of
 from raylm.training.datasets import plan_order
 from raylm.training.identity import settings_identity
 from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.loading import load_weights
+from raylm.training.module import LossModule
+from raylm.training.prepare import make_module
+from raylm.training.roles import policy_of
 from raylm.training.state import Piece
 from raylm.training.worker import run_worker
 
@@ -91,6 +95,11 @@ def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
         "export": {"enabled": False},
     }
     return load_config(TrainConfig, base, overrides)
+
+
+def load_module(config: TrainConfig, device: torch.device, precision: str) -> LossModule:
+    """Returns the model of a run as a strategy gets it."""
+    return make_module(load_weights(policy_of(config), device, precision), config, device, precision)
 
 
 def make_plan(config: TrainConfig, rows: Rows) -> RunPlan:

@@ -8,11 +8,11 @@ from torch.nn.functional import kl_div, linear
 from transformers import AutoModelForCausalLM
 
 from raylm.config.objective import ObjectiveSection
-from raylm.errors import ConfigError, ModelError
+from raylm.errors import ConfigError
 from raylm.models.adapters import OutputLayer
 from raylm.runs.checkpoint import newest_checkpoint
-from raylm.training.distill import check_teacher, divergence
-from tests.tiny import build_tiny_model, build_tokenizer
+from raylm.training.distill import divergence
+from tests.tiny import build_tokenizer
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 
@@ -56,14 +56,6 @@ def test_a_model_learns_the_distribution_of_its_teacher(tiny_model_dir: Path, tm
     assert newest is not None
     names = {name for name in read_checkpoint(newest) if name.startswith("model/")}
     assert names == {f"model/{name}" for name, _ in model.named_parameters()}
-
-
-def test_another_vocabulary_is_refused_with_the_other_way(tmp_path: Path) -> None:
-    teacher, tokenizer = build_tiny_model(tmp_path / "teacher"), build_tokenizer()
-    check_teacher(str(teacher), tokenizer)
-    tokenizer.add_tokens(["<another>"])
-    with pytest.raises(ModelError, match=r"another vocabulary.*raylm generate .*teacher data=PROMPTS"):
-        check_teacher(str(teacher), tokenizer)
 
 
 @pytest.mark.parametrize(

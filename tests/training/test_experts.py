@@ -14,7 +14,8 @@ from raylm.runs.checkpoint import list_checkpoints, open_state, read_meta
 from raylm.runs.run_dir import RunDir
 from raylm.training.finish import export_checkpoint
 from raylm.training.module import LossModule
-from raylm.training.prepare import _rows_kept, prepare_model
+from raylm.training.prepare import prepare_model
+from raylm.training.roles import _kept_rows
 from raylm.training.state import restore_weights
 from tests.tiny import build_tokenizer
 from tests.training.ranks import Ranks, train_rank
@@ -73,7 +74,7 @@ def test_ranks_of_zero_read_the_experts_of_their_elements(pool: Ranks, tiny_mode
 
 
 def _rows_of_rank(rank: int, world_size: int, config: TrainConfig) -> tuple[int, int]:
-    rows = _rows_kept(config)(torch.Size([5, 4, 4]))
+    rows = _kept_rows(config)(torch.Size([5, 4, 4]))
     return rows.start, rows.stop
 
 

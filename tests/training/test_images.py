@@ -19,9 +19,8 @@ from raylm.models.load import load_model
 from raylm.training.batch import Batch, append_sequences, batch_of
 from raylm.training.batch_reader import BatchReader
 from raylm.training.module import LossModule, check_model, try_shared_prompts
-from raylm.training.prepare import load_module
 from tests.training.ranks import Ranks, train_rank
-from tests.training.support import CPU, Rows, make_config, read_checkpoint, run_in_process
+from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 
 class PictureRows(Rows):

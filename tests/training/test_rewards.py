@@ -14,7 +14,7 @@ import torch
 from transformers import AutoTokenizer
 
 from raylm.config.data import DataSection, SourceSection
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RewardSection, RolloutSection
 from raylm.config.sections import ModelSection
 from raylm.data.online_prompts import PromptReader
 from raylm.data.sources import SourceFile
@@ -153,7 +153,7 @@ def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir
         {"messages": [asked], "tools": [{"type": "function", "function": {"name": "f"}}]},
         {"messages": [asked], "chat_template_kwargs": {"mood": "sad"}},
     )
-    model = ModelScorer(str(tmp_path), use_gpu=False)
+    model = ModelScorer(RewardSection(path=str(tmp_path)), use_gpu=False)
     scores = [model.score(row, ["A model."])[0] for row in rows]
     assert scores[0] == pytest.approx(scores[1], rel=1e-5)
     assert len({round(score, 4) for (score,) in scores[1:]}) == 4

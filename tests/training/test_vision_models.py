@@ -13,8 +13,7 @@ from raylm.config.sections import ModelSection
 from raylm.models.attention import SEGMENTS
 from raylm.models.load import load_model
 from raylm.training.module import LossModule, check_model
-from raylm.training.prepare import load_module
-from tests.training.support import CPU, make_config
+from tests.training.support import CPU, load_module, make_config
 from tests.training.test_images import PictureRows
 from tests.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
 

@@ -8,15 +8,14 @@ from collections.abc import Callable, Iterable, Iterator
 import numpy as np
 
 from raylm.data.pack import IGNORE_INDEX
-from raylm.data.tokenizer import load_tokenizer
 from raylm.errors import first_line
 from raylm.models.answers import sample_answers, split_answer
-from raylm.models.folder import as_folder
 from raylm.runs.stopping import REQUESTED
 from raylm.training.batch import Batch
 from raylm.training.callbacks.averages import averaged_weights
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.hardware import autocast
+from raylm.training.loading import tokenizer_source
 
 logger = logging.getLogger(__name__)
 
@@ -46,8 +45,8 @@ class SampleAnswers(Callback):
 
     def _answer(self, run: Run) -> None:
         run.beat("answers rows of data.eval")
-        model, module = run.config.model, run.strategy.module
-        tokenizer = load_tokenizer(as_folder(model.path, model.revision), revision=model.revision)
+        module = run.strategy.module
+        tokenizer = tokenizer_source(run.config.model).load()
         rows = itertools.islice(_rows(self._batches()), _ROWS)
         module.eval()
         try:

@@ -14,24 +14,24 @@ from raylm.training.batch import Batch
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.distill import DistillObjective
 from raylm.training.hardware import autocast
-from raylm.training.module import try_shared_prompts
+from raylm.training.loading import load_checked, tokenizer_source
+from raylm.training.roles import teacher_of
 
 
 class Teacher(Callback):
     """A second model on each rank, which is not trained. With FSDP, the ranks share it like the trained one."""
 
-    def __init__(self, path: str) -> None:
-        """path: hub id or folder."""
-        self._path = path
-
     def start(self, run: Run) -> None:
         """See Callback."""
         run.show("loading the teacher")
-        self._module, self._release = run.strategy.load_frozen(ModelSection(path=self._path), run.precision)
-        if run.strategy.has_full_weights:
-            try_shared_prompts(self._module, run.precision)
-        objective: Any = run.strategy.module.objective
+        strategy = run.strategy
+        use = teacher_of(run.config)
+        self._teacher = load_checked(
+            use, strategy.device, run.precision, lambda model: strategy.place_frozen(model, run.precision)
+        )
+        objective: Any = strategy.module.objective
         if isinstance(objective, DistillObjective):
+            self._num_rows = _num_shared_rows(run.config.model, use.section)
             objective.teacher = self
 
     def before_step(self, run: Run) -> None:
@@ -40,22 +40,35 @@ class Teacher(Callback):
         objective: Any = run.strategy.module.objective
         if isinstance(objective, DistillObjective):
             return
+        module = self._teacher.module
+        device = run.strategy.device
         batches = []
         for batch in run.micro_batches:
             run.beat("computes the log-probabilities of the teacher")
-            steps = autocast(run.precision, run.strategy.device), self._module.computing(objective.log_probs)
-            with torch.no_grad(), steps[0], steps[1]:
-                reference = self._module(batch.to(run.strategy.device)).cpu()
+            with torch.no_grad(), autocast(run.precision, device), module.computing(objective.log_probs):
+                reference = module(batch.to(device)).cpu()
             batches.append(replace(batch, samples=batch.samples and replace(batch.samples, reference=reference)))
         run.micro_batches = batches
-        self._release()
+        self._teacher.release()
 
     @contextmanager
     def states(self, batch: Batch) -> Iterator[tuple[Tensor, OutputLayer]]:
-        """Yields the last hidden states of the teacher, (tokens, hidden_size), and its output layer."""
-        with torch.no_grad(), self._module.computing(lambda causal, hidden, batch: hidden):
-            hidden = self._module(batch)
+        """Yields the last hidden states of the teacher, (tokens, hidden_size), and its output layer without the tokens
+        that the model lacks."""
+        module = self._teacher.module
+        with torch.no_grad(), module.computing(lambda causal, hidden, batch: hidden):
+            hidden = module(batch)
         try:
-            yield hidden, output_layer(base_of(self._module.model))
+            head = output_layer(base_of(module.model))
+            bias = None if head.bias is None else head.bias[: self._num_rows]
+            yield hidden, OutputLayer(head.weight[: self._num_rows], bias, head.cap)
         finally:
-            self._release()
+            self._teacher.release()
+
+
+def _num_shared_rows(model: ModelSection, teacher: ModelSection) -> int | None:
+    """Returns the number of the model's tokens if the teacher has more, else None. The model can have padding rows at
+    the ids of the additional tokens, and must not learn to generate them."""
+    num_tokens: int = max(tokenizer_source(model).load().get_vocab().values()) + 1
+    has_more = max(tokenizer_source(teacher).load().get_vocab().values()) >= num_tokens
+    return num_tokens if has_more else None

@@ -14,9 +14,7 @@ from raylm.config.engine import gpus_of_engine
 from raylm.config.objective import ObjectiveSection
 from raylm.config.tree import TrainConfig
 from raylm.data.online_prompts import end_token_ids
-from raylm.data.tokenizer import load_tokenizer
-from raylm.engines.offline import engine_environment, load_engine, row_seed
-from raylm.models.folder import as_folder
+from raylm.engines.offline import engine_environment, load_engine, model_options, row_seed
 from raylm.ray_session import results_of
 from raylm.training.rollouts.endpoint import Conversation, Endpoint, Tokens, start_endpoint
 from raylm.training.rollouts.programs import Outcome, Programs
@@ -160,10 +158,12 @@ class RolloutEngine:
 
     def __init__(self, config: TrainConfig, *, gpu_share: float | None) -> None:
         """gpu_share: see `start_engines`. None without a GPU."""
+        from raylm.training.loading import tokenizer_source
+
         assert config.rollout is not None
         self._config, self._section, data = config, config.rollout, config.data
-        folder = as_folder(config.model.path, config.model.revision)
-        self._tokenizer = load_tokenizer(folder, revision=config.model.revision)
+        source = tokenizer_source(config.model)
+        self._tokenizer = source.load()
         self._stop_token_ids = end_token_ids(self._tokenizer, config.model.path, data)
         self._loaded: Weights | None = None
         self._lock = asyncio.Lock()
@@ -178,12 +178,12 @@ class RolloutEngine:
             **self._section.engine,
         }
         self._engine = load_engine(
-            folder,
+            source.folder,
             dtype="auto",
             max_model_len=data.max_seq_len,
             seed=config.run.seed,
             use_gpu=bool(gpu_share),
-            options=options,
+            options=model_options(config.model, options),
             asynchronous=True,
         )
         self._programs = Programs(self._section) if self._section.converses else None

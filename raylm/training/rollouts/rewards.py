@@ -24,14 +24,12 @@ import numpy as np
 
 from raylm.config.data import DataSection, SourceSection
 from raylm.config.rollout import RewardSection, RolloutSection
-from raylm.config.sections import ModelSection
-from raylm.data.encode import Encoder, Tokens
+from raylm.data.encode import Tokens
 from raylm.data.formats import ParsedRow
 from raylm.data.schema import RowProblem
 from raylm.data.sources import SourceFile
-from raylm.data.store import TokenizerSource, row_tokenizer
-from raylm.errors import ConfigError, ModelError
-from raylm.models.folder import as_folder, exported_model, has_score_head
+from raylm.data.store import row_tokenizer
+from raylm.errors import ConfigError
 from raylm.training.rollouts.environments import load_environment
 from raylm.training.rollouts.programs import Outcome, load_program
 from raylm.training.user_code import describe_error, load_function
@@ -56,15 +54,16 @@ def is_function(path: str) -> bool:
 
 def check_rewards(section: RolloutSection) -> None:
     """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head."""
-    from raylm.models.load import load_config
+    from raylm.training.loading import check_config
+    from raylm.training.roles import reward_model_of
 
     if section.replay and not any(Path(section.replay).glob("rounds/round-*")):
         raise ConfigError("rollout.replay", f"{section.replay} has no recorded rounds.", "Give an online run.")
     for source in section.rewards:
         if is_function(source.path):
             load_function(source.path)
-        elif not has_score_head(load_config(ModelSection(path=exported_model(source.path))).architectures):
-            raise ModelError(source.path, "is not a reward model.", "Train one with objective.name=reward.")
+        else:
+            check_config(reward_model_of(source))
     if section.converses:
         load_program(section)
     if section.environment and not section.rewards:
@@ -133,19 +132,22 @@ def _as_turns(answers: Answers) -> list[Any]:
 class ModelScorer:
     """Rates answers with a reward model. Runs in a Ray actor."""
 
-    def __init__(self, path: str, *, use_gpu: bool) -> None:
+    def __init__(self, section: RewardSection, *, use_gpu: bool) -> None:
         import torch
 
-        from raylm.training.reward_model import RewardModel
+        from raylm.training.loading import tokenizer_source
+        from raylm.training.reward_model import BoundedEncoder, RewardModel
+        from raylm.training.roles import reward_model_of
 
-        folder = as_folder(exported_model(path))
-        source = TokenizerSource(folder, path)
+        path = section.path
+        use = reward_model_of(section)
+        source = tokenizer_source(use.section)
         tokenizer = source.load()
         self._rows = row_tokenizer(
             [SourceFile(path)], DataSection(train=(SourceSection(path=path),)), source, tokenizer, text_only=True
         )
-        self._encoder = Encoder(tokenizer)
-        self._model = RewardModel(folder, path, torch.device("cuda" if use_gpu else "cpu"))
+        self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
+        self._encoder = BoundedEncoder(tokenizer, self._model.max_seq_len)
 
     def score(self, row: str, answers: Answers) -> tuple[list[float], str]:
         """See FunctionScorer."""
@@ -178,7 +180,7 @@ class Scorers:
         if is_function(path):
             actor = ray.remote(num_cpus=0)(FunctionScorer).remote(path)
         else:
-            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(path, use_gpu=num_gpus > 0)
+            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(self._source, use_gpu=num_gpus > 0)
         self.actors.append(actor)
         self._free.put(actor)
         self._loaded = actor.__ray_ready__.remote()

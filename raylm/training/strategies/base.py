@@ -9,9 +9,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from raylm.config.sections import ModelSection
-from raylm.models.precision import load_frozen
 from raylm.training.batch import Batch
+from raylm.training.loading import FrozenModel, freeze_model
 from raylm.training.module import LossModule
 from raylm.training.state import Piece, collect_state, restore_state, share_of
 
@@ -43,10 +42,9 @@ class Strategy:
         self.rank: int = dist.get_rank() if dist.is_initialized() else 0
         self.world_size: int = dist.get_world_size() if dist.is_initialized() else 1
 
-    def load_frozen(self, section: ModelSection, precision: str) -> tuple[LossModule, Callable[[], None]]:
-        """Loads a second model that is not trained. Returns it with a function that must be called after each use.
-        All ranks must call both."""
-        return LossModule(load_frozen(section, self.device, precision=precision)).eval(), lambda: None
+    def place_frozen(self, model: Any, precision: str) -> FrozenModel:
+        """Places a second model that is not trained: `place` of `load_checked`. All ranks must call it."""
+        return freeze_model(model, precision)
 
     def loss(self, batch: Batch) -> Tensor:
         """Returns the summed loss of a micro-batch."""

@@ -30,15 +30,14 @@ from torch.distributed.fsdp import (
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
-from raylm.config.sections import ModelSection
 from raylm.config.training import FsdpSection
 from raylm.dtypes import DTYPES
 from raylm.errors import ConfigError
 from raylm.models.blocks import decoder_blocks, vocabulary_layers
-from raylm.models.load import load_for_sharding
 from raylm.models.precision import convert_weights
 from raylm.models.quantize import quantize_weights, scales_as_parameters
 from raylm.training.batch import Batch
+from raylm.training.loading import FrozenModel
 from raylm.training.module import LossModule
 from raylm.training.state import EMA, Piece, State, collect_state, read_range, restore_state, shape_of
 from raylm.training.strategies.base import BuildOptimizer, Strategy
@@ -126,12 +125,11 @@ class FsdpStrategy(Strategy):
                 part.set_gradient_divide_factor(1.0)
         return [part for part in (module, head) if part]
 
-    def load_frozen(self, section: ModelSection, precision: str) -> tuple[LossModule, Callable[[], None]]:
+    def place_frozen(self, model: Any, precision: str) -> FrozenModel:
         """See Strategy. The model is sharded like the trained one."""
-        model = load_for_sharding(section, self.device, precision=precision)
         module = LossModule(model.requires_grad_(False)).eval()
         kept = self._shard(module, self.device, precision)
-        return module, lambda: _reshard(kept)
+        return FrozenModel(module, lambda: _reshard(kept))
 
     def loss(self, batch: Batch) -> Tensor:
         """See Strategy."""

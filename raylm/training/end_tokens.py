@@ -1,0 +1,114 @@
+"""Finds end tokens that a model has not learned, so that its answers would not end.
+
+Base models have the control tokens of chat templates in their vocabulary, but have never seen them. The rows of all
+unseen tokens in the output layer are almost equal. Only a change of these rows can make one of the tokens more likely
+than the others, and LoRA does not change them. raylm warns instead of training the rows unasked, because vLLM cannot
+serve an adapter that contains rows.
+"""
+
+import logging
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from raylm.config.sections import ModelSection
+from raylm.config.tree import TrainConfig
+from raylm.data.online_prompts import end_token_ids
+from raylm.data.templates.table import end_tokens
+from raylm.models.adapters import base_of
+from raylm.models.folder import as_folder, folder_with, read_json
+from raylm.models.generation import GENERATION_FILE
+from raylm.models.load import structure_of
+from raylm.models.output_rows import read_output_rows
+from raylm.training.prepare import prepare_model
+
+logger = logging.getLogger(__name__)
+
+_MAX_DISTANCE = 0.1
+"""Distance between two rows, as a fraction of the norm, up to which they count as copies (a cosine of 0.995). For
+`<|im_end|>`, it is 0.014 in SmolLM2-135M, and 0.136 in its Instruct model."""
+_MAX_ROWS = 512
+"""Number of rows that are compared with those of the end tokens."""
+
+
+def declared_end_ids(section: ModelSection, model_config: Any, tokenizer: Any) -> set[int]:
+    """Returns the end tokens that the configuration, the generation settings and the tokenizer of a model name."""
+    folder = folder_with([GENERATION_FILE], as_folder(section.path, section.revision), section.revision)
+    entries = (
+        read_json(Path(folder) / GENERATION_FILE).get("eos_token_id"),
+        getattr(model_config.get_text_config(), "eos_token_id", None),
+        tokenizer.eos_token_id,
+    )
+    ids: set[int] = set()
+    for entry in entries:
+        if entry is not None:
+            ids.update(entry if isinstance(entry, list) else [entry])
+    return ids
+
+
+def learned_end_ids(section: ModelSection, model_config: Any, tokenizer: Any) -> set[int]:
+    """Returns the tokens with which a model ends its answers before training. tokenizer: with the model's own template.
+
+    The end of the template counts only if the model declares it, because some base models (Qwen) have a chat template.
+    """
+    declared = declared_end_ids(section, model_config, tokenizer)
+    in_template = tokenizer.convert_tokens_to_ids(end_tokens(tokenizer, section.path))
+    return declared.intersection(in_template) or declared
+
+
+def warn_about_untrained_ends(config: TrainConfig, model_config: Any, tokenizer: Any) -> None:
+    """Warns if the row of a token that ends answers has near copies in the output layer, and the run does not train it.
+
+    Reads only rows of tokens that are not text. Downloads weights only if the model does not declare an end token.
+    """
+    if config.objective.row.scores or not (config.method.merges or config.training.freeze):
+        return
+    num_rows = model_config.get_text_config().vocab_size
+    end_ids = [token for token in end_token_ids(tokenizer, config.model.path, config.data) if token < num_rows]
+    if not end_ids:
+        return
+    unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), num_rows)}.difference(end_ids)
+    neighbors = sorted((token for token in unused if token < num_rows), key=lambda token: abs(token - end_ids[0]))
+    is_declared = declared_end_ids(config.model, model_config, tokenizer).issuperset(end_ids)
+    rows = read_output_rows(config.model, model_config, end_ids + neighbors[:_MAX_ROWS], download=not is_declared)
+    if rows is None:
+        return
+    untrained = [token for place, token in enumerate(end_ids) if _has_copy(rows, place)]
+    frozen = _frozen_rows(config, model_config, untrained) if untrained else []
+    if frozen:
+        logger.warning(
+            "%s has not learned %s, with which the template ends answers: its output layer has almost the same row for "
+            "other tokens. This run does not train that row, so many answers will not end. %s",
+            config.model.path,
+            " and ".join(tokenizer.convert_ids_to_tokens(frozen)),
+            _remedy(config, frozen, tokenizer.eos_token_id),
+        )
+
+
+def _has_copy(rows: Tensor, place: int) -> bool:
+    """Returns whether another of the rows, (tokens, hidden_size), is almost equal to the one at `place`."""
+    distances = (rows - rows[place]).norm(dim=1)
+    limit = _MAX_DISTANCE * rows[place].norm() + 1e-6  # weight decay has made some unused rows zero
+    return int((distances <= limit).sum()) > 1
+
+
+def _frozen_rows(config: TrainConfig, model_config: Any, token_ids: list[int]) -> list[int]:
+    """Returns the tokens whose rows in the output layer the run does not train."""
+    head = base_of(prepare_model(structure_of(config.model, model_config), config)).get_output_embeddings()
+    layer = getattr(head, "token_adapter", head)
+    if hasattr(layer, "token_indices"):  # PEFT's trainable tokens
+        return [token for token in token_ids if token not in layer.token_indices["default"]]
+    return [] if head.weight.requires_grad else token_ids
+
+
+def _remedy(config: TrainConfig, token_ids: list[int], eos_token_id: int | None) -> str:
+    remedy = "Train the output layer: set training.method=full, and do not list the layer in training.freeze."
+    if config.method.adapter:
+        lora = config.lora_or_default
+        indices = ",".join(map(str, sorted({*token_ids, *lora.trainable_token_indices})))
+        verb = "Merge lora.adapter into the model, then set" if lora.adapter else "Set"
+        remedy = f"{verb} 'lora.trainable_token_indices=[{indices}]', and serve the exported model, not the adapter."
+    if eos_token_id is None or eos_token_id in token_ids:
+        return remedy
+    return f"{remedy} Or use a template that ends answers with the model's own end token: data.template=deepseek."

@@ -1,0 +1,107 @@
+"""Checks the models of a run before it starts: the policy, the teacher and reward models, and how they fit together."""
+
+import logging
+from typing import Any
+
+from raylm.config.tree import TrainConfig
+from raylm.data.online_prompts import end_token_ids
+from raylm.errors import ModelError
+from raylm.models.heads import check_heads
+from raylm.models.load import structure_of
+from raylm.models.rope import rope_overrides
+from raylm.training.end_tokens import learned_end_ids, warn_about_untrained_ends
+from raylm.training.loading import check_config, tokenizer_source
+from raylm.training.prepare import check_method
+from raylm.training.roles import policy_of, reward_model_of, teacher_of
+
+logger = logging.getLogger(__name__)
+
+
+def check_models(config: TrainConfig) -> Any:
+    """Returns the transformers configuration of the policy. Raises RaylmError if the policy or a reward model does not
+    fit the run. Reads neither weights nor tokenizers."""
+    model_config = check_config(policy_of(config))
+    if config.training.sequence_parallel_size > 1:
+        check_heads(structure_of(config.model, model_config), config.training.sequence_parallel_size)
+    check_method(config, model_config)
+    if config.rollout:
+        from raylm.training.rollouts.rewards import is_function
+
+        if config.model.rope:
+            rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
+        for source in config.rollout.rewards:
+            if not is_function(source.path):
+                check_config(reward_model_of(source, config.data.max_seq_len))
+    return model_config
+
+
+def check_tokenizers(config: TrainConfig, model_config: Any, tokenizer: Any) -> None:
+    """Raises ModelError if the teacher does not fit the run. Warns about end tokens that will not be learned.
+
+    model_config, tokenizer: of the policy; the tokenizer has the model's own chat template.
+    """
+    if config.objective.teacher:
+        _check_teacher(config, model_config, tokenizer)
+    warn_about_untrained_ends(config, model_config, tokenizer)
+
+
+def check_embedding(config: TrainConfig, tokenizer: Any, model_config: Any, name: str) -> None:
+    """Raises ModelError if the data can contain a token without a row in the embedding of the model `name`. Control
+    tokens count only if the data can contain them: Gemma 3 1B has one for images, which it never uses."""
+    num_rows = model_config.get_text_config().vocab_size
+    control = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}
+    unused = set() if config.data.allow_special_tokens else control - {tokenizer.bos_token, tokenizer.eos_token}
+    for number, token in sorted((number, token) for token, number in tokenizer.get_vocab().items()):
+        if number >= num_rows and (token not in unused or token in str(tokenizer.chat_template)):
+            problem = f"its tokenizer has the token {token!r} with id {number}, but its embedding only {num_rows} rows."
+            remedy = "Use the tokenizer of the original model, and add tokens with `raylm vocab extend`."
+            raise ModelError(name, problem, remedy)
+
+
+def _check_teacher(config: TrainConfig, model_config: Any, tokenizer: Any) -> None:
+    use = teacher_of(config)
+    path = use.section.path
+    teacher_config = check_config(use)
+    teacher_tokenizer = tokenizer_source(use.section).load()
+    _check_vocabulary(path, tokenizer.get_vocab(), teacher_tokenizer.get_vocab())
+    check_embedding(config, tokenizer, teacher_config, path)
+    if teacher_tokenizer.chat_template != tokenizer.chat_template:
+        logger.warning("objective.teacher: %s has another chat template than the model, whose template is used", path)
+    teacher_ends = learned_end_ids(use.section, teacher_config, teacher_tokenizer)
+    template_ends = set(end_token_ids(tokenizer, config.model.path, config.data))
+    model_ends = learned_end_ids(config.model, model_config, tokenizer) if config.objective.is_online else template_ends
+    if not teacher_ends or not model_ends or teacher_ends & model_ends:
+        return
+    remedy = "Use a chat template that ends answers like the teacher, or another teacher."
+    if teacher_ends & template_ends:
+        remedy = "First train the model with objective.name=sft or distill and this template, then use its export."
+    logger.warning(
+        "objective.teacher: %s ends answers with %s, but the model with %s. The teacher makes the model's end token "
+        "less likely, so answers may not end. %s",
+        path,
+        _token_names(teacher_tokenizer, teacher_ends),
+        _token_names(tokenizer, model_ends),
+        remedy,
+    )
+
+
+def _check_vocabulary(path: str, vocabulary: dict[str, int], teacher_vocabulary: dict[str, int]) -> None:
+    """Raises ModelError unless each token of the model has the same id in the teacher."""
+    different = [token for token, number in vocabulary.items() if teacher_vocabulary.get(token) != number]
+    if different:
+        token = min(different, key=vocabulary.__getitem__)
+        raise ModelError(
+            path,
+            f"has another vocabulary than the model, whose token {vocabulary[token]} is {token!r}, so their "
+            "probabilities cannot be compared.",
+            f"Train on its answers instead: `raylm generate {path} data=PROMPTS output=answers.jsonl`, then "
+            "`raylm train` with data.train=answers.jsonl and without the section objective.",
+        )
+    additional = sorted(teacher_vocabulary.keys() - vocabulary.keys(), key=teacher_vocabulary.__getitem__)
+    if additional:
+        message = "objective.teacher: the model cannot learn the tokens that only %s has (%d, such as %s)"
+        logger.warning(message, path, len(additional), additional[0])
+
+
+def _token_names(tokenizer: Any, token_ids: set[int]) -> str:
+    return " or ".join(map(str, tokenizer.convert_ids_to_tokens(sorted(token_ids))))

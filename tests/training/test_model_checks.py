@@ -1,0 +1,161 @@
+"""Whether the tokens of the policy, its template and its teacher fit together."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM
+
+from raylm.config.data import DataSection
+from raylm.config.sections import ModelSection, RopeSection
+from raylm.data.online_prompts import end_token_ids
+from raylm.engines.offline import model_options
+from raylm.errors import ConfigError, ModelError
+from raylm.training.before_start import check_before_start
+from tests.conftest import PAIRS
+from tests.tiny import CHATML, build_tiny_model, build_tokenizer
+from tests.training.support import Rows, make_config, run_in_process
+
+Check = Callable[..., str]
+IM_START, IM_END = 1, 2
+LORA = ("data.template=chatml", "training.method=lora")
+ONLINE = ("objective.name=online_distill", "rollout.max_tokens=8")
+
+
+@pytest.fixture
+def check(write_dataset: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Check:
+    """Returns a function that checks a run, and returns its warnings."""
+
+    def check_model(model: Path, *settings: str) -> str:
+        caplog.clear()
+        check_before_start(make_config(model, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings))
+        return caplog.text
+
+    return check_model
+
+
+def build_base_model(folder: Path, *, tied: bool = True, template: str | None = None) -> Path:
+    """Saves a model that ends texts with <|endoftext|>, and has almost the same row for the tokens of ChatML. With an
+    untied output layer, it has several files."""
+    model = AutoModelForCausalLM.from_pretrained(build_tiny_model(folder / "first", tie_word_embeddings=tied))
+    rows = model.get_output_embeddings().weight.data
+    rows[IM_END] = rows[IM_START] + 1e-3
+    model.save_pretrained(folder, max_shard_size="1GB" if tied else "40KB")
+    tokenizer = build_tokenizer()
+    tokenizer.eos_token = "<|endoftext|>"
+    tokenizer.chat_template = template
+    tokenizer.save_pretrained(folder)
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("tied", "settings", "warns"),
+    [
+        (True, LORA, True),
+        (False, LORA, True),
+        (True, ("data.template=chatml", "training.freeze=[embed_tokens]"), True),
+        (False, ("data.template=chatml", "training.freeze=[embed_tokens]"), False),
+        (True, ("data.template=chatml",), False),
+        (False, (*LORA, "lora.modules_to_save=[lm_head]"), False),
+        (True, (*LORA, "lora.trainable_token_indices=[1]"), True),
+        (True, (*LORA, "data.template=deepseek"), False),
+    ],
+)
+def test_an_end_token_that_cannot_be_learned_is_reported(
+    check: Check, tmp_path: Path, tied: bool, settings: tuple[str, ...], warns: bool
+) -> None:
+    warnings = check(build_base_model(tmp_path / "base", tied=tied), *settings)
+    assert ("has not learned <|im_end|>" in warnings) is warns
+
+
+def test_a_base_model_can_have_a_chat_template(check: Check, tiny_model_dir: Path, tmp_path: Path) -> None:
+    assert "has not learned" in check(build_base_model(tmp_path / "base", template=CHATML), "training.method=lora")
+    assert check(tiny_model_dir, "training.method=lora") == ""
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_the_advice_trains_only_the_row_of_the_end_token(check: Check, tmp_path: Path, tied: bool) -> None:
+    base = build_base_model(tmp_path / "base", tied=tied)
+    advice = f"lora.trainable_token_indices=[{IM_END}]"
+    assert advice in check(base, *LORA)
+    assert check(base, *LORA, advice) == ""
+    rows = Rows()
+    for ids in rows.ids:
+        ids[-1] = IM_END
+    run_in_process(make_config(base, tmp_path / "trained", *LORA, advice, "export.enabled=true"), rows)
+    before = AutoModelForCausalLM.from_pretrained(base).get_output_embeddings().weight
+    after = load_file(tmp_path / "trained/export/model.safetensors")
+    changed = (after["model.embed_tokens.weight" if tied else "lm_head.weight"] != before).any(dim=1)
+    assert changed.nonzero().flatten().tolist() == [IM_END]
+    assert check(base, *LORA, f"lora.adapter={tmp_path / 'trained/adapter'}") == ""
+    assert check(tmp_path / "trained/export", *LORA) == ""
+
+
+def test_a_row_that_does_not_exist_is_refused(check: Check, tiny_model_dir: Path) -> None:
+    with pytest.raises(ModelError, match="287 is not a token of the model"):
+        check(tiny_model_dir, *LORA, "lora.trainable_token_indices=[287]")
+
+
+def test_a_teacher_can_have_more_tokens_but_not_fewer(check: Check, tmp_path: Path) -> None:
+    """The additional tokens have the ids of padding rows of the model, which is otherwise equal to the teacher."""
+    model = build_tiny_model(tmp_path / "model", vocab_size=296)
+    weights = AutoModelForCausalLM.from_pretrained(model)
+    weights.get_output_embeddings().weight.data[287:] = 10 * torch.randn(9, 32)
+    teacher = tmp_path / "teacher"
+    weights.save_pretrained(teacher)
+    tokenizer = build_tokenizer()
+    tokenizer.add_tokens(["<think>", "</think>"])
+    tokenizer.save_pretrained(teacher)
+    settings = ["objective.name=distill", f"objective.teacher={teacher}"]
+    assert "(2, such as <think>)" in check(model, *settings)
+    lines = run_in_process(make_config(model, tmp_path / "trained", *settings, "training.max_steps=1"), Rows())
+    assert lines[-1]["train/loss"] == pytest.approx(0, abs=1e-5)
+    with pytest.raises(ModelError, match=r"another vocabulary.* 287 is '<think>'.*raylm generate .*model data=PROMPTS"):
+        check(teacher, "objective.name=distill", f"objective.teacher={model}")
+
+
+@pytest.mark.parametrize("template", [None, CHATML])
+def test_different_end_tokens_of_model_and_teacher_are_reported(
+    check: Check, tiny_model_dir: Path, tmp_path: Path, template: str | None
+) -> None:
+    """After the training that the warning recommends, there is no warning."""
+    base = build_base_model(tmp_path / "base", template=template)
+    teacher = f"objective.teacher={tiny_model_dir}"
+    warnings = check(base, *ONLINE, teacher, "data.template=chatml")
+    assert "ends answers with <|im_end|>, but the model with <|endoftext|>" in warnings
+    assert "First train the model with objective.name=sft or distill" in warnings
+    assert "ends answers" not in check(base, "objective.name=distill", teacher, "data.template=chatml")
+    assert "Use a chat template" in check(base, "objective.name=distill", teacher, "data.template=deepseek")
+    assert "ends answers" not in check(base, *ONLINE, f"objective.teacher={base}", "data.template=deepseek")
+    first = ["data.template=chatml", "export.enabled=true", "training.max_steps=1"]
+    run_in_process(make_config(base, tmp_path / "sft", *first), Rows())
+    assert "ends answers" not in check(tmp_path / "sft/export", *ONLINE, teacher)
+
+
+def test_engines_stop_at_the_end_of_the_template_also_without_datasets() -> None:
+    tokenizer = build_tokenizer()
+    assert end_token_ids(tokenizer, "tiny", DataSection(train=())) == [IM_END]
+    tokenizer.chat_template = None
+    assert end_token_ids(tokenizer, "tiny", DataSection(train=(), template="chatml")) == [IM_END]
+    section = DataSection.model_validate({"train": [{"path": "a.json", "template": "chatml"}]})
+    assert end_token_ids(tokenizer, "tiny", section) == [IM_END]
+
+
+def test_engines_get_the_settings_of_the_model(check: Check, tiny_model_dir: Path) -> None:
+    rope = RopeSection(type="linear", factor=2)
+    section = ModelSection(path=str(tiny_model_dir), revision="v1", trust_remote_code=True, rope=rope)
+    assert model_options(section, {"hf_overrides": {"head_dtype": "float32"}}) == {
+        "revision": "v1",
+        "trust_remote_code": True,
+        "hf_overrides": {
+            "head_dtype": "float32",
+            "max_position_embeddings": 256,
+            "rope_parameters": {"rope_type": "linear", "factor": 2, "rope_theta": 10000},
+        },
+    }
+    dynamic = ["model.rope.type=dynamic", "model.rope.factor=2", "data.packing=false"]
+    with pytest.raises(ConfigError, match="vLLM would use other frequencies"):
+        check(tiny_model_dir, *ONLINE, f"objective.teacher={tiny_model_dir}", *dynamic)
