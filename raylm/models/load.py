@@ -81,6 +81,12 @@ def check_quantization(model_config: Any, name: str) -> None:
         raise ModelError(name, problem, "Use the original model.")
 
 
+def check_num_labels(model_config: Any, name: str) -> None:
+    """Raises ModelError if a model has a score head with several outputs."""
+    if has_score_head(model_config.architectures) and model_config.num_labels != 1:
+        raise ModelError(name, f"is a classifier with {model_config.num_labels} labels, not a reward model.")
+
+
 def check_attention_support(section: ModelSection, model_config: Any) -> None:
     """Raises ModelError if the class of a model does not support the implementation that `model.attention` names."""
     if section.attention != "auto" and section.attention in _unsupported_attention(model_config):
@@ -281,8 +287,7 @@ def _auto_class(model_config: Any) -> Any:
 
 def _with_one_score(section: ModelSection) -> Any:
     config = load_config(section)
-    if has_score_head(config.architectures) and config.num_labels != 1:
-        raise ModelError(section.path, f"is a classifier with {config.num_labels} labels, not a reward model.")
+    check_num_labels(config, section.path)
     config.num_labels = 1
     return config
 

@@ -20,12 +20,12 @@ from raylm.models.load import (
     check_attention_support,
     check_chunked_attention,
     check_max_seq_len,
+    check_num_labels,
     check_quantization,
     load_config,
     load_for_sharding,
     load_model,
     stored_dtype,
-    structure_of,
 )
 from raylm.models.precision import convert_weights
 from raylm.training.module import LossModule, check_model, try_shared_prompts
@@ -126,11 +126,10 @@ def _check_head(use: ModelUse, model_config: Any) -> None:
     if is_reward_model and not use.scores:
         remedy = "Set objective.name=reward, or use another model." if use.role is POLICY else "Use a language model."
         raise ModelError(path, "is a reward model, which has no output layer.", remedy)
-    if use.scores and use.role is not POLICY:  # training adds the score head to a language model
-        if not is_reward_model:
-            remedy = "Train one with objective.name=reward, and use its run directory."
-            raise ModelError(path, "has no score head, so it is not a reward model.", remedy)
-        structure_of(use.section, scores=True)  # raises ModelError for a classifier with several labels
+    if use.scores and not is_reward_model and use.role is not POLICY:  # training adds the head to a language model
+        remedy = "Train one with objective.name=reward, and use its run directory."
+        raise ModelError(path, "has no score head, so it is not a reward model.", remedy)
+    check_num_labels(model_config, path)
 
 
 def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:

@@ -30,10 +30,15 @@ ROLES = {
 SIZES: dict[str, Any] = {"vocab_size": 287, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}
 PROMPT = json.dumps({"prompt": "hello", "columns": {}})
 CUSTOM_CODE = """
-from transformers import LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification
+from transformers import AutoModel, LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification, LlamaModel
 
 class CustomConfig(LlamaConfig):
     model_type = "custom"
+
+class CustomModel(LlamaModel):
+    config_class = CustomConfig
+
+AutoModel.register(CustomConfig, CustomModel, exist_ok=True)
 
 class CustomForCausalLM(LlamaForCausalLM):
     config_class = CustomConfig
@@ -129,8 +134,9 @@ def test_a_teacher_that_reads_other_sequences_needs_rows_without_packing(
 
 def test_a_teacher_gets_the_attention_that_the_policy_would_get(tmp_path: Path) -> None:
     """`segments` does not get the window of this family."""
-    experts = {"num_key_value_heads": 2, "intermediate_size": 32, "num_local_experts": 2}
-    model = build_family(tmp_path / "model", "phimoe", **experts, sliding_window=8)
+    experts = {"num_experts": 4, "moe_intermediate_size": 16, "shared_expert_intermediate_size": 16}
+    window = {"use_sliding_window": True, "sliding_window": 8}
+    model = build_family(tmp_path / "model", "qwen2_moe", num_key_value_heads=2, **experts, **window)
     assert distill(model, model, tmp_path / "run") == pytest.approx(0, abs=1e-5)
 
 
