@@ -23,13 +23,13 @@ def running_in_fp32(model: Any) -> Iterator[None]:
     stored: dict[nn.Parameter, Tensor] = {}
 
     def convert(module: nn.Module, _: Any) -> None:
-        for weight in module.parameters(recurse=False):
+        for weight in _used_weights(module):
             if weight.is_floating_point() and weight not in stored:
                 stored[weight] = weight.data
                 weight.data = weight.data.float()
 
     def restore(module: nn.Module, *_: Any) -> None:
-        for weight in module.parameters(recurse=False):
+        for weight in _used_weights(module):
             weight.data = stored.pop(weight, weight.data)
 
     hooks = [module.register_forward_pre_hook(convert) for module in model.modules()]
@@ -44,3 +44,8 @@ def running_in_fp32(model: Any) -> Iterator[None]:
         model.train(was_training)
         for hook in hooks:
             hook.remove()
+
+
+def _used_weights(module: nn.Module) -> Iterator[nn.Parameter]:
+    """PEFT's trainable tokens use the weights of their base layer without calling it."""
+    return module.parameters(recurse=hasattr(module, "get_merged_weights"))

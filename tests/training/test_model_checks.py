@@ -43,7 +43,7 @@ def build_base_model(folder: Path, *, tied: bool = True, template: str | None = 
     model = AutoModelForCausalLM.from_pretrained(build_tiny_model(folder / "first", tie_word_embeddings=tied))
     rows = model.get_output_embeddings().weight.data
     rows[IM_END] = rows[IM_START] + 1e-3
-    model.save_pretrained(folder, max_shard_size="1GB" if tied else "40KB")
+    model.bfloat16().save_pretrained(folder, max_shard_size="1GB" if tied else "20KB")
     tokenizer = build_tokenizer()
     tokenizer.eos_token = "<|endoftext|>"
     tokenizer.chat_template = template
@@ -90,6 +90,7 @@ def test_the_advice_trains_only_the_row_of_the_end_token(check: Check, tmp_path:
     after = load_file(tmp_path / "trained/export/model.safetensors")
     changed = (after["model.embed_tokens.weight" if tied else "lm_head.weight"] != before).any(dim=1)
     assert changed.nonzero().flatten().tolist() == [IM_END]
+    assert (tmp_path / "trained/adapter/verify.json").is_file()
     assert check(base, *LORA, f"lora.adapter={tmp_path / 'trained/adapter'}") == ""
     assert check(tmp_path / "trained/export", *LORA) == ""
 
