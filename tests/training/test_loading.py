@@ -15,7 +15,7 @@ from raylm.config.rollout import RewardSection
 from raylm.config.sections import ModelSection
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model
-from raylm.training.before_start import check_before_start
+from raylm.training.before_start import check_run
 from raylm.training.rollouts.rewards import ModelScorer
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model, build_tokenizer
@@ -55,7 +55,7 @@ def check(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> Check:
     def check_role(role: str, model: Path | str, *settings: str) -> None:
         in_role = [setting.format(model) for setting in ROLES[role]]
         data = f"data.train={write_dataset(PAIRS)}"
-        check_before_start(make_config(tiny_model_dir, tmp_path / "run", data, *in_role, *settings))
+        check_run(make_config(tiny_model_dir, tmp_path / "checked", data, *in_role, *settings))
 
     return check_role
 

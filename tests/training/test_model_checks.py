@@ -14,7 +14,7 @@ from raylm.config.sections import ModelSection, RopeSection
 from raylm.data.online_prompts import end_token_ids
 from raylm.engines.offline import model_options
 from raylm.errors import ConfigError, ModelError
-from raylm.training.before_start import check_before_start
+from raylm.training.before_start import check_run
 from tests.conftest import PAIRS
 from tests.tiny import CHATML, build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
@@ -31,7 +31,7 @@ def check(write_dataset: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) 
 
     def check_model(model: Path, *settings: str) -> str:
         caplog.clear()
-        check_before_start(make_config(model, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings))
+        check_run(make_config(model, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings))
         return caplog.text
 
     return check_model
