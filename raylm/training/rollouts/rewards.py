@@ -23,14 +23,12 @@ from typing import Any
 
 from raylm.config.data import DataSection, SourceSection
 from raylm.config.rollout import RewardSection, RolloutSection
-from raylm.config.sections import ModelSection
-from raylm.data.encode import Encoder, Tokens
+from raylm.data.encode import Tokens
 from raylm.data.formats import ParsedRow
 from raylm.data.schema import RowProblem
 from raylm.data.sources import SourceFile
-from raylm.data.store import TokenizerSource, row_tokenizer
-from raylm.errors import ConfigError, ModelError, first_line
-from raylm.models.folder import as_folder, exported_model, has_score_head
+from raylm.data.store import row_tokenizer
+from raylm.errors import ConfigError, first_line
 from raylm.training.rollouts.programs import LoadedProgram, Outcome, load_program
 from raylm.training.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.training.user_code import describe_error, load_function
@@ -95,15 +93,16 @@ def check_rewards(section: RolloutSection, *, needs_rewards: bool = True) -> Loa
     needs_rewards: see `ObjectiveSection.needs_rewards`.
     Returns what the import of the agent or environment has shown. It takes seconds, so callers do not repeat it.
     """
-    from raylm.models.load import load_config
+    from raylm.training.loading import check_config
+    from raylm.training.roles import reward_model_of
 
     if section.replay and not any(Path(section.replay).glob("rounds/round-*")):
         raise ConfigError("rollout.replay", f"{section.replay} has no recorded rounds.", "Give an online run.")
     for source in section.rewards:
         if is_function(source.path):
             load_function(source.path)
-        elif not has_score_head(load_config(ModelSection(path=exported_model(source.path))).architectures):
-            raise ModelError(source.path, "is not a reward model.", "Train one with objective.name=reward.")
+        else:
+            check_config(reward_model_of(source))
     program = load_program(section) if section.converses else LoadedProgram()
     if needs_rewards and program.lacks_reward and not section.rewards:
         problem = "has no method get_reward, and rollout.rewards is not set, so answers have no reward."
@@ -181,19 +180,22 @@ def _as_turns(answers: Answers) -> list[Any]:
 class ModelScorer:
     """Rates answers with a reward model. Runs in a Ray actor."""
 
-    def __init__(self, path: str, *, use_gpu: bool) -> None:
+    def __init__(self, section: RewardSection, *, use_gpu: bool) -> None:
         import torch
 
-        from raylm.training.reward_model import RewardModel
+        from raylm.training.loading import tokenizer_source
+        from raylm.training.reward_model import BoundedEncoder, RewardModel
+        from raylm.training.roles import reward_model_of
 
-        folder = as_folder(exported_model(path))
-        source = TokenizerSource(folder, path)
+        path = section.path
+        use = reward_model_of(section)
+        source = tokenizer_source(use.section)
         tokenizer = source.load()
         self._rows = row_tokenizer(
             [SourceFile(path)], DataSection(train=(SourceSection(path=path),)), source, tokenizer, text_only=True
         )
-        self._encoder = Encoder(tokenizer)
-        self._model = RewardModel(folder, path, torch.device("cuda" if use_gpu else "cpu"))
+        self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
+        self._encoder = BoundedEncoder(tokenizer, self._model.max_seq_len)
 
     def score(self, group: Group, state: TrainerState | None = None) -> list[Score]:
         """See FunctionScorer."""
@@ -228,7 +230,7 @@ class Scorers:
         if is_function(path):
             actor = ray.remote(num_cpus=0)(FunctionScorer).remote(path)
         else:
-            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(path, use_gpu=num_gpus > 0)
+            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(self._source, use_gpu=num_gpus > 0)
         self.actors.append(actor)
         self._free.put(actor)
         self._loaded = actor.__ray_ready__.remote()
