@@ -21,6 +21,8 @@ from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources import SourceFile, list_files
 from raylm.data.store import TokenizerSource, read_files
 from raylm.data.table import TokenTable
+from raylm.data.templates.reasoning import Markers
+from raylm.data.templates.table import reasoning_markers
 from raylm.data.tokenize import TOKENS_SCHEMA, digest_of
 
 PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("place", pa.string())).append(pa.field("row", pa.large_string()))
@@ -97,6 +99,12 @@ def end_token_ids(tokenizer: Any, name: str, section: DataSection) -> list[int]:
     names = [source.template or section.template for source in (*section.train, *section.eval)]
     encoders = _encoders(names, tokenizer, name, section)
     return sorted({token for encoder in encoders.values() for token in encoder.stop_token_ids})
+
+
+def markers_of_prompts(tokenizer: Any, name: str, section: DataSection) -> tuple[Markers, ...]:
+    """Returns the markers of thinking in answers to the prompts. name: name of the model."""
+    settings = [section.template, *(source.template for source in (*section.train, *section.eval) if source.template)]
+    return reasoning_markers(settings, tokenizer, name, section.template_options)
 
 
 def _encoders(names: Sequence[str], tokenizer: Any, model: str, section: DataSection) -> dict[str, PromptEncoder]:

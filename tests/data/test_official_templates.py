@@ -10,6 +10,7 @@ import pytest
 
 from raylm.data.schema import RowProblem, parse_conversation
 from raylm.data.templates.literal import control_tokens
+from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.table import chat_template
 from tests.data.support import bot, call, user
@@ -128,6 +129,50 @@ def test_an_answer_is_trained_after_the_prompt_of_a_server(file: Path, kind: str
     assert sequences is None or trained == [
         place for place, message in enumerate(chat["messages"]) if message["role"] == "assistant"
     ]
+
+
+WRITTEN_BY_HAND = {
+    "HuggingFaceTB-SmolLM3-3B": "<think>\nTwo pairs.\n</think>\nFour",
+    "Kimi-K2-Thinking": "<think>Two pairs.</think>Four",
+    "MiniMax-M1": "<think>\nTwo pairs.\n</think>\nFour",
+    "deepseek-ai-DeepSeek-R1-Distill-Llama-8B": "Two pairs.\n</think>\n\nFour",
+    "deepseek-ai-DeepSeek-V3.1": "Two pairs.</think>Four",
+    "google-gemma-4-31B-it": "<|channel>thought\nTwo pairs.\n<channel|>Four",
+    "llama-cpp-deepseek-r1": "Two pairs.\n</think>\n\nFour",
+    "llama-cpp-rwkv-world": "Two pairs.</think>Four",
+    "mistralai-Ministral-3-14B-Reasoning-2512": "[THINK]Two pairs.[/THINK]Four",
+    "unsloth-Apriel-1.5": "Here are my reasoning steps:\nTwo pairs.\n[BEGIN FINAL RESPONSE]Four[END FINAL RESPONSE]",
+}
+"""Completions of models that think, but whose templates do not render the key `reasoning` of an answer."""
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+def test_thinking_is_split_from_the_answer(file: Path) -> None:
+    """The completions are the labels of a training, and the engine's text has no control tokens."""
+    tokenizer = _tokenizer(file)
+    template = chat_template("auto", tokenizer, file.stem)
+    reader = CompletionReader(tokenizer, template.reasoning_markers)
+
+    def read(prompt: str, completion: str) -> tuple[str | None, str]:
+        prompt_ids, ids = tokenizer([prompt, completion], add_special_tokens=False)["input_ids"]
+        parts = reader.read(prompt_ids, ids, tokenizer.decode(ids, skip_special_tokens=True))
+        # Two end tokens that are ordinary text in this tokenizer, and the recipient of Functionary 3.2.
+        return parts.reasoning or None, re.sub(r"<sep>|<end_of_sentence>|^all\n", "", parts.answer).strip()
+
+    options = {"chat_template_kwargs": {"enable_thinking": True, "thinking": True, "reasoning_effort": "high"}}
+    thoughtful = None
+    for reasoning in ("", "Two pairs."):
+        chat = {"messages": [user("2 + 2?"), bot("Four", reasoning=reasoning)], **options}
+        if sequences := _sequences(file, chat):
+            prompt, completion = (segment.text for segment in sequences[0][:2])
+            assert read(prompt, completion) == (reasoning or None, "Four")
+            thoughtful = completion if reasoning else None
+    if file.stem in WRITTEN_BY_HAND:
+        thoughtful = WRITTEN_BY_HAND[file.stem]
+        assert read(prompt, thoughtful) == ("Two pairs.", "Four")
+    assert thoughtful or not template.reasoning_markers
+    if thoughtful:
+        assert read(prompt, thoughtful.partition(" pairs")[0]) == ("Two", "")
 
 
 def test_the_table_in_the_docs_is_of_these_templates() -> None:

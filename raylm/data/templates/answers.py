@@ -122,7 +122,7 @@ class AnswerRenderer:
             _, before, after, _ = self._render([question, answer, question]).split(_MARK)
         except (RowProblem, ValueError):
             return None
-        header = before[: self._token_start(before, _prefix_length(prompt, before))]
+        header = before[: self._token_start(before, prefix_length(prompt, before))]
         ends = self.end_tokens()
         if not any(end in after for end in ends):  # answers within a conversation end with another token
             ends += [token[0] for token in self._control.finditer(after)][:1]
@@ -145,7 +145,7 @@ class AnswerRenderer:
         if not shown:
             raise RowProblem("the chat template drops the answer.")
         inner = self._render([*messages, next_message], tools).rpartition(_MARK)[2]
-        for text in (last[: _prefix_length(last, inner)], last):
+        for text in (last[: prefix_length(last, inner)], last):
             tokens = list(self._control.finditer(text))
             if tokens:
                 return Ending(tokens[-1][0], last[tokens[-1].end() :], "")
@@ -179,9 +179,9 @@ class AnswerRenderer:
         """
         *before, answer = messages
         asked = self._render(before, tools, options)
-        header = prompt[_prefix_length(prompt, asked) :]
+        header = prompt[prefix_length(prompt, asked) :]
         other: Message = {"role": "assistant", "content": _OTHER}
-        limit = _prefix_length(rendered, self._render([*before, other], tools, options))
+        limit = prefix_length(rendered, self._render([*before, other], tools, options))
         start, matched = self._find_header(header, rendered, asked, limit)
         opened, text = header[matched:], rendered[start:]
         if not opened.strip():  # other earlier messages: Mistral Nemo, Hermes, gpt-oss
@@ -221,13 +221,13 @@ class AnswerRenderer:
             return limit, 0
         first = self._control.search(header) or _TAG.search(header)
         anchor = header[: first.end()] if first else header
-        earliest = max(0, _prefix_length(rendered, asked) - len(anchor))  # both texts may continue with a control token
+        earliest = max(0, prefix_length(rendered, asked) - len(anchor))  # both texts may continue with a control token
         at = rendered.rfind(anchor, earliest, limit + len(anchor))
         if at < 0:  # DeepSeek V3.2, RWKV
             if not rendered.startswith(asked):
                 raise RowProblem("the chat template renders the answer without the header of its prompt.")
             at = len(asked)
-        matched = _prefix_length(header, rendered[at : max(at, limit)])  # the answer may begin as the header continues
+        matched = prefix_length(header, rendered[at : max(at, limit)])  # the answer may begin as the header continues
         matched = self._token_start(header, matched)
         return at + matched, matched
 
@@ -237,7 +237,7 @@ class AnswerRenderer:
         return min((token.start() for token in tokens if token.start() < index < token.end()), default=index)
 
 
-def _prefix_length(first: str, second: str) -> int:
+def prefix_length(first: str, second: str) -> int:
     """Returns the length of the common prefix of two texts."""
     pairs = enumerate(zip(first, second, strict=False))
     return next((index for index, (one, other) in pairs if one != other), min(len(first), len(second)))
@@ -247,6 +247,8 @@ def _close_tag(content: str, tag: str, text: str) -> str:
     """Returns the answer after a prompt that opens <tag>, for templates that drop the answer's text in this tag."""
     closing = f"</{tag}>"
     thinking, closes, said = content.rpartition(closing)
+    if not closes and text.lstrip().startswith(closing):  # the template has closed it: Laguna XS.2
+        return f"\n{text.lstrip()}"
     if not closes:
         return f"\n{closing}\n\n{text}"
     space = said[: len(said) - len(said.lstrip())]

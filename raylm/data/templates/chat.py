@@ -11,6 +11,8 @@ from raylm.data.templates.answers import TOOL, AnswerRenderer, Rendered
 from raylm.data.templates.jinja import UNSUPPORTED, Renderer
 from raylm.data.templates.literal import control_tokens
 from raylm.data.templates.patterns import find_dropped, mark_texts
+from raylm.data.templates.reasoning import Markers, split_reasoning
+from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
 
 
@@ -53,7 +55,7 @@ class ChatTemplate:
             remedy = self._remedy(marked) if problem.remedy == UNSUPPORTED else problem.remedy
             raise RowProblem(problem.problem, remedy) from None
         dropped = "the list of tools" if drops_tools else ""
-        if any("</think>" in message["content"] for message in messages) and not _shows_thinking(messages, sequences):
+        if not _shows_thinking(messages, sequences, self.reasoning_markers):
             dropped = "the thinking of an answer"
         if unknown := sorted(conversation.get("chat_template_kwargs", {}).keys() - self.variables):
             dropped = f"the variable {unknown[0]}"
@@ -68,6 +70,13 @@ class ChatTemplate:
         sources = [] if self._own else [self._tokenizer.get_chat_template(tools=tools) for tools in (None, [""])]
         names = frozenset().union(*map(_get_template_variables, sources))
         return names - {"messages", "tools", "documents", "add_generation_prompt", *self._tokenizer.special_tokens_map}
+
+    @cached_property
+    def reasoning_markers(self) -> tuple[Markers, ...]:
+        """The markers of thinking in this template, for `split_reasoning`; none if it shows no thinking."""
+        end_token = self._answers.plain_ending.token
+        markers = find_markers(self._render, self._options, control_tokens(self._tokenizer), end_token)
+        return (markers,) if markers else ()
 
     def split_rendered(self, text: str) -> list[Segment]:
         """Returns the segments of a text that contains a conversation in the form of this template; none for other
@@ -121,11 +130,13 @@ def _segments(sequence: Rendered) -> list[Segment]:
     return [segment for segment in (*segments, Segment(sequence.text[done:], False)) if segment.text]
 
 
-def _shows_thinking(messages: Sequence[Mapping[str, Any]], sequences: Sequence[Rendered]) -> bool:
+def _shows_thinking(
+    messages: Sequence[Mapping[str, Any]], sequences: Sequence[Rendered], markers: Sequence[Markers]
+) -> bool:
     """Whether each answer is trained with the thinking in its text."""
     for sequence in sequences:
         for start, end, message in sequence.answers:
-            thinking = messages[message]["content"].rpartition("</think>")[0].removeprefix("<think>").strip()
-            if thinking not in sequence.text[start:end]:
+            thinking = split_reasoning(messages[message]["content"], markers).reasoning
+            if thinking and thinking not in sequence.text[start:end]:
                 return False
     return True

@@ -46,7 +46,8 @@ class Renderer:
         if "image" in source:
             shown = [
                 {**message, "content": _as_parts(message["content"])}
-                if IMAGE_MARK in message["content"] or (message["role"] != "tool" and self._drops_text(source))
+                if isinstance(message["content"], str)
+                and (IMAGE_MARK in message["content"] or (message["role"] != "tool" and self._drops_text(source)))
                 else message
                 for message in shown
             ]

@@ -4,7 +4,7 @@ import contextlib
 import json
 import logging
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from types import MappingProxyType
 from typing import Any
@@ -13,6 +13,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.literal import control_tokens
 from raylm.data.templates.presets import PRESETS, Preset, read_template
+from raylm.data.templates.reasoning import Markers
 from raylm.errors import ModelError
 
 logger = logging.getLogger(__name__)
@@ -62,6 +63,22 @@ def chat_template(
             "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
         )
     return ChatTemplate(tokenizer, f"the template {setting}", preset.jinja(), options)
+
+
+def reasoning_markers(
+    settings: Iterable[str], tokenizer: Any, name: str, options: Mapping[str, Any] = MappingProxyType({})
+) -> tuple[Markers, ...]:
+    """Returns the markers of thinking in the templates of `data.template` settings, and in the tokenizer's own one,
+    because a model keeps its markers with other prompts. Arguments and errors: see `chat_template`."""
+    presets = [setting for setting in dict.fromkeys(settings) if setting != AUTO]
+    markers: list[Markers] = []
+    for setting in presets:
+        markers += ChatTemplate(tokenizer, f"the template {setting}", read_template(setting).jinja()).reasoning_markers
+    if tokenizer.chat_template:
+        # A preset may replace a template that is not valid Jinja, or named templates without a default.
+        with contextlib.suppress(ModelError, ValueError):
+            markers += chat_template(AUTO, tokenizer, name, options).reasoning_markers
+    return tuple(dict.fromkeys(markers))
 
 
 def end_tokens(tokenizer: Any, name: str) -> list[str]:

@@ -1,0 +1,222 @@
+"""Splits a completion into the model's thinking and its answer.
+
+The markers come from the model's chat template (reasoning_probe.py). The usual markers of this file apply in addition,
+because some templates do not show thinking, and the template of a server or of a file of answers is unknown. vLLM's
+reasoning parsers are no alternative: each is for one family, and the user has to name it.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import astuple, dataclass
+from typing import Any
+
+from raylm.data.templates.literal import control_tokens
+
+
+@dataclass(frozen=True, slots=True)
+class Markers:
+    """The text that a model writes around its thinking and its answer, without white space at the ends.
+
+    opening, closing: before and after the thinking. separator: all text between thinking and answer, if it is more than
+    `closing`, such as the header of the answer's channel. answer_start: before an answer without thinking. answer_end:
+    after an answer, before the token that ends the turn.
+    """
+
+    opening: str
+    closing: str
+    separator: str = ""
+    answer_start: str = ""
+    answer_end: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Completion:
+    """A completion and its parts.
+
+    text: the full completion with its markers, including an opening marker that ends the prompt. reasoning: the
+    thinking without markers; None if there is none. answer: the text after the thinking; empty if the thinking never
+    ends.
+    """
+
+    text: str
+    reasoning: str | None
+    answer: str
+
+
+_THINK_TAG = re.compile(r"</?([\w:|]*think[\w:]*)>")
+"""Tags such as <think>, <seed:think> and <think:opensource>. Group 1 is the name."""
+_USUAL_MARKERS = (
+    Markers("[THINK]", "[/THINK]"),  # Mistral
+    Markers("◁think▷", "◁/think▷"),  # Kimi VL
+    Markers("<|channel>thought", "<channel|>"),  # Gemma 4
+    Markers("Here are my reasoning steps:", "[BEGIN FINAL RESPONSE]", answer_end="[END FINAL RESPONSE]"),  # Apriel
+    *(  # Command
+        Markers(
+            "<|START_THINKING|>", "<|END_THINKING|>", answer_start=f"<|START_{name}|>", answer_end=f"<|END_{name}|>"
+        )
+        for name in ("TEXT", "RESPONSE")
+    ),
+    Markers(  # gpt-oss
+        "<|channel|>analysis<|message|>",
+        "<|end|>",
+        separator="<|end|><|start|>assistant<|channel|>final<|message|>",
+        answer_start="<|channel|>final<|message|>",
+    ),
+    Markers(  # Kimi K3
+        "<|open|>think<|sep|>",
+        "<|close|>think<|sep|>",
+        answer_start="<|open|>response<|sep|>",
+        answer_end="<|close|>response<|sep|><|close|>message<|sep|>",
+    ),
+)
+_PROMPT_END_TOKENS = 64
+"""Number of tokens at the end of a prompt that are searched for an opening marker."""
+
+
+def split_reasoning(text: str, markers: Sequence[Markers] = ()) -> Completion:
+    """Returns the thinking and the answer of a completion. A text without markers is the answer, unchanged.
+
+    markers: those of the model's templates (`table.reasoning_markers`), if they are known. The answer follows the last
+    end of thinking, also if the opening marker is missing. An opening marker within a line does not start thinking.
+    """
+    used = _select_markers(text, markers)
+    if used is None:
+        return Completion(text, None, text)
+    thinking, separator, answer = text.rpartition(used.separator or used.closing)
+    if opening := _find_opening(answer, used):  # the thinking never ends, or something other than an answer follows
+        last_part, _, after = answer[opening.end() :].partition(used.closing)
+        thinking += separator + answer[: opening.end()] + last_part
+        answer = after
+    answer = answer.lstrip().removeprefix(used.answer_start).lstrip()
+    if used.answer_end and used.answer_end in answer:
+        answer = answer.rpartition(used.answer_end)[0].rstrip()
+    if not (separator or opening):
+        return Completion(answer, None, answer)
+    return Completion(text, thinking.strip().removeprefix(used.opening).strip(), answer)
+
+
+def completion_of_server(content: str, reasoning: str | None) -> Completion:
+    """Returns the completion in a response of a server, whose prompt and template are unknown.
+
+    reasoning: the thinking, if the server has separated it. It is enclosed in <think> tags. Thinking in `content`
+    without an opening marker gets one, because the prompt has probably ended with it.
+    """
+    if reasoning:
+        return Completion(f"<think>\n{reasoning.strip()}\n</think>\n\n{content.lstrip()}", reasoning, content.lstrip())
+    completion = split_reasoning(content)
+    used = _select_markers(content, ())
+    if used and completion.reasoning is not None and used.opening not in content:
+        return split_reasoning(f"{used.opening}\n{content}")
+    return completion
+
+
+def close_reasoning(prompt: str, markers: Sequence[Markers] = ()) -> str:
+    """Returns a prompt after which the answer follows at once: thinking that the prompt opens is closed."""
+    opened = _opened_markers(prompt, markers)
+    if opened is None:
+        return prompt
+    separator = opened.separator or opened.closing + opened.answer_start
+    return f"{prompt}\n{separator}\n\n" if prompt.endswith("\n") else prompt + separator
+
+
+def answer_fields(text: str, completion: Completion) -> dict[str, str]:
+    """Returns the keys of a completion in a file of answers (docs/generate.md). text: as the engine has returned it."""
+    variants = {"full_answer": completion.text, "final_answer": completion.answer}
+    return {"answer": text} | {key: variant for key, variant in variants.items() if variant != text}
+
+
+def final_answer_of(line: Mapping[str, Any]) -> str | None:
+    """Returns the answer without thinking from the keys of `answer_fields`. None if the line has no answer."""
+    if "final_answer" in line:
+        return str(line["final_answer"])
+    answer = line.get("answer")
+    return split_reasoning(answer).answer if isinstance(answer, str) else answer
+
+
+class CompletionReader:
+    """Reads completions from their tokens.
+
+    The text of an engine is not enough: it lacks markers that are control tokens, and a marker that ends the prompt.
+    """
+
+    def __init__(self, tokenizer: Any, markers: Sequence[Markers] = ()) -> None:
+        """tokenizer: a transformers fast tokenizer. markers: see `split_reasoning`."""
+        self._tokenizer = tokenizer
+        self._markers = markers
+        self._control = {tokenizer.convert_tokens_to_ids(token): token for token in control_tokens(tokenizer)}
+
+    def read_output(self, prompt_ids: Sequence[int], output: Any) -> Completion:
+        """Returns the completion in an output of an engine. output: vLLM's CompletionOutput, finished."""
+        stop = output.stop_reason if isinstance(output.stop_reason, str) else ""
+        return self.read(prompt_ids, output.token_ids, output.text, stop=stop)
+
+    def show(self, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> str:
+        """Returns a completion for a report: its answer, or its thinking with the markers if it has no answer."""
+        completion = self.read(prompt_ids, token_ids, self._tokenizer.decode(token_ids, skip_special_tokens=True))
+        return (completion.answer or completion.text).strip()
+
+    def read(self, prompt_ids: Sequence[int], token_ids: Sequence[int], text: str, *, stop: str = "") -> Completion:
+        """Returns the completion of a prompt.
+
+        text: the decoded `token_ids`, with or without control tokens. stop: the stop string at which `text` was cut.
+        """
+        prompt_end = self._decode(prompt_ids[-_PROMPT_END_TOKENS:])
+        opened = _opened_markers(prompt_end, self._markers)
+        opening = prompt_end[prompt_end.rindex(opened.opening) :] if opened else ""
+        ids = list(token_ids)
+        if ids and ids[-1] in self._control:  # the end of the turn
+            ids.pop()
+        control = {self._control[token] for token in ids if token in self._control}
+        if control and (used := _select_markers(opening + self._decode(ids), self._markers)):
+            needed = {token for token in control if token in " ".join(astuple(used))}
+            if not all(token in text for token in needed):
+                kept = [token for token in ids if token not in self._control or self._control[token] in needed]
+                text = self._decode(kept)
+                if stop and stop in text:
+                    text = text.rpartition(stop)[0]
+        return split_reasoning(opening + text, self._markers)
+
+    def _decode(self, ids: Sequence[int]) -> str:
+        return str(self._tokenizer.decode(list(ids), skip_special_tokens=False, clean_up_tokenization_spaces=False))
+
+
+def _candidates(text: str, markers: Sequence[Markers]) -> Iterator[Markers]:
+    yield from markers
+    yield from _USUAL_MARKERS
+    for name in dict.fromkeys(_THINK_TAG.findall(text)):
+        yield Markers(f"<{name}>", f"</{name}>")
+
+
+def _opened_markers(prompt: str, markers: Sequence[Markers]) -> Markers | None:
+    """Returns the markers of the thinking that a prompt opens at its end."""
+    end = prompt.rstrip()
+    candidates = _candidates(end.rpartition("\n")[2], markers)
+    return next((option for option in candidates if option.opening and end.endswith(option.opening)), None)
+
+
+def _select_markers(text: str, markers: Sequence[Markers]) -> Markers | None:
+    """Returns the markers that a completion uses. Those with which it begins come first, because thinking and answer
+    can quote others."""
+    start = text.lstrip()
+    candidates = list(_candidates(text, markers))
+    matching = [option for option in candidates if option.opening and start.startswith(option.opening)]
+    matching = matching or [option for option in candidates if _has_markers(text, option)]
+    if not matching:
+        return None
+    if matching[0] in markers:
+        return matching[0]
+    variants = [option for option in matching if option.opening == matching[0].opening]
+    return next((option for option in variants if option.answer_start in text), matching[0])
+
+
+def _has_markers(text: str, markers: Markers) -> bool:
+    if markers.answer_start and text.lstrip().startswith(markers.answer_start):
+        return True
+    return (markers.separator or markers.closing) in text or _find_opening(text, markers) is not None
+
+
+def _find_opening(text: str, markers: Markers) -> re.Match[str] | None:
+    """Returns the first opening marker at the start of a line."""
+    if not markers.opening or markers.opening not in text:
+        return None
+    return re.search(rf"^[ \t]*{re.escape(markers.opening)}", text, re.MULTILINE)

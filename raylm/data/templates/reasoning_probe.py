@@ -1,0 +1,126 @@
+"""Finds the markers of thinking in a chat template, by rendering an answer with and without thinking.
+
+Comments name the templates that need a branch.
+"""
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from raylm.data.schema import RowProblem
+from raylm.data.templates.answers import TOOL, prefix_length
+from raylm.data.templates.jinja import Renderer
+from raylm.data.templates.reasoning import Markers
+
+_QUESTION = "Vx0q5xV"
+_THINKING = "Vx1r5xV"
+_ANSWER = "Vx1c5xV"
+_UNKNOWN_VALUE = "Vx1u5xV"
+"""Value of a key that no template knows. It is rendered only if a template prints a list of parts as it is."""
+_TAG = r"<[^<>\s]+>|\[/?[A-Z_ ]+\]"
+_ENABLE_THINKING = {"enable_thinking": True, "thinking": True}
+_CALL = {"type": "function", "id": "abcde1234", "function": {"name": "f", "arguments": {"x": "y"}}}
+_PARTS = [{"type": "thinking", "thinking": _THINKING, "other": _UNKNOWN_VALUE}, {"type": "text", "text": _ANSWER}]
+_THINKING_ANSWERS: tuple[dict[str, Any], ...] = (
+    {"role": "assistant", "content": _ANSWER, "reasoning": _THINKING},
+    {"role": "assistant", "content": _PARTS},  # Ministral
+    {"role": "assistant", "content": "", "reasoning": _THINKING, "tool_calls": [_CALL]},  # Gemma 4, Kimi K2
+)
+
+
+def find_markers(
+    render: Renderer, options: Mapping[str, Any], control_tokens: Sequence[str], end_token: str
+) -> Markers | None:
+    """Returns the markers of a template, or None if it shows no thinking.
+
+    options: variables of the template. Thinking is also enabled for the search, because rows can enable it.
+    control_tokens: of the tokenizer. end_token: the control token that ends an answer.
+    """
+    tags = re.compile("|".join([*map(re.escape, control_tokens), _TAG]))
+    probes = [_Probe(render, variables, tags, end_token) for variables in (options, {**options, **_ENABLE_THINKING})]
+    for answer in _THINKING_ANSWERS:
+        for probe in probes:
+            with contextlib.suppress(RowProblem):
+                if markers := probe.read_answer(answer):
+                    return markers
+    for probe in probes:
+        with contextlib.suppress(RowProblem):
+            if markers := probe.read_prompt():
+                return markers
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class _Probe:
+    """Renders answers to one question. Its methods raise RowProblem if the template rejects them."""
+
+    render: Renderer
+    options: Mapping[str, Any]
+    tags: re.Pattern[str]
+    end_token: str
+
+    def read_answer(self, answer: Mapping[str, Any]) -> Markers | None:
+        """Returns the markers around the thinking of an answer, or None if the template does not mark it."""
+        tools = [TOOL] if "tool_calls" in answer else None
+        rendered = self._after_question([answer], tools)
+        before, shown, after_thinking = rendered.partition(_THINKING)
+        between, has_answer, after = after_thinking.partition(_ANSWER)
+        if not shown or _UNKNOWN_VALUE in rendered or not between.strip() or not (has_answer or tools):
+            return None
+        prompt = self._after_question([], tools)
+        before_plain = self._before_plain_answer(tools)
+        header_end = self._common_length([before, prompt, before_plain])
+        if before[header_end:].strip():
+            opening = before[header_end:].strip()
+        elif before.strip() == before_plain.strip():  # only the prompt opens the thinking: Apriel
+            opening = prompt[header_end:].strip()
+        else:  # each answer has thinking, which may be empty: Qwen 3.5, Hunyuan 3
+            opening = self._last_marker(before, between)
+        first_tag = self.tags.search(between)
+        closing = between[: first_tag.end()].strip() if first_tag else between.strip()
+        if tools:
+            return Markers(opening, closing) if first_tag else None
+        if closing in opening:  # the same tag ends all parts: Kimi K3
+            closing = between.strip()
+        answer_start = before_plain[header_end:].strip()
+        return Markers(
+            opening,
+            closing,
+            separator=between.strip(),
+            answer_start="" if closing in answer_start else answer_start,
+            answer_end=after.partition(self.end_token)[0].strip() if self.end_token else "",
+        )
+
+    def read_prompt(self) -> Markers | None:
+        """Returns the markers of a template that drops thinking, but opens a tag for it in the prompt: DeepSeek R1."""
+        tag = re.search(r"<(\w[\w:|]*)>\s*\Z", self._after_question([], None))
+        if tag is None:
+            return None
+        markers = Markers(f"<{tag[1]}>", f"</{tag[1]}>")
+        before_plain = self._before_plain_answer(None)
+        is_header = markers.opening in before_plain and markers.closing not in before_plain
+        return None if is_header else markers
+
+    def _after_question(self, answers: Sequence[Any], tools: Any) -> str:
+        """Returns the rendering after the text of the question. Without answers, it is the end of the prompt."""
+        messages: list[Any] = [{"role": "user", "content": _QUESTION}, *answers]
+        return self.render(messages, tools, self.options, answer_follows=not answers).rpartition(_QUESTION)[2]
+
+    def _before_plain_answer(self, tools: Any) -> str:
+        return self._after_question([{"role": "assistant", "content": _ANSWER}], tools).partition(_ANSWER)[0]
+
+    def _common_length(self, texts: list[str]) -> int:
+        """Returns the length of the common prefix of texts, without a tag that it contains only partly."""
+        length = min(prefix_length(texts[0], text) for text in texts[1:])
+        starts = [tag.start() for text in texts for tag in self.tags.finditer(text) if tag.start() < length < tag.end()]
+        return min(starts, default=length)
+
+    def _last_marker(self, before: str, between: str) -> str:
+        """Returns the shortest end of the text before the thinking that starts with a tag and occurs only there."""
+        for tag in reversed(list(self.tags.finditer(before))):
+            marker = before[tag.start() :].strip()
+            if marker not in before[: tag.start()] + between:
+                return marker
+        return before.strip().rpartition("\n")[2]
