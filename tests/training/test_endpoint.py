@@ -10,6 +10,7 @@ from vllm.logprobs import Logprob
 from vllm.outputs import CompletionOutput, WeightVersionSpan
 from vllm.sampling_params import RequestOutputKind, SamplingParams
 
+from raylm.data.templates.reasoning import CompletionReader
 from raylm.training.rollouts.endpoint import Conversation, Tokens
 
 PARTIAL = SamplingParams(output_kind=RequestOutputKind.DELTA)
@@ -39,7 +40,10 @@ class Engine:
 @pytest.fixture
 def ask(tokenizer: Any) -> Any:
     """A conversation, and a function that asks for the answer to messages. It returns the prompt of the engine."""
-    engine, conversation = Engine(tokenizer), Conversation(tokenizer, lambda params, number: params)
+    engine, conversation = (
+        Engine(tokenizer),
+        Conversation(tokenizer, lambda params, number: params, CompletionReader(tokenizer)),
+    )
 
     def call(texts: list[str], answer: str, params: SamplingParams = SamplingParams()) -> str:  # noqa: B008
         roles = ("user", "assistant") * len(texts)
@@ -91,6 +95,28 @@ def test_each_sampled_token_is_in_one_sequence(tokenizer: Any, ask: Any) -> None
         ask.call(["who are you?", "a model", question], answer)
     found = [sampled(tokenizer, one) for one in ask.conversation.sequences]
     assert found == ["a model<|im_end|>yes<|im_end|>", "this<|im_end|>"]
+
+
+def test_turns_are_full_completions_although_the_program_sends_only_answers_back(ask: Any) -> None:
+    ask.call(["who?"], "<think>a</think> yes")
+    ask.call(["who?", "yes", "really?"], "<think>b</think> yes")
+    ask.call(["who?", "yes", "really?", "yes", "why?"], "<think>c")
+    expected = ["<think>a</think> yes", "really?", "<think>b</think> yes", "why?", "<think>c"]
+    assert [turn["content"] for turn in ask.conversation.turns] == expected
+    assert ask.conversation.completion_of("<think>b</think> yes").answer == "yes"
+
+
+def test_a_turn_with_a_tool_call_has_its_thinking_and_the_call_once(ask: Any) -> None:
+    ask.call(["who?"], "<think>a</think>\n<tool_call>f</tool_call>")
+    ask.call(["who?", "", "result"], "yes")
+    assert [turn["content"] for turn in ask.conversation.turns] == ["<think>a</think>\n", "result", "yes"]
+
+
+def test_a_refused_request_adds_no_turn(ask: Any) -> None:
+    ask.call(["who?"], "<think>a</think>yes")
+    with pytest.raises(VLLMValidationError):
+        ask.call(["who?", "yes", "really?"], "no", SamplingParams(n=2))
+    assert ask.conversation.turns == [{"role": "assistant", "content": "<think>a</think>yes"}]
 
 
 def test_requests_that_change_the_distribution_are_refused(ask: Any) -> None:

@@ -19,6 +19,7 @@ from raylm.config.sections import ModelSection
 from raylm.data.online_prompts import PromptReader
 from raylm.data.sources import SourceFile
 from raylm.data.store import TokenizerSource
+from raylm.data.templates.reasoning import Markers
 from raylm.data.tokenize import RAW_SCHEMA
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
@@ -89,6 +90,15 @@ def test_functions_get_lists_and_the_columns_of_the_row(functions: Path) -> None
     assert chat.score(row([{"role": "user", "content": "hi"}], other=1), ["four", ""])[0] == [4.0, 0.0]
 
 
+def test_functions_get_completions_with_thinking_and_final_answers_without(tmp_path: Path) -> None:
+    body = "[100 * len(text) + len(answer) for text, answer in zip(completions, final_answers)]"
+    (tmp_path / "lengths.py").write_text(f"def both(completions, final_answers):\n    return {body}\n")
+    path = f"{tmp_path}/lengths.py:both"
+    check_arguments(RolloutSection(rewards=path), row("a"))
+    scorer = FunctionScorer(path, [Markers("((", "))")])
+    assert scorer.score(row("a"), ["((x)) yes", "((x", "no"])[0] == [903, 300, 202]
+
+
 def test_answers_without_a_reward_have_a_reason(functions: Path) -> None:
     scorer = FunctionScorer(f"{functions}:faulty")
     found = [scorer.score(row("a"), [name, "b"]) for name in ("raise", "short", "fine")]
@@ -157,3 +167,4 @@ def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir
     scores = [model.score(row, ["A model."])[0] for row in rows]
     assert scores[0] == pytest.approx(scores[1], rel=1e-5)
     assert len({round(score, 4) for (score,) in scores[1:]}) == 4
+    assert model.score(rows[2], ["<think>Who am I?</think>A model."])[0] == scores[2], "it does not read thinking"

@@ -28,7 +28,6 @@ from raylm.training.rollouts.engine import (
     Request,
     RolloutEngine,
     Weights,
-    opened_tag,
     start_engines,
 )
 from raylm.training.rollouts.programs import Outcome
@@ -146,11 +145,6 @@ def make_rounds(config: TrainConfig) -> tuple[RoundMaker, Any]:
     engine = Engine()
     plan = plan_order(config, table.lengths, None)  # type: ignore[arg-type]
     return RoundMaker(config, RunDir(Path(config.run.dir)).rounds, table, plan, [engine]), engine
-
-
-def test_answers_begin_with_the_tag_that_the_prompt_has_opened(tokenizer: Any) -> None:
-    assert opened_tag(tokenizer, tokenizer("Question: 2 + 2? Answer: <think>\n")["input_ids"]) == "<think>\n"
-    assert opened_tag(tokenizer, tokenizer("<think>a</think> Answer:")["input_ids"]) == ""
 
 
 def test_a_round_has_the_answers_and_their_rewards(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:

@@ -12,12 +12,13 @@ from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 from raylm.config.data import DataSection
+from raylm.data.templates.reasoning import Completion, CompletionReader
 from raylm.data.templates.table import chat_template
 from raylm.engines.tool_parsers import parser_of_template
+from raylm.training.rollouts.reasoning_parser import register_parser
 
 _MODEL = "policy"
 
@@ -64,13 +65,17 @@ class Conversation:
     on exactly the prompts that it gets from a server.
     """
 
-    def __init__(self, tokenizer: Any, sampling: Callable[[Any, int], Any]) -> None:
+    def __init__(self, tokenizer: Any, sampling: Callable[[Any, int], Any], reader: CompletionReader) -> None:
         """sampling: returns the SamplingParams for those of a request, and its number in the conversation."""
         self._tokenizer, self._sampling = tokenizer, sampling
+        self._reader = reader
+        self._completions: list[tuple[str, Completion]] = []
+        """The engine's text and the completion of each call."""
         self._calls: list[_Call] = []
         self._continued: set[int] = set()
         self._num_calls, self._num_given = 0, 0
         self._messages: list[dict[str, Any]] = []
+        self._answered_messages: list[dict[str, Any]] = []
         self.text, self.is_truncated = "", False
 
     @property
@@ -80,8 +85,11 @@ class Conversation:
 
     @property
     def messages(self) -> list[dict[str, Any]]:
-        """All messages."""
-        return [*self._messages, {"role": "assistant", "content": self.text}]
+        """All messages. Those of the model are full completions, although the program got their thinking apart."""
+        messages = self._answered_messages or self._messages  # a refused request repeats the last answer
+        earlier = [completion for _, completion in self._completions[:-1]]
+        turns = _restore_reasoning(messages[self._num_given :], earlier)
+        return [*messages[: self._num_given], *turns, {"role": "assistant", "content": self.text}]
 
     @property
     def turns(self) -> list[dict[str, Any]]:
@@ -93,6 +101,10 @@ class Conversation:
         messages = content.get("messages") or content.get("input")
         self._messages = messages if isinstance(messages, list) else []
         self._num_given = self._num_given or len(self._messages)
+
+    def completion_of(self, text: str) -> Completion:
+        """Returns the completion of the latest call for which the engine has returned this text."""
+        return dict(self._completions).get(text) or Completion(text, None, text)
 
     async def ask(self, generate: Callable[..., Any], prompt: Any, params: Any, *args: Any, **options: Any) -> Any:
         """Does the same as `generate`, with the recorded tokens and the sampling parameters of the training."""
@@ -107,20 +119,16 @@ class Conversation:
         number, self._num_calls = self._num_calls, self._num_calls + 1
         before, tokens = self._begin(prompt["prompt_token_ids"])
         prompt_ids = tokens.prompt_ids + tokens.token_ids
-        parts = []
-        async for output in generate(
-            {**prompt, "prompt_token_ids": prompt_ids}, self._sampling(params, number), *args, **options
-        ):
+        sampling = self._sampling(params, number).clone()
+        sampling.output_kind = RequestOutputKind.FINAL_ONLY  # also for a stream: only a full completion can be split
+        async for output in generate({**prompt, "prompt_token_ids": prompt_ids}, sampling, *args, **options):
             (answer,) = output.outputs
-            parts.append(answer)
             if answer.finish_reason:
-                if params.output_kind == RequestOutputKind.DELTA:  # a streamed response
-                    joined = [
-                        [one for part in parts for one in getattr(part, name)] for name in ("token_ids", "logprobs")
-                    ]
-                    answer = replace(answer, token_ids=joined[0], logprobs=joined[1])
+                completion = self._reader.read_output(prompt_ids, answer)
+                self._completions.append((answer.text, completion))
+                self._answered_messages = self._messages
                 self._end(before, tokens.answered(answer))
-                self.text = self._tokenizer.decode(answer.token_ids, skip_special_tokens=True)
+                self.text = completion.text
                 self.is_truncated = answer.finish_reason == "length"
             yield output
 
@@ -148,7 +156,40 @@ class Conversation:
         return text
 
 
+def _restore_reasoning(messages: list[dict[str, Any]], completions: list[Completion]) -> list[dict[str, Any]]:
+    """Returns the messages, with the thinking in the content of those that repeat a completion.
+
+    Messages are matched from the end, because a program can drop or change earlier ones.
+    """
+    restored = list(messages)
+    remaining = list(completions)
+    for index, message in reversed(list(enumerate(messages))):
+        if message.get("role") != "assistant":
+            continue
+        content = message.get("content") or ""
+        if isinstance(content, list):
+            content = "".join(part.get("text", "") for part in content)
+        # The content lacks the end of the answer if that is a tool call.
+        matches = [place for place, known in enumerate(remaining) if known.answer.strip().startswith(content.strip())]
+        if not matches:
+            continue
+        completion = remaining[matches[-1]]
+        del remaining[matches[-1] :]
+        if completion.reasoning is not None:
+            is_whole = content.strip() == completion.answer.strip()
+            text = completion.text if is_whole else completion.text.rpartition(completion.answer)[0] + content
+            others = {key: value for key, value in message.items() if key not in ("reasoning", "reasoning_content")}
+            restored[index] = {**others, "content": text}
+    return restored
+
+
 _CURRENT: ContextVar[Conversation | None] = ContextVar("raylm_conversation", default=None)
+
+
+def _completion_of(text: str) -> Completion:
+    conversation = _CURRENT.get()
+    assert conversation is not None, "each request belongs to a conversation"
+    return conversation.completion_of(text)
 
 
 def record_calls(engine: Any) -> None:
@@ -229,6 +270,9 @@ async def start_endpoint(engine: Any, tokenizer: Any, data: DataSection) -> Endp
     settings.served_model_name = [_MODEL]
     settings.chat_template, settings.tool_call_parser = template_and_parser(tokenizer, data)
     settings.enable_auto_tool_choice = settings.tool_call_parser is not None
+    # vLLM sets its own parser for gpt-oss, and accepts no other one.
+    engine_parser = engine.vllm_config.structured_outputs_config.reasoning_parser
+    settings.structured_outputs_config.reasoning_parser = engine_parser or register_parser(_completion_of)
     tasks = await engine.get_supported_tasks()
     app = build_app(settings, tasks, engine.model_config)
     await init_app_state(engine, app.state, settings, tasks)

@@ -3,9 +3,9 @@
 import asyncio
 import logging
 import os
-import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -13,7 +13,8 @@ from uuid import uuid4
 from raylm.config.engine import gpus_of_engine
 from raylm.config.objective import ObjectiveSection
 from raylm.config.tree import TrainConfig
-from raylm.data.online_prompts import end_token_ids
+from raylm.data.online_prompts import end_token_ids, markers_of_prompts
+from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.tokenizer import load_tokenizer
 from raylm.engines.offline import engine_environment, load_engine, row_seed
 from raylm.models.folder import as_folder
@@ -29,8 +30,6 @@ _MAX_CONCURRENCY = 100_000
 _GPU_MEMORY = 0.9
 _CPU_BLOCK_SIZE = 32
 """Tokens per block of the prefix cache. vLLM's default on CPUs is 128, so shorter prompts would not be shared."""
-_OPENED, _TAG_TOKENS = re.compile(r"<[\w:]*think[\w:]*>\s*$"), 32
-"""The end of a prompt that opens the thinking of the model, and a number of tokens that contains it."""
 
 
 class Prompt(NamedTuple):
@@ -235,6 +234,11 @@ class RolloutEngine:
                 os._exit(1)
             raise
 
+    @cached_property
+    def _reader(self) -> CompletionReader:
+        markers = markers_of_prompts(self._tokenizer, self._config.model.path, self._config.data)
+        return CompletionReader(self._tokenizer, markers)
+
     async def _sample(self, request: Request) -> list[Answer]:
         from vllm.sampling_params import RequestOutputKind, SamplingParams
 
@@ -242,17 +246,19 @@ class RolloutEngine:
         given = SamplingParams(**limits, output_kind=RequestOutputKind.FINAL_ONLY)
         prompt, ids = {"prompt_token_ids": list(request.prompt.ids)}, request.prompt.ids
         outputs = [one async for one in self._engine.generate(prompt, self._sampling(given, request.key), uuid4().hex)]
-        opened = opened_tag(self._tokenizer, ids)
         answers = []
         for one in sorted(outputs[-1].outputs, key=lambda one: one.index):
-            answers.append(Answer([Tokens(ids).answered(one)], opened + one.text, one.finish_reason == "length"))
+            text = self._reader.read_output(ids, one).text
+            answers.append(Answer([Tokens(ids).answered(one)], text, one.finish_reason == "length"))
         return answers
 
     async def _converse(self, request: Request, programs: Programs) -> list[Answer]:
         async with self._lock:
             self._endpoint = self._endpoint or await start_endpoint(self._engine, self._tokenizer, self._config.data)
         key, sampling = request.key, self._sampling
-        conversation = Conversation(self._tokenizer, lambda given, call: sampling(given, key and f"{key}:{call}"))
+        conversation = Conversation(
+            self._tokenizer, lambda given, call: sampling(given, key and f"{key}:{call}"), self._reader
+        )
         with self._endpoint.serving(conversation) as address:
             outcome = await programs.run(request.prompt.row, address)
         if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no answer was awaited
@@ -277,11 +283,6 @@ class RolloutEngine:
             stop_token_ids=self._stop_token_ids or None,
             logprobs=0,
         )
-
-
-def opened_tag(tokenizer: Any, prompt_ids: Sequence[int]) -> str:
-    """Returns the tag with which a prompt opens the thinking of the model, or an empty text."""
-    return "".join(_OPENED.findall(tokenizer.decode(prompt_ids[-_TAG_TOKENS:])))
 
 
 def describe_message(message: Mapping[str, Any]) -> str:

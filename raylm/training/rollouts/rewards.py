@@ -30,6 +30,7 @@ from raylm.data.formats import ParsedRow
 from raylm.data.schema import RowProblem
 from raylm.data.sources import SourceFile
 from raylm.data.store import TokenizerSource, row_tokenizer
+from raylm.data.templates.reasoning import Markers, split_reasoning
 from raylm.errors import ConfigError, ModelError
 from raylm.models.folder import as_folder, exported_model, has_score_head
 from raylm.training.rollouts.environments import load_environment
@@ -82,19 +83,20 @@ def check_arguments(section: RolloutSection, row: str) -> None:
         parameters = inspect.signature(load_function(source.path)).parameters.values()
         names = [one.name for one in parameters if one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL)]
         needed = [one.name for one in parameters if one.name in names and one.default is one.empty]
-        missing = [name for name in needed if name not in ("prompts", "completions", *columns)]
+        missing = [name for name in needed if name not in ("prompts", "completions", "final_answers", *columns)]
         if missing:
             raise ConfigError(
                 "rollout.rewards",
                 f"{source.path} has the argument {missing[0]}, but the dataset has no such column.",
-                f"Available: prompts, completions, {', '.join(columns)}.",
+                f"Available: prompts, final_answers, completions, {', '.join(columns)}.",
             )
 
 
 class FunctionScorer:
     """Rates answers with one function. Runs in a Ray actor."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, markers: Sequence[Markers] = ()) -> None:
+        self._markers = markers
         self._function, self._loop = load_function(path), asyncio.Runner()
         parameters = inspect.signature(self._function).parameters.values()
         self._names = None if any(one.kind == one.VAR_KEYWORD for one in parameters) else {p.name for p in parameters}
@@ -119,6 +121,9 @@ class FunctionScorer:
         completions = _as_turns(answers) if isinstance(prompt, list) else list(answers)
         arguments = {key: [value] * count for key, value in loaded["columns"].items()}
         arguments |= {"prompts": [prompt] * count, "completions": completions}
+        if self._names is None or "final_answers" in self._names:
+            last_turns = [_without_reasoning(turns, self._markers)[-1] for turns in _as_turns(answers)]
+            arguments.setdefault("final_answers", [turn["content"] for turn in last_turns])
         if self._names is not None:
             arguments = {key: value for key, value in arguments.items() if key in self._names}
         values = self._function(**arguments)
@@ -130,10 +135,19 @@ def _as_turns(answers: Answers) -> list[Any]:
     return [[{"role": "assistant", "content": one}] if isinstance(one, str) else one for one in answers]
 
 
+def _without_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[Markers]) -> list[dict[str, Any]]:
+    """Returns the messages without the thinking in those of the model."""
+    messages = [dict(turn) for turn in turns]
+    for message in messages:
+        if message.get("role") == "assistant" and isinstance(message.get("content"), str):
+            message["content"] = split_reasoning(message["content"], markers).answer
+    return messages
+
+
 class ModelScorer:
     """Rates answers with a reward model. Runs in a Ray actor."""
 
-    def __init__(self, path: str, *, use_gpu: bool) -> None:
+    def __init__(self, path: str, markers: Sequence[Markers] = (), *, use_gpu: bool) -> None:
         import torch
 
         from raylm.training.reward_model import RewardModel
@@ -145,6 +159,7 @@ class ModelScorer:
             [SourceFile(path)], DataSection(train=(SourceSection(path=path),)), source, tokenizer, text_only=True
         )
         self._encoder = Encoder(tokenizer)
+        self._markers = markers
         self._model = RewardModel(folder, path, torch.device("cuda" if use_gpu else "cpu"))
 
     def score(self, row: str, answers: Answers) -> tuple[list[float], str]:
@@ -155,7 +170,7 @@ class ModelScorer:
         asked = loaded.get("asked", {"messages": messages})
         encoded: list[Tokens | RowProblem] = []
         for turns in _as_turns(answers):
-            conversation = {**asked, "messages": [*asked["messages"], *turns]}
+            conversation = {**asked, "messages": [*asked["messages"], *_without_reasoning(turns, self._markers)]}
             rendering = self._rows.render(ParsedRow("conversation", conversation), 0)
             encoded += self._encoder.encode(rendering.sequences[-1:])
         scores = iter(self._model.scores([one for one in encoded if isinstance(one, Tokens)]))
@@ -166,7 +181,8 @@ class ModelScorer:
 class Scorers:
     """The processes of a reward source."""
 
-    def __init__(self, source: RewardSection, timeout_s: float) -> None:
+    def __init__(self, source: RewardSection, timeout_s: float, markers: Sequence[Markers]) -> None:
+        self._markers = markers
         self._source, self._timeout_s = source, timeout_s
         self._free, self.actors = SimpleQueue[Any](), list[Any]()
         self._start()
@@ -176,9 +192,11 @@ class Scorers:
 
         path, num_gpus = self._source.path, self._source.num_gpus
         if is_function(path):
-            actor = ray.remote(num_cpus=0)(FunctionScorer).remote(path)
+            actor = ray.remote(num_cpus=0)(FunctionScorer).remote(path, self._markers)
         else:
-            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(path, use_gpu=num_gpus > 0)
+            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(
+                path, self._markers, use_gpu=num_gpus > 0
+            )
         self.actors.append(actor)
         self._free.put(actor)
         self._loaded = actor.__ray_ready__.remote()
@@ -218,9 +236,10 @@ class Scorers:
 class Rewards:
     """The weighted sum of all reward sources."""
 
-    def __init__(self, section: RolloutSection) -> None:
+    def __init__(self, section: RolloutSection, markers: Sequence[Markers] = ()) -> None:
+        """markers: of the thinking of the model that has answered (data/templates/reasoning.py)."""
         self._section = section
-        self._scorers = [Scorers(source, section.reward_timeout_s) for source in section.rewards]
+        self._scorers = [Scorers(source, section.reward_timeout_s, markers) for source in section.rewards]
         self._unscored: deque[float] = deque(maxlen=_ROUNDS)
 
     def score(

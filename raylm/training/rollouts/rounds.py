@@ -29,10 +29,13 @@ import torch
 from pyarrow import feather
 
 from raylm.config.tree import TrainConfig
+from raylm.data.online_prompts import markers_of_prompts
 from raylm.data.plan import RunPlan
 from raylm.data.table import TokenTable
+from raylm.data.tokenizer import load_tokenizer
 from raylm.errors import CheckpointError
 from raylm.files import write_whole
+from raylm.models.folder import as_folder
 from raylm.training.rollouts.advantages import has_signal, penalize_length
 from raylm.training.rollouts.endpoint import Tokens
 from raylm.training.rollouts.engine import Answer, Engines, Prompt, Request, Weights
@@ -97,7 +100,10 @@ class RoundMaker:
         self._folder, self._prompts, self._plan = folder, prompts, plan
         self._has_engines, self._evaluation = bool(engines), evaluation
         if engines:
-            self._engines, self._rewards = Engines(engines), Rewards(config.rollout)
+            model = config.model
+            tokenizer = load_tokenizer(as_folder(model.path, model.revision), revision=model.revision)
+            self._engines = Engines(engines)
+            self._rewards = Rewards(config.rollout, markers_of_prompts(tokenizer, model.path, config.data))
         self.progress = ""
         """What the round has reached, such as `answers 120 of 512`."""
         self.seconds: dict[str, float] = {}
