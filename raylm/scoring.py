@@ -24,6 +24,7 @@ from raylm.data.readers import RawRow
 from raylm.data.rows import parse_text
 from raylm.data.schema import RowProblem, as_row_problem, conversation_of, load_json, parse_messages
 from raylm.data.sources import SourceFile, list_files
+from raylm.data.templates.reasoning import final_answer_of
 from raylm.errors import ModelError
 from raylm.inference.identity import describe
 from raylm.inference.output import check_output
@@ -199,16 +200,16 @@ class ScoreStage:
 
 
 def _generated(row: Any) -> list[ParsedRow]:
-    """Returns a conversation for each answer in a row of `raylm generate`, and none for other rows."""
+    """Returns a conversation for each answer in a row of `raylm generate`, without thinking; none for other rows."""
     if not isinstance(row, dict) or not {"answer", "answers"} & row.keys() or not {"messages", "prompt"} & row.keys():
         return []
-    answers = [row["answer"]] if "answer" in row else row["answers"]
-    texts = [answer["answer"] if isinstance(answer, dict) else answer for answer in answers]
+    answers = [row] if "answer" in row else row["answers"]
+    texts = [final_answer_of(answer if isinstance(answer, dict) else {"answer": answer}) for answer in answers]
     if None in texts:
         raise RowProblem(f"has no answer: {row.get('error', 'the reason is missing')}")
     prompt = row["messages"] if "messages" in row else row["prompt"]
     history = parse_messages([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, {})
     return [
-        ParsedRow("conversation", conversation_of([*history, {"role": "assistant", "content": text}], row))
+        ParsedRow("conversation", conversation_of([*history, {"role": "assistant", "content": text or ""}], row))
         for text in texts
     ]

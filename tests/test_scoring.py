@@ -11,6 +11,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 import raylm
 from raylm.errors import ModelError
 from raylm.inference.result_log import ResultLog
+from raylm.scoring import _generated
 from tests.data.support import bot, chat, user
 
 ROWS: list[dict[str, Any]] = [
@@ -82,6 +83,12 @@ def test_answers_of_each_format_get_their_scores_and_a_killed_call_resumes(
     assert (lines[5]["scores"], "score" in lines[5]) == (pytest.approx([yes, no], abs=1e-4), False)
     assert (lines[6]["score"], "error" in lines[6]) == (pytest.approx(yes_me, abs=1e-4), False)
     assert all(isinstance(line["score"], float) for line in lines[7:])
+
+
+def test_generated_answers_are_scored_without_their_thinking() -> None:
+    answers = [{"answer": "5?4", "final_answer": "4"}, {"answer": "<think>5?</think>4"}, {"answer": "4"}]
+    first, *others = _generated({"prompt": "2 + 2?", "answers": answers})
+    assert others == [first, first]
 
 
 def test_a_language_model_is_refused(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.data.templates.reasoning import answer_fields, completion_of_server
 from raylm.errors import ConfigError, ServingError, first_line
 from raylm.inference.result_log import ResultLog
 from raylm.words import counted, join_names
@@ -99,11 +100,27 @@ def write_texts(
         messages = row.get("messages") or [{"role": "user", "content": row["prompt"]}]
         more = {"tools": row["tools"]} if row.get("tools") else {}
         found = client.chat.completions.create(model=name, messages=messages, **more, **options).choices[0]
-        return {"id": row["id"], "answer": found.message.content or "", "finish_reason": found.finish_reason}
+        reasoning = getattr(found.message, "reasoning", None) or getattr(found.message, "reasoning_content", None)
+        content = found.message.content or ""
+        fields = answer_fields(content, completion_of_server(content, reasoning))
+        return {"id": row["id"], **fields, "finish_reason": found.finish_reason}
 
     identity = {"settings": {"model": name, "url": url, **options}, "input": {"questions": repr(rows)}}
     with ResultLog(output, identity, overwrite=overwrite) as answers:
         if not answers.is_finished:
             logger.info("asking %s at %s", name, url)
+            if task.chat and _is_vllm(client):  # it would remove markers of thinking that are control tokens
+                options["extra_body"] = {"skip_special_tokens": False, **options.get("extra_body", {})}
             ask_all(client, rows, ask, answers, api_key_env=config.api_key_env)
             answers.finish([0])
+
+
+def _is_vllm(client: Any) -> bool:
+    """Whether a server says that it is vLLM. Other servers may refuse vLLM's parameters."""
+    import openai
+
+    try:
+        models = client.with_options(max_retries=0).models.list()
+        return any(getattr(model, "owned_by", None) == "vllm" for model in models)
+    except openai.APIError:
+        return False

@@ -16,6 +16,7 @@ from raylm.config.data import SourceSection
 from raylm.config.engine import check_no_secrets
 from raylm.config.evaluation import JudgeConfig
 from raylm.data.sources import list_files
+from raylm.data.templates.reasoning import final_answer_of, split_reasoning
 from raylm.errors import DataError
 from raylm.evaluation.endpoint import ask_all, connect
 from raylm.evaluation.statistics import SIGNIFICANCE, mcnemar
@@ -109,12 +110,17 @@ def _judge_all(config: JudgeConfig, pairs: Sequence[Line], answers: ResultLog) -
 
 
 def _pair(old: Line, new: Line) -> Line:
-    """Returns the question and both answers. If the models have answered several turns, an answer is a conversation."""
+    """Returns the question and both answers, without thinking. If the models have answered several turns, an answer is
+    a conversation."""
+    answers = [final_answer_of(line) for line in (old, new)]
     if old.get("messages") == new.get("messages"):
-        question, answers = _turns(new), [line.get("answer") for line in (old, new)]
+        question = _turns(new)
     else:
         question = _turns(new, answers=False)
-        answers = [line.get("answer") and f"{_turns(line)}\n\nassistant: {line['answer']}" for line in (old, new)]
+        answers = [
+            None if answer is None else f"{_turns(line)}\n\nassistant: {answer}"
+            for line, answer in zip((old, new), answers, strict=True)
+        ]
     return {"question": question, "old": answers[0], "new": answers[1], "reference": new.get("reference")}
 
 
@@ -127,7 +133,8 @@ def _judge(client: Any, config: JudgeConfig, pair: Line) -> Line:
         messages = [{"role": "user", "content": _prompt(config, pair, *order)}]
         answer = client.chat.completions.create(model=config.model, messages=messages, **config.options)
         texts.append(answer.choices[0].message.content or "")
-    verdicts = [_VERDICT.fullmatch(text.strip("` \n").rpartition("\n")[2]) for text in texts]
+    replies = [split_reasoning(text).answer for text in texts]
+    verdicts = [_VERDICT.fullmatch(text.strip("` \n").rpartition("\n")[2]) for text in replies]
     first, second = (_POINTS[(found[1] or found[2]).upper()] if found else None for found in verdicts)
     if first is None or second is None:
         return {**pair, "reasons": texts, "error": "the last line has no verdict.", "error_kind": "no verdict"}
@@ -150,4 +157,9 @@ def _turns(line: Line, *, answers: bool = True) -> str:
     if len(messages) == 1:
         return str(messages[0]["content"])
     shown = [message for message in messages if answers or message["role"] != "assistant"]
-    return "\n\n".join(f"{message['role']}: {message['content']}" for message in shown)
+    return "\n\n".join(f"{message['role']}: {_content(message)}" for message in shown)
+
+
+def _content(message: Line) -> Any:
+    content = message["content"]
+    return split_reasoning(content).answer if message["role"] == "assistant" and isinstance(content, str) else content

@@ -16,6 +16,7 @@ from raylm.config.sections import ModelSection
 from raylm.data.encode import Tokens
 from raylm.data.pack import best_fit
 from raylm.data.sources import SourceFile
+from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.evaluation.tasks import Question, SourceRow
 
 ROW_TOKENS = 4096
@@ -70,7 +71,7 @@ class Scorer:
     def load_tokenizer(self, folder: str, needs_chat: bool) -> None:
         """Loads the tokenizer and the chat template of a model. Raises ModelError."""
         from raylm.data.store import TokenizerSource, row_tokenizer
-        from raylm.data.templates.table import chat_template
+        from raylm.data.templates.table import chat_template, reasoning_markers
         from raylm.data.tokenize import automatic_bos
         from raylm.models.load import check_max_seq_len, load_config
         from raylm.models.rope import max_positions
@@ -82,6 +83,8 @@ class Scorer:
         self._template = (
             chat_template(config.template, self._tokenizer, folder, config.template_kwargs) if needs_chat else None
         )
+        markers = reasoning_markers([], self._tokenizer, folder, config.template_kwargs)
+        self._completions = CompletionReader(self._tokenizer, markers)
         model_config = load_config(section)
         if config.max_seq_len:
             check_max_seq_len(section, model_config, config.max_seq_len)
@@ -136,7 +139,7 @@ class Scorer:
         for line, (likelihood,) in zip(owners, self._likelihoods(groups), strict=True):
             line["nats"] -= likelihood.log_likelihood
         with autocast(self._precision, self._device):
-            samples = sample_answers(self._module.model, self._tokenizer, asked.values())
+            samples = sample_answers(self._module.model, self._tokenizer, asked.values(), self._completions.show)
         for number, sample in zip(asked, samples, strict=True):
             lines[number] |= {"asked": sample["question"], "expected": sample["expected"], "answer": sample["answer"]}
         return list(lines.values())
@@ -166,7 +169,7 @@ class Scorer:
                 messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
                 begun = messages[-1]["content"] if messages[-1]["role"] == "assistant" else None
                 prompt = self._template.prompt({"messages": messages if begun is None else messages[:-1]})
-                prompt += begun or ""
+                prompt = close_reasoning(prompt, self._template.reasoning_markers) + (begun or "")
             else:
                 assert isinstance(prompt, str), "only tasks in the chat format have messages"
                 start = len(prompt.rstrip())  # tokens contain the space before a word

@@ -14,11 +14,15 @@ from raylm.config.inference import GenerateConfig
 from raylm.config.rollout import Rewards, RolloutSection
 from raylm.data.prompt_encoder import PLAIN
 from raylm.data.readers import read_rows
+from raylm.data.templates.reasoning import Markers, final_answer_of
+from raylm.data.templates.table import reasoning_markers
+from raylm.data.tokenizer import load_tokenizer
 from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.evaluation.endpoint import is_address, write_texts
 from raylm.evaluation.tasks import Question
 from raylm.files import write_whole
 from raylm.inference.generate import run_generation
+from raylm.models.folder import as_folder, exported_model
 from raylm.ray_session import ray_session
 
 Line = dict[str, Any]
@@ -47,7 +51,8 @@ def write_answers(
         _write(config, model, task, rows, written, overwrite=True)
     texts = {row["id"]: row for raw in read_rows(str(written)) if (row := json.loads(raw.text or "{}"))}
     if task.rewards:
-        return rate(config, task, questions, [texts[question.id] for question in questions])
+        markers = _markers_of(config, model, task)
+        return rate(config, task, questions, [texts[question.id] for question in questions], markers)
     lines = [judge(task, question, texts[question.id]) for question in questions]
     if all(line.get("answer") is None for line in lines):
         problem = f"no answer matches the pattern of the task {name}."
@@ -93,16 +98,31 @@ def _write(
     run_generation(settings)
 
 
-def rate(config: EvaluateConfig, task: TaskSection, questions: Sequence[Question], texts: Sequence[Line]) -> list[Line]:
+def _markers_of(config: EvaluateConfig, model: str, task: TaskSection) -> tuple[Markers, ...]:
+    """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
+    if is_address(model):
+        return ()
+    tokenizer = load_tokenizer(as_folder(exported_model(model)))
+    settings = {task.data.template or config.template} - {PLAIN}
+    return reasoning_markers(settings, tokenizer, model, config.template_kwargs)
+
+
+def rate(
+    config: EvaluateConfig,
+    task: TaskSection,
+    questions: Sequence[Question],
+    texts: Sequence[Line],
+    markers: Sequence[Markers],
+) -> list[Line]:
     """Returns the reward of each text, from the sources in `rewards`. Raises ConfigError if no text has one."""
     from raylm.training.rollouts.rewards import Rewards as Scorers
 
     answered = [place for place, text in enumerate(texts) if not text.get("error")]
     values = [math.nan] * len(texts)
     with ray_session(config.cluster_address, num_cpus=os.cpu_count() or 1):
-        rewards = Scorers(RolloutSection(rewards=task.rewards, max_unscored_share=1))
+        rewards = Scorers(RolloutSection(rewards=task.rewards, max_unscored_share=1), markers)
         try:
-            totals, _ = rewards.score([(questions[place].row, [texts[place]["answer"]]) for place in answered])
+            totals, _ = rewards.score([(questions[place].row, [_full_answer(texts[place])]) for place in answered])
         except ConfigError as error:
             raise ConfigError("rewards", error.problem, "Fix it, and run the same command again.") from None
         finally:
@@ -122,7 +142,7 @@ def _rated(question: Question, text: Line, reward: float) -> Line:
         "id": question.id,
         "question": prompt if isinstance(prompt, str) else prompt[-1]["content"],
         "expected": question.choices[0],
-        "answer": text["answer"],
+        "answer": _full_answer(text),
         "reward": reward,
         "notes": ["truncated"] * (text["finish_reason"] == "length"),
     }
@@ -135,9 +155,9 @@ def judge(task: TaskSection, question: Question, row: Line) -> Line:
     """
     if row.get("error"):
         return {"id": question.id, "error": row["error"], "error_kind": row["error_kind"]}
-    _, ended, said = row["answer"].rpartition("</think>")  # the prompt can contain <think>
-    text = said.lstrip() if ended else said
-    is_complete = row["finish_reason"] != "length" and "<think>" not in text
+    text = final_answer_of(row) or ""
+    has_only_thought = not text and bool(_full_answer(row))
+    is_complete = row["finish_reason"] != "length" and not has_only_thought
     matches = [match[0] for match in re.finditer(task.pattern, text)]
     answer, expected = matches[-1] if matches else None, question.choices[0]
     is_equal = answer is not None and _normalize(answer) == _normalize(expected)
@@ -150,8 +170,13 @@ def judge(task: TaskSection, question: Question, row: Line) -> Line:
         "correct": (is_complete or bool(task.program))
         and (question.is_correct(text) if question.is_correct else is_equal),
         "notes": notes,
-        "text": row["answer"],
+        "text": _full_answer(row),
     }
+
+
+def _full_answer(row: Line) -> str:
+    """Returns the completion with its thinking and all markers."""
+    return str(row.get("full_answer", row["answer"]))
 
 
 def _normalize(answer: str) -> str | float:

@@ -17,12 +17,14 @@ import pyarrow as pa
 
 from raylm.config.inference import GenerateConfig
 from raylm.data.images import as_content_parts, images_of
-from raylm.data.prompt_encoder import PromptEncoder
+from raylm.data.prompt_encoder import PLAIN, PromptEncoder
 from raylm.data.questions import Question, QuestionReader, row_id
 from raylm.data.readers import RawRow, place_in_file
 from raylm.data.remote import shown
 from raylm.data.schema import Message, RowProblem, as_row_problem
 from raylm.data.sources import SourceFile
+from raylm.data.templates.reasoning import Completion, CompletionReader, answer_fields
+from raylm.data.templates.table import reasoning_markers
 from raylm.data.tokenizer import load_tokenizer
 from raylm.engines.drafts import engine_options
 from raylm.engines.offline import load_engine, sampling_params
@@ -104,6 +106,8 @@ class Answerer:
             raise ConfigError(where, f"vLLM refuses it: {error}") from None
         names = {template_of(config, file) for file in [*([None] if config.prompts else []), *files]}
         self._encoders = {name: PromptEncoder(tokenizer, config.model, name, config.template_kwargs) for name in names}
+        markers = reasoning_markers(sorted(names - {PLAIN}), tokenizer, config.model, config.template_kwargs)
+        self._completions = CompletionReader(tokenizer, markers)
         self._readers = {number: reader_of(config, file) for number, file in enumerate(files)}
         self._readers[PROMPTS] = reader_of(config, None)
         self._encoding = threading.Lock()
@@ -229,7 +233,7 @@ class Answerer:
         if len(row.outputs) >= len(question.answers):
             return False
         done, following = question.answers[len(row.outputs) - 1], question.answers[len(row.outputs)]
-        row.history.append({"role": "assistant", "content": output.outputs[0].text})
+        row.history.append({"role": "assistant", "content": self._completion(output, output.outputs[0]).answer})
         row.history += question.messages[done + 1 : following]
         return True
 
@@ -246,20 +250,31 @@ class Answerer:
         if row.error:
             line |= {"answer": None, "error": row.error[1], "error_kind": row.error[0]}
         elif self._config.n == 1:
-            line |= self._answer(row.outputs[-1].outputs[0])
+            line |= self._answer(row.outputs[-1], row.outputs[-1].outputs[0])
             line["prompt_tokens"] = len(row.outputs[-1].prompt_token_ids)
         else:
-            line["answers"] = [self._answer(one) for one in row.outputs[-1].outputs]
+            line["answers"] = [self._answer(row.outputs[-1], one) for one in row.outputs[-1].outputs]
             line["prompt_tokens"] = len(row.outputs[-1].prompt_token_ids)
         if self._config.turns == "all" and row.outputs:
             line["turns"] = [
-                {**self._answer(output.outputs[0]), "prompt_tokens": len(output.prompt_token_ids)}
+                {**self._answer(output, output.outputs[0]), "prompt_tokens": len(output.prompt_token_ids)}
                 for output in row.outputs
             ]
         return line
 
-    def _answer(self, output: Any) -> dict[str, Any]:
-        answer = {"answer": output.text, "finish_reason": output.finish_reason, "tokens": len(output.token_ids)}
+    def _completion(self, request: Any, output: Any) -> Completion:
+        """request, output: vLLM's RequestOutput, and one of its CompletionOutputs."""
+        # A required structure starts with the first token, even if the prompt opens thinking.
+        prompt_ids = [] if self._config.structured else request.prompt_token_ids
+        with self._encoding:
+            return self._completions.read_output(prompt_ids, output)
+
+    def _answer(self, request: Any, output: Any) -> dict[str, Any]:
+        answer: dict[str, Any] = {
+            **answer_fields(output.text, self._completion(request, output)),
+            "finish_reason": output.finish_reason,
+            "tokens": len(output.token_ids),
+        }
         if output.logprobs is not None:
             answer["logprobs"] = [
                 self._logprob(token, likely) for token, likely in zip(output.token_ids, output.logprobs, strict=True)

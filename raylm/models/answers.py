@@ -1,6 +1,6 @@
 """Sample answers: what a loaded model says to tokenized rows of a dataset, next to the answers in the rows."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -24,10 +24,16 @@ def split_answer(ids: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.ndar
 
 
 @torch.no_grad()
-def sample_answers(model: Any, tokenizer: Any, rows: Iterable[tuple[np.ndarray, np.ndarray]]) -> list[dict[str, str]]:
+def sample_answers(
+    model: Any,
+    tokenizer: Any,
+    rows: Iterable[tuple[np.ndarray, np.ndarray]],
+    show: Callable[[list[int], list[int]], str],
+) -> list[dict[str, str]]:
     """Returns the question, the expected answer and the most likely answer of the model for each row.
 
-    model: a transformers or PEFT model with all weights. rows: results of split_answer.
+    model: a transformers or PEFT model with all weights. rows: results of split_answer. show: returns the text for
+    the tokens of a prompt and of its completion.
     """
     from transformers import GenerationConfig
 
@@ -54,10 +60,10 @@ def sample_answers(model: Any, tokenizer: Any, rows: Iterable[tuple[np.ndarray, 
     return [
         {
             "question": question,
-            "expected": tokenizer.decode(expected, skip_special_tokens=True).strip(),
-            "answer": tokenizer.decode(_until(answer, ends), skip_special_tokens=True).strip(),
+            "expected": show(prompt.tolist(), expected.tolist()),
+            "answer": show(prompt.tolist(), _until(answer, ends).tolist()),
         }
-        for question, (_, expected), answer in zip(_questions(pairs, tokenizer), pairs, answers, strict=True)
+        for question, (prompt, expected), answer in zip(_questions(pairs, tokenizer), pairs, answers, strict=True)
     ]
 
 

@@ -11,7 +11,9 @@ import pytest
 
 import raylm
 from raylm.cli import main
+from raylm.config.evaluation import EvaluateConfig, TaskSection
 from raylm.errors import ConfigError, ServingError
+from raylm.evaluation.endpoint import write_texts
 
 SCORE = "def short(prompts, completions, limit):\n    return [float(len(c) <= n) for c, n in zip(completions, limit)]\n"
 
@@ -21,17 +23,25 @@ class Server(BaseHTTPRequestHandler):
 
     requests: list[dict[str, Any]] = []
     models = ["echo", "shout"]
+    owner = "anyone"
+    message: dict[str, Any] = {}
+    """Replaces keys of the answer."""
 
     def do_GET(self) -> None:
         """Lists the models."""
-        self._send({"object": "list", "data": [{"id": name, "object": "model"} for name in self.models]})
+        self._send(
+            {
+                "object": "list",
+                "data": [{"id": name, "object": "model", "owned_by": self.owner} for name in self.models],
+            }
+        )
 
     def do_POST(self) -> None:
         """Answers a chat completion."""
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.requests.append({**body, "key": self.headers["Authorization"]})
         text = body["messages"][-1]["content"] * (3 if body["model"] == "shout" else 1)
-        message = {"role": "assistant", "content": text}
+        message = {"role": "assistant", "content": text, **self.message}
         self._send({"choices": [{"index": 0, "message": message, "finish_reason": "stop"}]})
 
     def _send(self, value: Any) -> None:
@@ -90,6 +100,28 @@ def test_a_function_scores_the_answers_of_two_models(
     assert [row["change"] for row in result.answers["rows"]] == ["reward -1"] * 19 + ["reward +0"]
     assert "secret-key" not in Path(result.report).read_text()
     assert main([*arguments, *overrides, "--fail-if", "worse"]) == 3
+
+
+@pytest.mark.parametrize(
+    ("owner", "message", "full_answer"),
+    [
+        ("anyone", {"content": "4", "reasoning_content": "5?"}, "<think>\n5?\n</think>\n\n4"),
+        ("vllm", {"content": "5?</think>4"}, "<think>\n5?</think>4"),
+        ("vllm", {"content": "[THINK]5?[/THINK]4"}, "[THINK]5?[/THINK]4"),
+    ],
+)
+def test_the_thinking_in_a_response_is_split_from_the_answer(
+    owner: str, message: dict[str, str], full_answer: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Server, "owner", owner)
+    monkeypatch.setattr(Server, "message", message)
+    config = EvaluateConfig(model="m", tasks=("t",))
+    task = TaskSection(data="d", prompt="p", chat=True)
+    write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
+    line = json.loads((tmp_path / "a.jsonl").read_text())
+    assert line.get("final_answer", line["answer"]) == "4"
+    assert line.get("full_answer", line["answer"]) == full_answer
+    assert ("skip_special_tokens" in Server.requests[0]) == (owner == "vllm")
 
 
 def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:

@@ -86,6 +86,8 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
         ("It is a tie between A and B.", "Tie", 0.5),
         ("Verdict: A (B is too long)", "B", None),
         ("A or B", "B", None),
+        ("<think>B?</think>A", "<think>A?</think>B", 1.0),
+        ("<think>The candidates:\nA", "B", None),
         ("B is worse.", "B", None),
     ],
 )
@@ -98,6 +100,20 @@ def test_a_sentence_is_understood_or_no_verdict(
     old, new = _answers(tmp_path / "old.jsonl", ["old"]), _answers(tmp_path / "new.jsonl", ["new"])
     raylm.judge({"old": old, "new": new, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")})
     assert json.loads((tmp_path / "verdicts.jsonl").read_text()).get("points") == points
+
+
+def test_the_judge_sees_no_thinking(url: str, tmp_path: Path) -> None:
+    history = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "<think>secret</think>b"}]
+    messages = [*history, {"role": "user", "content": "c"}]
+    answers = {
+        "old": {"answer": "<mm:think>a long secret</mm:think>no"},
+        "new": {"answer": "secretyes", "final_answer": "yes"},  # the markers are control tokens
+    }
+    for name, fields in answers.items():
+        (tmp_path / f"{name}.jsonl").write_text(json.dumps({"messages": messages, **fields}) + "\n")
+    files = {name: str(tmp_path / f"{name}.jsonl") for name in answers}
+    assert raylm.judge({**files, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")}).wins == 1
+    assert "secret" not in json.dumps(Endpoint.requests)
 
 
 def test_conversations_are_judged_with_their_reference_answers(url: str, tmp_path: Path) -> None:

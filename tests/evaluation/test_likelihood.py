@@ -52,6 +52,15 @@ def test_choices_that_share_a_question_have_the_likelihoods_of_separate_texts(ti
             assert line["nats"] == -line["log_likelihoods"][1]
 
 
+def test_choices_are_not_scored_as_thinking_that_the_prompt_opens(tiny_model_dir: Path) -> None:
+    """The evaluation during a training uses the same scorer."""
+    scorer = _scorer(tiny_model_dir, needs_chat=True, template="Q: {input_text} A: <think>\n")
+    question = Question(0, ("who?",), ("yes",), ("yes",), 0)
+    (line,) = scorer.score_questions(TASK.model_copy(update={"chat": True}), [question])
+    expected = _expected(tiny_model_dir, "Q: who? A: <think>\n\n</think>\n\n", "yes")
+    assert line["log_likelihoods"] == pytest.approx([expected], abs=1e-4)
+
+
 def test_a_chat_task_asks_in_the_format_of_the_model(tiny_model_dir: Path) -> None:
     scorer = _scorer(tiny_model_dir, needs_chat=True)
     question = Question(0, ("who?",), ("yes",), ("yes",), 0)

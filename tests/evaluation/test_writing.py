@@ -56,6 +56,10 @@ def test_a_task_can_have_its_own_judge() -> None:
         ("41, no, wait\n</think>\n\n42", True, True),  # the prompt has opened the block
         ("<think>\n42\n</think>\n\n41, or 40", False, False),
         ("<think>\nIt is 42", False, False),  # thinking that never ends
+        ("<seed:think>Rome, or 41?</seed:think>42", True, True),
+        ("[THINK]Rome, or 41?[/THINK]42", True, True),
+        ("[THINK]It is 42", False, False),
+        ("<|channel|>analysis<|message|>41, no<|end|><|start|>assistant<|channel|>final<|message|>42", True, True),
     ],
 )
 def test_thinking_is_not_part_of_the_answer(text: str, is_correct: bool, has_no_comma: bool) -> None:

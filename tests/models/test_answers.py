@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from raylm.config.sections import ModelSection
+from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.tokenizer import load_tokenizer
 from raylm.models.answers import MAX_TOKENS, sample_answers, split_answer
 from raylm.models.load import load_model
@@ -34,7 +35,7 @@ def test_answers_are_the_most_likely_ones_for_prompts_of_different_lengths(
     model = load_model(ModelSection(path=str(tiny_model_dir), attention=attention), torch.device("cpu")).eval()
     tokenizer = load_tokenizer(str(tiny_model_dir))
     rows = [_row(tokenizer, "Hi"), _row(tokenizer, "How many words does this longer question have?")]
-    found = sample_answers(model, tokenizer, rows)
+    found = sample_answers(model, tokenizer, rows, CompletionReader(tokenizer).show)
     assert [one["question"] for one in found] == ["Hi", "How many words does this longer question have?"]
     assert [one["expected"] for one in found] == ["yes", "yes"]
     for (prompt, _), one in zip(rows, found, strict=True):  # one token after the other, without padding or a cache

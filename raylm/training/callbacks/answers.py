@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 import numpy as np
 
 from raylm.data.pack import IGNORE_INDEX
+from raylm.data.templates.reasoning import CompletionReader
+from raylm.data.templates.table import reasoning_markers
 from raylm.data.tokenizer import load_tokenizer
 from raylm.errors import first_line
 from raylm.models.answers import sample_answers, split_answer
@@ -48,11 +50,12 @@ class SampleAnswers(Callback):
         run.beat("answers rows of data.eval")
         model, module = run.config.model, run.strategy.module
         tokenizer = load_tokenizer(as_folder(model.path, model.revision), revision=model.revision)
+        reader = CompletionReader(tokenizer, reasoning_markers([], tokenizer, model.path))
         rows = itertools.islice(_rows(self._batches()), _ROWS)
         module.eval()
         try:
             with averaged_weights(run.strategy, run.config), autocast(run.precision, run.strategy.device):
-                answers = sample_answers(module.model, tokenizer, rows)
+                answers = sample_answers(module.model, tokenizer, rows, reader.show)
         except Exception as error:  # a few classes of models cannot generate; samples must not end a training
             logger.warning("the report has no sample answers: %s: %s", type(error).__name__, first_line(error))
             return
