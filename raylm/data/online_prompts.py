@@ -21,7 +21,8 @@ from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources import SourceFile, list_files
 from raylm.data.store import TokenizerSource, read_files
 from raylm.data.table import TokenTable
-from raylm.data.templates.table import AUTO, chat_template
+from raylm.data.templates.reasoning import Markers
+from raylm.data.templates.table import AUTO, chat_template, reasoning_markers
 from raylm.data.tokenize import TOKENS_SCHEMA, digest_of
 
 PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("place", pa.string())).append(pa.field("row", pa.large_string()))
@@ -100,6 +101,12 @@ def end_token_ids(tokenizer: Any, name: str, section: DataSection) -> list[int]:
     settings -= {PLAIN} if tokenizer.chat_template else {PLAIN, AUTO}
     templates = [chat_template(setting, tokenizer, name, section.template_options) for setting in settings]
     return sorted({tokenizer.convert_tokens_to_ids(token) for template in templates for token in template.end_tokens()})
+
+
+def markers_of_prompts(tokenizer: Any, name: str, section: DataSection) -> tuple[Markers, ...]:
+    """Returns the markers of thinking in answers to the prompts. name: name of the model."""
+    settings = [section.template, *(source.template for source in (*section.train, *section.eval) if source.template)]
+    return reasoning_markers(settings, tokenizer, name, section.template_options)
 
 
 def _encoders(names: Sequence[str], tokenizer: Any, model: str, section: DataSection) -> dict[str, PromptEncoder]:

@@ -28,6 +28,7 @@ from raylm.data.formats import ParsedRow
 from raylm.data.schema import RowProblem
 from raylm.data.sources import SourceFile
 from raylm.data.store import row_tokenizer
+from raylm.data.templates.reasoning import Markers, split_reasoning
 from raylm.errors import ConfigError, first_line
 from raylm.training.rollouts.programs import LoadedProgram, Outcome, load_program
 from raylm.training.rollouts.scores import Score, Status, add_scores, read_score
@@ -119,7 +120,11 @@ def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str,
     """
     columns = json.loads(row)["columns"]
     reasons = {**_NOT_PASSED, **(unavailable or {})}
-    passed = [name for name in ("prompts", "completions", "completion_ids", "trainer_state") if name not in reasons]
+    passed = [
+        name
+        for name in ("prompts", "completions", "final_answers", "completion_ids", "trainer_state")
+        if name not in reasons
+    ]
     available = [*passed, *columns]
     for source in filter(lambda source: is_function(source.path), section.rewards):
         for name, parameter in inspect.signature(load_function(source.path)).parameters.items():
@@ -136,7 +141,8 @@ def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str,
 class FunctionScorer:
     """Rates answers with one function. Runs in a Ray actor."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, markers: Sequence[Markers] = ()) -> None:
+        self._markers = markers
         self._function, self._loop = load_function(path), asyncio.Runner()
         parameters = inspect.signature(self._function).parameters.values()
         self._names = None if any(one.kind == one.VAR_KEYWORD for one in parameters) else {p.name for p in parameters}
@@ -166,6 +172,9 @@ class FunctionScorer:
             arguments["completion_ids"] = list(group.token_ids)
         if state is not None:
             arguments["trainer_state"] = state
+        if self._names is None or "final_answers" in self._names:
+            last_turns = [_without_reasoning(turns, self._markers)[-1] for turns in _as_turns(group.answers)]
+            arguments.setdefault("final_answers", [turn["content"] for turn in last_turns])
         if self._names is not None:
             arguments = {key: value for key, value in arguments.items() if key in self._names}
         values = self._function(**arguments)
@@ -177,10 +186,19 @@ def _as_turns(answers: Answers) -> list[Any]:
     return [[{"role": "assistant", "content": one}] if isinstance(one, str) else one for one in answers]
 
 
+def _without_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[Markers]) -> list[dict[str, Any]]:
+    """Returns the messages without the thinking in those of the model."""
+    messages = [dict(turn) for turn in turns]
+    for message in messages:
+        if message.get("role") == "assistant" and isinstance(message.get("content"), str):
+            message["content"] = split_reasoning(message["content"], markers).answer
+    return messages
+
+
 class ModelScorer:
     """Rates answers with a reward model. Runs in a Ray actor."""
 
-    def __init__(self, section: RewardSection, *, use_gpu: bool) -> None:
+    def __init__(self, section: RewardSection, markers: Sequence[Markers] = (), *, use_gpu: bool) -> None:
         import torch
 
         from raylm.training.loading import tokenizer_source
@@ -196,6 +214,7 @@ class ModelScorer:
         )
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
         self._encoder = BoundedEncoder(tokenizer, self._model.max_seq_len)
+        self._markers = markers
 
     def score(self, group: Group, state: TrainerState | None = None) -> list[Score]:
         """See FunctionScorer."""
@@ -205,7 +224,7 @@ class ModelScorer:
         asked = loaded.get("asked", {"messages": messages})
         encoded: list[Tokens | RowProblem] = []
         for turns in _as_turns(group.answers):
-            conversation = {**asked, "messages": [*asked["messages"], *turns]}
+            conversation = {**asked, "messages": [*asked["messages"], *_without_reasoning(turns, self._markers)]}
             rendering = self._rows.render(ParsedRow("conversation", conversation), 0)
             encoded += self._encoder.encode(rendering.sequences[-1:])
         scores = iter(self._model.scores([one for one in encoded if isinstance(one, Tokens)]))
@@ -218,7 +237,8 @@ class ModelScorer:
 class Scorers:
     """The processes of a reward source."""
 
-    def __init__(self, source: RewardSection, timeout_s: float) -> None:
+    def __init__(self, source: RewardSection, timeout_s: float, markers: Sequence[Markers]) -> None:
+        self._markers = markers
         self._source, self._timeout_s = source, timeout_s
         self._free, self.actors = SimpleQueue[Any](), list[Any]()
         self._start()
@@ -228,9 +248,11 @@ class Scorers:
 
         path, num_gpus = self._source.path, self._source.num_gpus
         if is_function(path):
-            actor = ray.remote(num_cpus=0)(FunctionScorer).remote(path)
+            actor = ray.remote(num_cpus=0)(FunctionScorer).remote(path, self._markers)
         else:
-            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(self._source, use_gpu=num_gpus > 0)
+            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(
+                self._source, self._markers, use_gpu=num_gpus > 0
+            )
         self.actors.append(actor)
         self._free.put(actor)
         self._loaded = actor.__ray_ready__.remote()
@@ -279,9 +301,10 @@ class Scorers:
 class Rewards:
     """The weighted sum of all reward sources."""
 
-    def __init__(self, section: RolloutSection) -> None:
+    def __init__(self, section: RolloutSection, markers: Sequence[Markers] = ()) -> None:
+        """markers: of the thinking of the model that has answered (data/templates/reasoning.py)."""
         self._section = section
-        self._scorers = [Scorers(source, section.reward_timeout_s) for source in section.rewards]
+        self._scorers = [Scorers(source, section.reward_timeout_s, markers) for source in section.rewards]
         self._program = "rollout.agent" if section.agent else "rollout.environment"
 
     def score(

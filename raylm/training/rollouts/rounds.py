@@ -32,10 +32,12 @@ import torch
 from pyarrow import feather
 
 from raylm.config.tree import TrainConfig
+from raylm.data.online_prompts import markers_of_prompts
 from raylm.data.plan import RunPlan
 from raylm.data.table import TokenTable
 from raylm.errors import CheckpointError
 from raylm.files import write_whole
+from raylm.training.loading import tokenizer_source
 from raylm.training.rollouts.advantages import has_signal, penalize_length
 from raylm.training.rollouts.endpoint import Tokens
 from raylm.training.rollouts.engine import Answer, Engines, Prompt, Request, Weights
@@ -114,7 +116,9 @@ class RoundMaker:
         self._folder, self._prompts, self._plan = folder, prompts, plan
         self._has_engines, self._evaluation = bool(engines), evaluation
         if engines:
-            self._engines, self._rewards = Engines(engines), Rewards(config.rollout)
+            tokenizer = tokenizer_source(config.model).load()
+            self._engines = Engines(engines)
+            self._rewards = Rewards(config.rollout, markers_of_prompts(tokenizer, config.model.path, config.data))
         max_share = config.rollout.max_unscored_share
         self._limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)
         self._evaluation_limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)
