@@ -1,7 +1,20 @@
-"""Atomic writes of small files."""
+"""Atomic writes of small files, and the detection of Git LFS pointers."""
 
 import uuid
 from pathlib import Path
+
+LFS_POINTER = (
+    "is a Git LFS pointer, not the file itself.",
+    "Run `git lfs install` and `git lfs pull` in its repository, or download the file.",
+)
+"""Problem and remedy of a file that Git has checked out without its content."""
+LFS_START = b"version https://git-lfs."
+"""First bytes of a Git LFS pointer."""
+
+
+def is_lfs_pointer(start: bytes) -> bool:
+    """Returns whether a file is a Git LFS pointer. start: its first bytes, at least as many as LFS_START has."""
+    return start.startswith(LFS_START)
 
 
 def write_whole(path: Path, data: str | bytes) -> None:

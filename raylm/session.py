@@ -25,7 +25,7 @@ from raylm.config.objective import ANSWERS, OBJECTIVES, PAIRS, PROMPTS, ROW_KIND
 from raylm.config.rollout import RolloutSection
 from raylm.config.space import flat_overrides
 from raylm.config.tree import TrainConfig
-from raylm.data.online_prompts import PromptReader
+from raylm.data.online_prompts import NO_REWARDS, PromptReader
 from raylm.data.pack import IGNORE_INDEX, best_fit
 from raylm.data.readers import RawRow
 from raylm.data.report import make_table
@@ -311,7 +311,7 @@ class Session:
         from raylm.training.session import Pack
 
         rows = [row if isinstance(row, Mapping) else {"input_ids": list(row)} for row in rows]
-        table = self._tokenize(rows, for_objective=trains and loss is None)
+        table = self._tokenize(rows, trains=trains, has_own_loss=loss is not None)
         members = self._pack(table, keeps_rows_together=loss is not None)
         packs = []
         for sequences in members:
@@ -339,17 +339,19 @@ class Session:
         capacity = max(self._config.row_tokens, *lengths) if self._config.data.packing else 1
         return [np.flatnonzero(np.isin(groups, packed)) for packed in best_fit(np.minimum(lengths, capacity), capacity)]
 
-    def _tokenize(self, rows: Sequence[Any], *, for_objective: bool) -> TokenTable:
+    def _tokenize(self, rows: Sequence[Any], *, trains: bool, has_own_loss: bool) -> TokenTable:
         """Returns the tokens of rows. Raises DataError for the first one that cannot be used."""
         import ray
 
         found = self._rows.table(_raw_table(rows))
         table, report = make_table([found], [_FILE], [SourceSection(path=_FILE.path)])
+        if not has_own_loss:  # which gets all columns
+            report.check_unused_content(rows)
         for bad in report.rejected:
             raise DataError(bad.where, bad.problem)
         if not rows:
             raise DataError("rows", "are empty.")
-        if for_objective:
+        if trains and not has_own_loss:
             report.check_kind("rows", self._config.objective)
         if len(report.kinds) > 1:
             kinds = join_names([ROW_KINDS[kind] for kind in report.kinds])
@@ -361,7 +363,9 @@ class Session:
         if not isinstance(prompt, str | Mapping):
             return list(prompt)
         row = {"prompt": prompt} if isinstance(prompt, str) else prompt
-        (found,) = self._prompts.table(_raw_table([row])).to_pylist()
+        table = self._prompts.table(_raw_table([row]))
+        make_table([table], [_FILE], [SourceSection(path=_FILE.path)], NO_REWARDS)[1].check_unused_content([row])
+        (found,) = table.to_pylist()
         if found["reason"]:
             raise DataError("a prompt", found["problem"])
         return list(found["input_ids"])

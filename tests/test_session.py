@@ -139,6 +139,10 @@ def test_errors_leave_a_session_without_gradients(session: Session, monkeypatch:
         session.optimizer_step()
     with pytest.raises(DataError, match="rows: row 1: has no token that carries loss"):
         session.forward_backward([ROWS[0], {"input_ids": [5, 6], "labels": [-100, -100]}])
+    with_context = {"question": "who?", "answer": "me", "context": "hello world"}
+    for call in (session.forward, session.forward_backward, session.sample):
+        with pytest.raises(DataError, match="does not use the column context"):
+            call([with_context])
     with pytest.raises(DataError, match="preference pairs"):
         session.forward_backward(PAIRS)
     session.forward_backward(ROWS)

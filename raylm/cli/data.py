@@ -6,11 +6,14 @@ import shlex
 import sys
 import textwrap
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.cli.arguments import add_command, add_group, add_overrides
 from raylm.errors import ConfigError
 from raylm.words import join_names
+
+if TYPE_CHECKING:
+    from raylm.data.preview import PreviewRow
 
 _CONFIG_HELP = "YAML configuration, or datasets (as data.train) with model.path=MODEL"
 
@@ -26,7 +29,7 @@ def add(commands: Any) -> None:
     stats.add_argument("config", help=_CONFIG_HELP)
     add_overrides(stats)
     convert = add_command(data, "convert", _convert, "write a dataset as JSON Lines")
-    convert.add_argument("source", help="file, folder, pattern, address or hf://ORG/NAME")
+    convert.add_argument("source", help="file, folder, pattern, address, hf://ORG/NAME, or {path: …, columns: …}")
     convert.add_argument("target", help="output file, such as rows.jsonl")
     convert.add_argument("--format", default="auto", help="format of the rows (default: detected from their keys)")
     convert.add_argument(
@@ -60,13 +63,25 @@ def _load(options: Any, command: str) -> Any:
 
 
 def _preview(options: Any) -> None:
-    from raylm.data.preview import mark_trained, preview_rows
+    from raylm.data.preview import preview_rows
+    from raylm.data.rows import first_rows
+    from raylm.data.sources import list_files
 
     config = _load(options, "preview")
     rows = list(preview_rows(config.data, _tokenizer_source(config), count=options.rows))
     if options.json:
         print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
-        return
+    else:
+        _print_rows(rows)
+    if not config.objective.is_online:  # else reward functions may use the other columns
+        first_files = {file.source: file for file in reversed(list_files(config.data.train))}
+        for file in reversed(first_files.values()):
+            first_rows(file, config.data.role_map)  # raises the error with which training would stop
+
+
+def _print_rows(rows: "list[PreviewRow]") -> None:
+    from raylm.data.preview import mark_trained
+
     former = ""
     for row in rows:
         print(f"{row.where}  {len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} carry loss")
@@ -82,7 +97,7 @@ def _stats(options: Any) -> None:
     from raylm.data.stats import data_stats, stats_lines
 
     config = _load(options, "stats")
-    stats = data_stats(config.data, _tokenizer_source(config))
+    stats = data_stats(config.data, _tokenizer_source(config), checks_columns=not config.objective.is_online)
     print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(stats_lines(stats)))
 
 
@@ -94,8 +109,13 @@ def _convert(options: Any) -> None:
     columns = dict(item.split("=", 1) for item in options.columns if "=" in item)
     if len(columns) != len(options.columns):
         raise ConfigError("--columns", "needs pairs such as question=q answer=a.")
-    source = {"path": options.source, "format": options.format, "columns": columns}
-    section = load_config(DataSection, {"train": [source]})
+    if not options.source.startswith("{"):
+        source = {"path": options.source, "format": options.format, "columns": columns}
+        section = load_config(DataSection, {"train": [source]})
+    elif columns or options.format != "auto":
+        raise ConfigError(options.source, "is a mapping, which excludes --format and --columns.", "Write them in it.")
+    else:
+        section = load_config(DataSection, {}, [f"train={options.source}"])
     rows = convert(section, Path(options.target))
     print(json.dumps({"rows": rows, "target": options.target}) if options.json else f"{rows} rows: {options.target}")
 

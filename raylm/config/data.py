@@ -25,9 +25,11 @@ class SourceSection(Section):
     path: Location = Field(min_length=1)
     """File, folder, pattern with `*`, address (`s3://`, `gs://`, `abfs://`, `https://`), or `hf://ORG/NAME`."""
     format: str = "auto"
-    """Format of the rows (`raylm data templates` lists them). `auto` detects it from the keys of each row."""
-    columns: dict[str, str] = {}
-    """Maps keys of the format to keys in the data, such as {question: problem, answer: solution}."""
+    """Format of the rows (`raylm data templates` lists them). `auto` detects it from the keys of each row, and stops if
+    this format would leave a column with content unused."""
+    columns: dict[str, str | tuple[str, ...]] = {}
+    """Maps keys of the format to keys in the data, such as {question: problem, answer: solution}. The columns in a list
+    are joined, and can be missing in a row: {question: [context, problem]}."""
     weight: float = Field(1.0, gt=0, le=1000)
     """How often an epoch uses each row: with 2, twice; with 0.5, half of the rows are used, and the other half in the
     next epoch."""

@@ -1,78 +1,247 @@
-"""Suggests `columns` for a row whose keys match no format, from the names and the texts of its columns."""
+"""Guesses which column of a dataset is which part of a conversation, from the names and values in some rows.
 
-import json
-import re
-from collections.abc import Mapping
-from pathlib import Path
+The result is only a guess. data/advice.py tests it on the rows before a user sees it.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from raylm.data.remote import scheme_of, shown
-from raylm.data.schema import from_json_text
+from raylm.data.content import (
+    ANSWER,
+    ANSWER_PARTS,
+    CHOSEN,
+    CONTEXT,
+    HISTORY,
+    LABEL_COLUMNS,
+    OTHER,
+    QUESTION,
+    REASONING,
+    REJECTED,
+    SYSTEM,
+    TOOLS,
+    PromptUse,
+    UsedTexts,
+    has_value,
+    is_boolean,
+    is_content,
+    is_frequent,
+    is_messages,
+    is_repeated,
+    parse_container,
+    read_name,
+    texts_in,
+)
+from raylm.data.renaming import IMAGE_KEYS
 
-_ANSWER = "answer response reply output completion solution target resolution agent assistant bot"
-_QUESTION = "question prompt query input instruction problem request inquiry message customer user human"
-_CONTEXT = "context passage document"
-"""Words in the names of columns."""
-_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
-_UNQUOTED = re.compile(r"[\w./]([\w ./-]*[\w./-])?")
+Rows = Sequence[Mapping[str, Any]]
+_Names = dict[str, list[str]]
+"""Part of a conversation, or key of a format -> names of its columns."""
+_CHAT = "chat"
+"""Part for the lists of messages that contain the question."""
+_LABEL = "label"
 
 
-def suggest_setting(row: Mapping[str, Any], path: str, columns: Mapping[str, str]) -> str:
-    """Returns the likely setting of a dataset, such as `{path: a.csv, columns: {prompt: q, response: a}}`, or "".
+def suggest_columns(rows: Rows, prompts: PromptUse | None = None) -> dict[str, str | tuple[str, ...]]:
+    """Returns the likely `columns` of a dataset, without keys that already have the right name.
 
-    path: file of the row, if known. columns: `columns` of the dataset, with which the row was read.
+    rows: examples as the files have them. prompts: set if the rows need no answer.
     """
-    found = suggest_columns(row)
-    if not found:
-        return ""
-    names = [f"{key}: {_quote(columns.get(name, name))}" for key, name in found.items()]
-    if not scheme_of(path) and Path(path).is_relative_to(Path.cwd()):
-        path = str(Path(path).relative_to(Path.cwd()))
-    return f"{{{f'path: {_quote(shown(path))}, ' if path else ''}columns: {{{', '.join(names)}}}}}"
+    values = _longest_values(rows)
+    parts = _sort_columns(rows, values, prompts)
+    if not parts[_CHAT] and not any(is_messages(values[name]) for name in parts[CHOSEN]):
+        _complete_turn(parts, values, needs_answer=prompts is None)
+    elif not parts[QUESTION] and not parts[_CHAT]:
+        parts[QUESTION] = parts.pop(CONTEXT, [])
+    if _has_alternatives(parts, values):
+        return {}
+    columns: dict[str, str | tuple[str, ...]] = {}
+    for key, names in _choose_keys(parts, values, needs_answer=prompts is None).items():
+        if names == [key] and not _needs_conversion(key, values[key]):
+            continue
+        if len(names) == 1 and not _needs_conversion(key, values[names[0]]) and _is_always_set(names[0], rows):
+            columns[key] = names[0]
+        elif names:
+            columns[key] = tuple(names)
+    return columns
 
 
-def suggest_columns(row: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the likely columns of a row: key in a format -> column. Empty if the row has no text."""
-    for name, value in row.items():
-        messages = from_json_text(value)
-        if isinstance(messages, list) and messages and isinstance(messages[0], dict):
-            if {"role", "content"} <= messages[0].keys():
-                return {"messages": name}
-            if {"from", "value"} <= messages[0].keys():
-                return {"conversations": name}
-    texts = {name: value for name, value in row.items() if isinstance(value, str) and _is_prose(value)}
-    answer = _named(texts, _ANSWER)
-    question = _named({name: text for name, text in texts.items() if name != answer}, _QUESTION)
-    context = _named({name: text for name, text in texts.items() if name not in (answer, question)}, _CONTEXT)
-    others = sorted((name for name in texts if texts[name].strip()), key=lambda name: _size(texts[name]), reverse=True)
-    others = [name for name in others if name not in (answer, question, context)]
-    if not answer and not question and len(others) > 1:
-        question, answer = sorted(others[:2], key=list(texts).index)
-    elif not (answer and question) and others:
-        answer, question = answer or others[0], question or others[0]
-    if not answer or not question or answer == question:
-        return {"text": answer or question} if answer or question else {}
-    keys = ("instruction", "input", "output") if context else ("prompt", "", "response")
-    found = zip(keys, (question, context, answer), strict=True)
-    return {key: name for key, name in found if name and key != name}
+def _longest_values(rows: Rows) -> dict[str, Any]:
+    """Returns the longest value of each column, apart from images, with JSON texts of messages parsed."""
+    values: dict[str, Any] = {}
+    for name in dict.fromkeys(name for row in rows for name in row if name not in IMAGE_KEYS):
+        longest = max(_values_of(name, rows), key=lambda value: len(str(value)), default="")
+        container = parse_container(longest)
+        values[name] = container if is_messages(container) or read_name(name).part == HISTORY else longest
+    return values
 
 
-def _is_prose(text: str) -> bool:
-    """Whether a value can be a question or an answer: it is empty or has more letters than digits and signs."""
-    return 2 * sum(map(str.isalpha, text)) >= len("".join(text.split())) and "://" not in text[:8]
+def _values_of(name: str, rows: Rows) -> list[Any]:
+    return [row[name] for row in rows if has_value(row.get(name))]
 
 
-def _size(text: str) -> tuple[int, int]:
-    return len(text.split()), len(text)
+def _is_always_set(name: str, rows: Rows) -> bool:
+    return all(name in row for row in rows)
 
 
-def _named(texts: Mapping[str, str], words: str) -> str:
-    """Returns the column whose name has the most of the words, the longest one if there are several, or ""."""
-    matches = {name: len(set(words.split()) & set(map(str.lower, _WORD.findall(name)))) for name in texts}
-    best = max(texts, key=lambda name: (matches[name], _size(texts[name])), default="")
-    return best if matches.get(best) else ""
+def _sort_columns(rows: Rows, values: dict[str, Any], prompts: PromptUse | None) -> _Names:
+    """Returns the columns with content by their part. Removes columns that repeat others from `values`."""
+    names = [name for name in values if _has_content(name, rows)]
+    for name in sorted(names, key=lambda name: is_messages(values[name])):
+        if _repeats_others(name, [other for other in names if other != name], rows, values):
+            names.remove(name)
+            del values[name]
+    parts: _Names = defaultdict(list)
+    for name in names:
+        part = read_name(name).part
+        if is_messages(values[name]) and part not in (HISTORY, *ANSWER_PARTS):
+            part = _CHAT
+        elif part == HISTORY and not isinstance(values[name], list) and has_value(values[name]):
+            part = CONTEXT
+        is_for_rewards = prompts and part in (OTHER, *ANSWER_PARTS) and prompts.may_omit(name)
+        if not is_for_rewards:
+            parts[part].append(name)
+    if prompts:
+        return parts
+    parts[_LABEL] = [name for name in LABEL_COLUMNS if _is_label(name, values)][:1]
+    if not parts[REJECTED]:
+        parts[ANSWER] += parts.pop(CHOSEN, [])
+    elif not parts[CHOSEN]:
+        parts[CHOSEN] = parts.pop(ANSWER, []) or parts.pop(_CHAT, [])
+    if len(parts[_CHAT]) == 2 and not parts[ANSWER] and not parts[CHOSEN]:
+        parts[ANSWER] = [parts[_CHAT].pop()]
+    if not parts[_CHAT] and not parts[QUESTION] and not parts[CONTEXT] and not parts[OTHER]:
+        parts[_CHAT] = parts.pop(HISTORY, [])
+    return parts
 
 
-def _quote(text: str) -> str:
-    """Returns a text as a YAML value."""
-    return text if _UNQUOTED.fullmatch(text) else json.dumps(text, ensure_ascii=False)
+def _has_content(name: str, rows: Rows) -> bool:
+    """Whether a column has content. A column with a clear name can have it in rows that were not read."""
+    values = _values_of(name, rows)
+    if not values:
+        return read_name(name).is_clear
+    return is_frequent(sum(is_content(name, value) for value in values), len(values))
+
+
+def _repeats_others(name: str, others: Sequence[str], rows: Rows, values: Mapping[str, Any]) -> bool:
+    """Whether a column is a copy of some messages, or a text that is made of all other columns."""
+    part = read_name(name).part
+    rows = [row for row in rows if has_value(row.get(name))]
+    if part in (CHOSEN, REJECTED) or not rows:
+        return False
+    chats = [other for other in others if is_messages(values[other])]
+    for row in rows:
+        said = list(texts_in([parse_container(row.get(chat)) for chat in chats]))
+        texts = list(texts_in([row.get(other) for other in others]))
+        is_copy = bool(said) and is_repeated(name, row[name], UsedTexts(said, said))
+        is_made_of_others = part == OTHER and len(texts) > 1 and all(text.strip() in str(row[name]) for text in texts)
+        if not is_copy and not is_made_of_others:
+            return False
+    return True
+
+
+def _is_label(name: str, values: Mapping[str, Any]) -> bool:
+    """Whether a column marks good and bad answers. 0 and 1 do so only in rows with the keys of KTO."""
+    has_kto_keys = name == "label" and ("completion" in values or "messages" in values)
+    return is_boolean(values.get(name)) or (has_kto_keys and values.get(name) in (0, 1, "0", "1"))
+
+
+def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool) -> None:
+    """Chooses a question and an answer if the names do not show them: from the other columns with content, or else from
+    short values."""
+    taken = {name for names in parts.values() for name in names}
+    spare = [name for name in values if name not in taken and _can_be_turn(name, values[name])]
+    spare.sort(key=lambda name: len(str(values[name])), reverse=True)
+    spare_questions = [name for name in spare if read_name(name).part == QUESTION and _is_words(values[name])]
+    spare_answers = [name for name in spare if read_name(name).part == ANSWER]
+    unnamed = [name for name in spare if read_name(name).part == OTHER and _is_words(values[name])]
+    lacks_answer = needs_answer and not parts[ANSWER] and not parts[CHOSEN]
+    lacks_question = not parts[QUESTION] and not parts[CONTEXT]
+    if lacks_answer and parts[REASONING]:
+        parts[ANSWER] = spare_answers[:1] or parts.pop(REASONING)
+    elif lacks_answer and len(parts[OTHER]) > lacks_question:
+        parts[ANSWER] = [parts[OTHER].pop()]
+    elif lacks_answer and spare_answers:
+        parts[ANSWER] = spare_answers[:1]
+    elif lacks_answer and not lacks_question:
+        parts[ANSWER] = unnamed[:1]
+    elif lacks_answer:
+        candidates = [*parts.pop(OTHER, []), *spare_questions, *unnamed][:2]
+        ordered = _in_order(candidates, values)
+        parts[QUESTION] = ordered[:1]
+        parts[ANSWER] = ordered[1:]
+    if not parts[QUESTION]:
+        named_questions = parts.pop(CONTEXT, []) or (spare_questions[:1] if not parts[OTHER] else [])
+        parts[QUESTION] = named_questions or parts.pop(OTHER, []) or unnamed[:1]
+
+
+def _can_be_turn(name: str, value: Any) -> bool:
+    return not read_name(name).is_metadata and isinstance(value, str | int | float) and not is_boolean(value)
+
+
+def _is_words(value: Any) -> bool:
+    """Whether a value is text with more letters than digits and signs, and no address."""
+    if not isinstance(value, str) or not value.strip():
+        return False
+    return 2 * sum(map(str.isalpha, value)) >= len("".join(value.split())) and "://" not in value[:8]
+
+
+def _has_alternatives(parts: _Names, values: Mapping[str, Any]) -> bool:
+    """Whether the row has several answers or turns, which must not be joined to one text."""
+    for part in (QUESTION, ANSWER, CHOSEN, REJECTED):
+        stems = {read_name(name).stem for name in parts[part]}
+        if len(stems) < len(parts[part]):
+            return True
+    answers = [name for part in (ANSWER, CHOSEN, REJECTED) for name in parts[part] if not is_messages(values[name])]
+    if any(isinstance(values[name], list) and len(values[name]) > 1 and name != "output" for name in answers):
+        return True
+    return bool(parts[ANSWER] and not parts[QUESTION]) and any(_ends_with_answer(values[name]) for name in parts[_CHAT])
+
+
+def _ends_with_answer(chat: Any) -> bool:
+    return isinstance(chat, list) and chat[-1].get("role", chat[-1].get("from")) in ("assistant", "gpt")
+
+
+def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool) -> _Names:
+    """Returns the keys of a format that has a place for each part."""
+    names = list(values)
+    first_answer = min(map(names.index, parts[ANSWER]), default=len(names))
+    after_answer = [name for name in parts[OTHER] if names.index(name) > first_answer and not parts[_CHAT]]
+    context = _in_order([*parts[CONTEXT], *(name for name in parts[OTHER] if name not in after_answer)], values)
+    answer = _in_order([*parts[REASONING], *parts[ANSWER], *after_answer], values)
+    if parts[ANSWER] == ["output"] and isinstance(values["output"], list) and not is_messages(values["output"]):
+        return {"input": [*parts[SYSTEM], *context, *after_answer, *parts[QUESTION]]}
+    keys = {"system": parts[SYSTEM], "tools": parts[TOOLS]}
+    answer_key = "completion"
+    if not parts[QUESTION]:
+        chat = [*parts[HISTORY], *parts[_CHAT]]
+        keys["system"] = [*parts[SYSTEM], *context]
+        keys["prompt" if parts[ANSWER] or parts[CHOSEN] else "messages"] = chat
+        if chat == ["conversations"] and not parts[ANSWER] and not parts[_LABEL]:
+            keys = {key: columns for key, columns in keys.items() if columns != chat}
+    elif context or parts[HISTORY] or parts[_CHAT]:
+        keys |= {"history": [*parts[HISTORY], *parts[_CHAT]], "instruction": parts[QUESTION], "input": context}
+        answer_key = "output"
+    else:
+        keys["prompt"] = parts[QUESTION]
+        answer_key = "response"
+    if parts[CHOSEN]:
+        return {**keys, "chosen": parts[CHOSEN], "rejected": parts[REJECTED]}
+    if parts[_LABEL] and (answer or parts[_CHAT]):
+        return {**keys, "completion": answer, "label": parts[_LABEL]}
+    if any(is_messages(values[name]) for name in answer):
+        return {**keys, "completion": answer} if parts[QUESTION] or parts[_CHAT] else {**keys, "messages": answer}
+    if needs_answer and not parts[_CHAT] and not (parts[QUESTION] and answer):
+        texts = _in_order([*parts[QUESTION], *context, *answer], values)
+        return {"text": texts} if all(isinstance(values[name], str) for name in texts) else {}
+    return {**keys, answer_key: answer if parts[ANSWER] else []}
+
+
+def _in_order(names: Collection[str], values: Mapping[str, Any]) -> list[str]:
+    return [name for name in values if name in names]
+
+
+def _needs_conversion(key: str, value: Any) -> bool:
+    """Whether a value has to be written as text, which only a list of columns does."""
+    is_text_key = key not in ("history", "tools", "label")
+    return is_text_key and not isinstance(value, str) and not is_messages(value)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from raylm.config.data import DataSection
 from raylm.data.formats import ParsedRow
-from raylm.data.rows import iterate_rows
+from raylm.data.rows import check_unused_content, iterate_rows
 from raylm.errors import DataError
 from raylm.locks import work_folder
 
@@ -13,7 +13,7 @@ from raylm.locks import work_folder
 def convert(section: DataSection, target: Path) -> int:
     """Writes all rows of data.train to `target`, conversations in OpenAI's format. The file is complete or absent.
 
-    Returns the number of rows. Raises DataError for malformed rows and unsupported ones.
+    Returns the number of rows. Raises DataError for malformed rows, unsupported ones, and unused content.
     """
     if target.suffix != ".jsonl":
         raise DataError(str(target), "does not end with .jsonl.", "`datasets` and pandas can convert JSON Lines.")
@@ -23,7 +23,7 @@ def convert(section: DataSection, target: Path) -> int:
     try:
         with work_folder(target) as work:
             with (work / target.name).open("w", encoding="utf-8", newline="\n") as file:
-                for found in iterate_rows(section.train, section.role_map):
+                for found in check_unused_content(iterate_rows(section.train, section.role_map)):
                     if found.row is None:
                         raise DataError(found.where, found.problem)
                     file.write(json.dumps(_as_mapping(found.row, found.where), ensure_ascii=False) + "\n")

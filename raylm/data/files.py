@@ -23,7 +23,9 @@ from raylm.data.remote import (
     version_of,
     with_key,
 )
+from raylm.data.schema import RowProblem
 from raylm.errors import DataError
+from raylm.files import LFS_POINTER, LFS_START, is_lfs_pointer
 
 HUB_SCHEME = "hf"
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
@@ -102,10 +104,17 @@ def _is_wanted(relative: str, endings: tuple[str, ...]) -> bool:
 
 
 def open_bytes(path: str) -> io.BufferedReader:
-    """Returns a stream of the uncompressed bytes of a file. Raises OSError and DataError."""
+    """Returns a stream of the uncompressed bytes of a file. Raises OSError, DataError, and RowProblem for a Git LFS
+    pointer."""
     import pyarrow as pa
 
     stream = io.BufferedReader(open_object(path), BUFFER_BYTES)
+    try:
+        if is_lfs_pointer(stream.peek(len(LFS_START))):
+            raise RowProblem(*LFS_POINTER)
+    except BaseException:
+        stream.close()
+        raise
     compression = COMPRESSIONS.get(Path(key_of(path)).suffix.lower())
     return io.BufferedReader(pa.CompressedInputStream(stream, compression), _UNPACKED_BYTES) if compression else stream
 

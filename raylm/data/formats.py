@@ -6,24 +6,39 @@ validated here.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
-from math import isfinite
-from types import MappingProxyType
 from typing import Any
 
-from raylm.data.columns import suggest_setting
-from raylm.data.images import PLACEHOLDER, place_images
+from raylm.data.content import LABEL_COLUMNS, UsedTexts, has_value, is_boolean, is_content, is_repeated, texts_in
+from raylm.data.images import place_images
 from raylm.data.pack import IGNORE_INDEX
+from raylm.data.preferences import (
+    RoleMap,
+    parse_alpaca_prompt,
+    parse_completed,
+    parse_labeled,
+    parse_message_pair,
+    parse_openai_pair,
+    parse_preference,
+    parse_ranked,
+    parse_scored,
+)
+from raylm.data.renaming import (
+    IMAGE_KEYS,
+    MESSAGE_COLUMNS,
+    TEXT_OR_MESSAGE_COLUMNS,
+    Columns,
+    mapped_columns,
+    rename_columns,
+)
 from raylm.data.schema import (
     MESSAGE_KEYS,
+    LayoutProblem,
     Message,
     RowProblem,
     as_utf8,
-    check_text,
     conversation_of,
-    from_json_text,
-    kind_of,
     messages_under,
     optional_text,
     parse_conversation,
@@ -32,11 +47,8 @@ from raylm.data.schema import (
 )
 from raylm.errors import DataError, nearest
 
-RoleMap = Mapping[str, str]
+Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]
 
-
-NO_FORMAT = "that match no format"
-"""Part of the problem of rows with unknown keys."""
 MESSAGE_LISTS = ("messages", "prompt", "completion", "chosen", "rejected")
 """Keys of the lists of messages in the value of a parsed row."""
 
@@ -51,6 +63,8 @@ class ParsedRow:
     text)]}), `image_text` (Conversation in which messages have `images`).
     ignored_keys, ignored_columns: keys of its messages, and of the row itself, that are not used.
     empty: key of a question or answer without text, such as an empty cell of a CSV file.
+    content_columns: those of `ignored_columns` that look like content (data/content.py).
+    has_text_prompt: whether its prompt is a text and not messages, so that it may already have a chat template.
     """
 
     kind: str
@@ -58,12 +72,14 @@ class ParsedRow:
     ignored_keys: tuple[str, ...] = ()
     ignored_columns: tuple[str, ...] = ()
     empty: str = ""
+    content_columns: tuple[str, ...] = ()
+    has_text_prompt: bool = field(default=False, compare=False)
 
     @property
     def omitted(self) -> list[str]:
         """Descriptions of the keys that are not used."""
         keys = [f"the message key {key}" for key in self.ignored_keys]
-        return keys + [f"the column {key}" for key in self.ignored_columns]
+        return keys + [describe_column(key) for key in self.ignored_columns]
 
     @property
     def has_images(self) -> bool:
@@ -77,7 +93,7 @@ class Format:
     """A dataset format: the keys that a row needs, the function that parses it, and a description for users."""
 
     keys: tuple[str, ...]
-    parse: Callable[[Mapping[str, Any], RoleMap], ParsedRow]
+    parse: Parser
     summary: str
 
 
@@ -97,46 +113,81 @@ class _Row(dict[str, Any]):
         return super().get(key, default)
 
 
-def parse_row(
-    instance: Any, format_name: str, role_map: RoleMap, columns: Mapping[str, str], path: str = ""
-) -> ParsedRow:
-    """Parses a row. format_name: a key of FORMATS, or `auto`. columns: key in the format -> key in the data. path: file
-    of the row, for messages. Raises RowProblem."""
-    instance = rename_columns(instance, columns)
-    form = FORMATS[detect_format(instance, path, columns) if format_name == "auto" else format_name]
-    missing = [key for key in form.keys if key not in instance]
+def parse_row(instance: Any, format_name: str, role_map: RoleMap, columns: Columns) -> ParsedRow:
+    """Parses a row. format_name: a key of FORMATS, or `auto`. Raises RowProblem, and its subclass LayoutProblem if
+    other `columns` may help."""
+    renamed = rename_columns(instance, columns)
+    name = detect_format(renamed) if format_name == "auto" else format_name
+    form = FORMATS[name]
+    missing = [key for key in form.keys if key not in renamed]
     if missing:
-        raise RowProblem(f"has no {missing[0]}, which format {format_name} needs.")
-    recorded = _Row(instance)
-    row = _with_images(form.parse(recorded, role_map), instance.get("images"))
-    if unused := sorted(columns.keys() - recorded.read - {"images", "image"}):
-        raise RowProblem(
-            f"is read with columns={{{unused[0]}: {columns[unused[0]]}}}, but its other columns have a format without "
-            f"{unused[0]}.",
-            "Name all columns of the format.",
-        )
+        raise LayoutProblem(f"has no {missing[0]}, which format {name} needs.")
+    recorded = _Row(renamed)
+    row = _with_images(form.parse(recorded, role_map), renamed.get("images"))
+    if unread := sorted(columns.keys() - recorded.read - set(IMAGE_KEYS)):
+        raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns have a format without {unread[0]}.")
     texts = (*_ANSWERS, *_QUESTIONS) if row.kind == "conversation" else _ANSWERS  # an image needs no question
-    empty = [key for key in texts if key in recorded.read and not str(instance.get(key, 0)).strip()]
-    unread = [as_utf8(key) for key in instance.keys() - recorded.read - {"images"} if instance[key] not in _NO_VALUE]
-    return ParsedRow(row.kind, row.value, _ignored_keys(instance), tuple(sorted(unread)), "".join(empty[:1]))
+    empty = [key for key in texts if key in recorded.read and not str(renamed.get(key, 0)).strip()]
+    unused = {key: renamed[key] for key in renamed.keys() - recorded.read - {"images"}}
+    unused |= {key: instance[key] for key in (instance.keys() & columns.keys()) - mapped_columns(columns)}
+    unused = {as_utf8(key): value for key, value in unused.items() if has_value(value)}
+    return ParsedRow(
+        row.kind,
+        row.value,
+        ignored_keys=_ignored_keys(renamed),
+        ignored_columns=tuple(sorted(unused)),
+        empty="".join(empty[:1]),
+        content_columns=_find_content(row, unused) if unused else (),
+        has_text_prompt=any(key in recorded.read and isinstance(renamed.get(key), str) for key in _QUESTIONS),
+    )
 
 
-_MESSAGES = ("messages", "conversations")
-_ANSWERS, _QUESTIONS = ("answer", "completion", "output", "response", "text"), ("prompt", "question")
+def describe_column(name: str) -> str:
+    """Returns the entry of an unused column in `ParsedRow.omitted`."""
+    return f"the column {name}"
+
+
+_ANSWERS = ("answer", "completion", "output", "response", "text")
+_QUESTIONS = ("prompt", "question")
 """Keys whose empty text is a missing value."""
-_NO_VALUE: tuple[Any, ...] = (None, "", [], {})
-_TEXT_OR_MESSAGES = ("prompt", "completion", "chosen", "rejected")
 
 
 def _ignored_keys(instance: Mapping[str, Any]) -> tuple[str, ...]:
     """Returns the keys of messages that have a value but are not used."""
     ignored: set[str] = set()
-    for name in (*_MESSAGES, *_TEXT_OR_MESSAGES):
+    for name in (*MESSAGE_COLUMNS, *TEXT_OR_MESSAGE_COLUMNS):
         messages = instance.get(name)
         for message in messages if type(messages) is list else ():
             if type(message) is dict and len(message) > 2:  # nearly all messages have only a role and a content
-                ignored |= {key for key in message.keys() - MESSAGE_KEYS if message[key] not in _NO_VALUE}
+                ignored |= {key for key in message.keys() - MESSAGE_KEYS if has_value(message[key])}
     return tuple(sorted(map(as_utf8, ignored)))
+
+
+def _find_content(row: ParsedRow, unused: Mapping[str, Any]) -> tuple[str, ...]:
+    """Returns the unused columns that have content which the row lacks."""
+    if row.kind == "tokens":  # the other columns are the texts that were tokenized
+        return ()
+    names = [name for name, value in unused.items() if is_content(name, value)]
+    if names:
+        used = _used_texts(row)
+        names = [name for name in names if not is_repeated(name, unused[name], used)]
+    if row.kind in ("conversation", "text2text"):  # without their label, bad answers would be trained
+        names += [name for name in LABEL_COLUMNS if is_boolean(unused.get(name))]
+    return tuple(sorted(names))
+
+
+def _used_texts(row: ParsedRow) -> UsedTexts:
+    if row.kind == "text":
+        return UsedTexts([row.value], [row.value], is_plain=True)
+    if row.kind == "text2text":
+        return UsedTexts(row.value[:1], row.value[1:])
+    if row.kind in ("ranked", "scored"):
+        return UsedTexts([row.value["input"]], list(texts_in(row.value["outputs"])))
+    messages = [message for key in MESSAGE_LISTS for message in row.value.get(key, ())]
+    prompt = [message["content"] for message in messages if message["role"] != "assistant"]
+    answers = [message["content"] for message in messages if message["role"] == "assistant"]
+    reasoning = [message["reasoning"] for message in messages if "reasoning" in message]
+    return UsedTexts(prompt, [*reasoning, *answers])
 
 
 def _with_images(row: ParsedRow, images: Any) -> ParsedRow:
@@ -155,68 +206,8 @@ def _with_images(row: ParsedRow, images: Any) -> ParsedRow:
     return ParsedRow("image_text" if row.kind == "conversation" else row.kind, value)
 
 
-def rename_columns(instance: Any, columns: Mapping[str, str]) -> dict[str, Any]:
-    """Returns a row with the keys of the format. Lists that are stored as JSON text are parsed.
-
-    columns: key in the format -> key in the data. Raises RowProblem.
-    """
-    if not isinstance(instance, dict):
-        raise RowProblem(f"is {kind_of(instance)}, not an object.")
-    instance = _with_columns(instance, columns) if columns else instance
-    if "images" in instance or "image" in instance:
-        instance = _with_image_list(instance)
-    lists = {
-        key: value
-        for key, text in instance.items()
-        if type(text) is str and text[:1] == "[" and (value := _parse_list(key, text)) is not None
-    }
-    return {**instance, **lists} if lists else instance
-
-
-def _with_image_list(instance: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a row with all its images in the list `images`. Removes the key if the row has none and no position for
-    one, as rows without images in a dataset with images."""
-    images = instance.get("images") or instance.get("image")
-    row = {key: value for key, value in instance.items() if key not in ("images", "image")}
-    if isinstance(images, str) and images[:1] == "[":
-        images = from_json_text(images)
-    if not images:
-        return {**row, "images": []} if PLACEHOLDER in str(row) else row
-    return {**row, "images": images if isinstance(images, list) else [images]}
-
-
-def _parse_list(key: str, text: str) -> list[Any] | None:
-    """Returns the list that a JSON text contains, or None if the text has to stay text. Prompts and answers are parsed
-    only if they are lists of messages."""
-    if key not in (*_MESSAGES, *_TEXT_OR_MESSAGES, "history"):
-        return None
-    value = from_json_text(text)
-    if not isinstance(value, list):
-        return None
-    if key in _TEXT_OR_MESSAGES:
-        are_messages = [
-            isinstance(item, dict) and (item.keys() >= _OPENAI or item.keys() >= _SHAREGPT) for item in value
-        ]
-        return value if value and all(are_messages) else None
-    return value
-
-
-_OPENAI, _SHAREGPT = {"role", "content"}, {"from", "value"}
-
-
-def _with_columns(instance: dict[str, Any], columns: Mapping[str, str]) -> dict[str, Any]:
-    missing = [name for name in columns.values() if name not in instance]
-    if missing:
-        raise RowProblem(f"has no column {missing[0]!r}, which is set in columns.")
-    taken = set(columns.values())
-    kept = {key: value for key, value in instance.items() if key not in taken and key not in columns}
-    return {**kept, **{name: instance[column] for name, column in columns.items()}}
-
-
-def detect_format(
-    instance: Mapping[str, Any], path: str = "", columns: Mapping[str, str] = MappingProxyType({})
-) -> str:
-    """Returns the name of the first format whose keys a row has. path, columns: see `parse_row`. Raises RowProblem.
+def detect_format(instance: Mapping[str, Any]) -> str:
+    """Returns the name of the first format whose keys a row has. Raises LayoutProblem.
 
     LMFlow's lists of outputs have the same keys as `text2text`.
     """
@@ -226,9 +217,7 @@ def detect_format(
             return "text_to_scored_textlist" if isinstance(outputs[0], dict) else "text_to_textlist"
         return name
     keys = ", ".join(sorted(map(str, instance))[:8]) or "none"
-    setting = suggest_setting(instance, path, columns)
-    remedy = f"Name its columns, such as `train: {setting}`." if setting else "Name its columns with `columns`."
-    raise RowProblem(f"has keys ({keys}) {NO_FORMAT}.", f"{remedy} `raylm data templates` lists the formats.")
+    raise LayoutProblem(f"has keys ({keys}) that match no format.")
 
 
 @lru_cache(maxsize=1024)
@@ -254,50 +243,28 @@ def _conversation_of(messages: list[Message], instance: Mapping[str, Any]) -> Pa
     return ParsedRow("conversation", conversation_of(messages, instance))
 
 
-def _turns(*pairs: tuple[str, str]) -> list[Message]:
-    messages: list[Message] = []
-    for question, answer in pairs:
-        messages += [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
-    return messages
+def _turn(question: str, answer: str) -> list[Message]:
+    return [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
 
 
 def _alpaca(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
     answer: Message = {"role": "assistant", "content": required_text(instance, "output")}
-    return _conversation_of([*_alpaca_prompt(instance), answer], instance)
+    return _conversation_of([*parse_alpaca_prompt(instance, roles), answer], instance)
 
 
-def _alpaca_prompt(instance: Mapping[str, Any]) -> list[Message]:
-    history = instance.get("history") or []
-    if not isinstance(history, list):
-        raise RowProblem(f"history is {kind_of(history)}, not a list.")
-    pairs: list[tuple[str, str]] = []
-    for position, turn in enumerate(history):
-        if not isinstance(turn, list | tuple) or len(turn) != 2:
-            raise RowProblem(f"history {position} is not a pair of question and answer.")
-        pairs.append((check_text(turn[0], f"history {position}"), check_text(turn[1], f"history {position}")))
-    parts = (required_text(instance, "instruction"), optional_text(instance, "input"))
-    return [*_turns(*pairs), {"role": "user", "content": "\n".join(filter(None, parts))}]
-
-
-def _pair(question: str, answer: str) -> Callable[[Mapping[str, Any], RoleMap], ParsedRow]:
+def _pair(question: str, answer: str) -> Parser:
     def parse(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-        turns = _turns((required_text(instance, question), required_text(instance, answer)))
-        return _conversation_of(turns, instance)
+        if isinstance(instance[question], list | dict) or isinstance(instance[answer], list | dict):
+            raise LayoutProblem(f"has a list or an object as {question} or {answer}, not text.")
+        return _conversation_of(_turn(required_text(instance, question), required_text(instance, answer)), instance)
 
     return parse
 
 
 def _prompt_completion(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    prompt, completion = instance["prompt"], instance["completion"]
-    if isinstance(prompt, list) and isinstance(completion, list):
-        messages = [*without_loss(parse_messages(prompt, roles)), *parse_messages(completion, roles)]
-        return _conversation_of(messages, instance)
-    return ParsedRow("text2text", (check_text(prompt, "prompt"), check_text(completion, "completion")))
-
-
-def without_loss(prompt: list[Message]) -> list[Message]:
-    """Returns the messages of a prompt, whose answers are not trained."""
-    return [{**message, "train": False} if message["role"] == "assistant" else message for message in prompt]
+    if isinstance(instance["prompt"], list | dict) or isinstance(instance["completion"], list | dict):
+        return ParsedRow("conversation", parse_completed(instance, roles))
+    return ParsedRow("text2text", (required_text(instance, "prompt"), required_text(instance, "completion")))
 
 
 def _text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
@@ -308,113 +275,16 @@ def _text2text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
     return ParsedRow("text2text", (required_text(instance, "input"), required_text(instance, "output")))
 
 
-def _preference(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    """Parses chosen and rejected answers: texts, messages, or complete conversations. The prompt is separate, or the
-    messages with which both begin."""
-    good = instance["chosen"] if "chosen" in instance else messages_under("messages", instance)[-1:]
-    bad = instance["rejected" if "rejected" in instance else "rejected_response"]
-    chosen, rejected = _side(good, "chosen", roles), _side(bad, "rejected", roles)
-    prompt, (chosen, rejected) = _without_prompt(_prompt(instance, roles), chosen, rejected)
-    if not prompt:
-        raise RowProblem("has no prompt, and chosen and rejected begin with different messages.")
-    for name, side in (("chosen", chosen), ("rejected", rejected)):
-        if not side or side[-1]["role"] != "assistant":
-            raise RowProblem(f"{name} does not end with an assistant message.")
-    value = {**_context(prompt, instance, good), "chosen": chosen, "rejected": rejected}
-    margin = from_json_text(instance.get("margin"))
-    if margin not in (None, ""):  # CSV files have empty cells
-        if isinstance(margin, bool) or not isinstance(margin, int | float) or not isfinite(margin):
-            raise RowProblem(f"margin is {margin!r}, not a finite number.")
-        value["margin"] = float(margin)
-    return ParsedRow("preference", value)
+def _of_kind(kind: str, parse_value: Callable[[Mapping[str, Any], RoleMap], dict[str, Any]]) -> Parser:
+    return lambda instance, roles: ParsedRow(kind, parse_value(instance, roles))
 
 
-def _without_prompt(prompt: list[Message], *answers: list[Message]) -> tuple[list[Message], list[list[Message]]]:
-    """Returns the prompt, and the answers without it.
-
-    Answers may be complete conversations, with or without a separate prompt. The last message of each is its answer,
-    even if all are equal.
-    """
-    num_shared = 0
-    for messages in zip(*(answer[:-1] for answer in answers), strict=False):
-        if any(message != messages[0] for message in messages):
-            break
-        num_shared += 1
-    beginning = answers[0][:num_shared]
-    overlap = min(len(prompt), num_shared)
-    if prompt and (not overlap or prompt[-overlap:] != beginning[-overlap:]):
-        return prompt, list(answers)
-    return max(prompt, beginning, key=len), [answer[num_shared:] for answer in answers]
-
-
-def _context(prompt: list[Message], instance: Mapping[str, Any], answer: Any = None) -> dict[str, Any]:
-    """Returns the prompt with the system text of the row, and the tools and template variables of the row or of an
-    answer."""
-    answer = answer if isinstance(answer, dict) else {}
-    keys = ("system", "tools", "functions", "chat_template_kwargs")
-    conversation = conversation_of(prompt, {key: instance.get(key) or answer.get(key) for key in keys})
-    return {"prompt": conversation.pop("messages"), **conversation}
-
-
-def _side(value: Any, where: str, roles: RoleMap) -> list[Message]:
-    if isinstance(value, str):
-        return [{"role": "assistant", "content": check_text(value, where)}]
-    if isinstance(value, dict) and "messages" in value:
-        return parse_conversation(value, roles)["messages"]
-    if isinstance(value, dict):
-        value = [value]
-    if not isinstance(value, list):
-        raise RowProblem(f"{where} is {kind_of(value)}, not text or messages.")
-    return parse_messages(value, roles)
-
-
-def _prompt(instance: Mapping[str, Any], roles: RoleMap) -> list[Message]:
-    """Returns the prompt of a row with answers, without its system text. Empty if only the answers contain it."""
-    if instance.get("conversations"):
-        return parse_messages(messages_under("conversations", instance), roles)
-    if isinstance(instance.get("prompt"), list):
-        return parse_messages(instance["prompt"], roles)
-    if instance.get("prompt"):
-        return [{"role": "user", "content": check_text(instance["prompt"], "prompt")}]
-    if instance.get("instruction") is not None:
-        return _alpaca_prompt(instance)
-    messages = parse_messages(instance.get("messages") or [], roles)
-    return messages[:-1] if messages and messages[-1]["role"] == "assistant" else messages  # without its answer
-
-
-def _kto(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    label = instance["label"]
-    label = from_json_text(label.lower()) if isinstance(label, str) else label  # CSV files store booleans as text
-    if label not in (True, False):  # also 1 and 0
-        raise RowProblem(f"label is {kind_of(label)}, not true or false.")
-    key = "messages" if instance.get("completion") is None and "messages" in instance else "completion"
-    prompt, (completion,) = _without_prompt(_prompt(instance, roles), _side(instance.get(key), key, roles))
-    if not completion or completion[-1]["role"] != "assistant":
-        raise RowProblem("does not end with an assistant message.")
-    if not prompt:
-        raise RowProblem("has no prompt.")
-    return ParsedRow("kto", {**_context(prompt, instance), "completion": completion, "label": bool(label)})
-
-
-def _ranked(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    outputs = from_json_text(instance["output"])
-    if not isinstance(outputs, list) or not outputs:
-        raise RowProblem(f"output is {kind_of(outputs)}, not a list of texts.")
-    texts = [check_text(text, f"output {position}") for position, text in enumerate(outputs)]
-    return ParsedRow("ranked", {"input": required_text(instance, "input"), "outputs": texts})
-
-
-def _scored(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    outputs = from_json_text(instance["output"])
-    if not isinstance(outputs, list) or not outputs:
-        raise RowProblem(f"output is {kind_of(outputs)}, not a list of scored texts.")
-    scored = []
-    for position, item in enumerate(outputs):
-        score = item.get("score") if isinstance(item, dict) else None
-        if isinstance(score, bool) or not isinstance(score, int | float):
-            raise RowProblem(f"output {position} has no score.")
-        scored.append((float(score), check_text(item.get("text"), f"output {position}: text")))
-    return ParsedRow("scored", {"input": required_text(instance, "input"), "outputs": scored})
+_preference = _of_kind("preference", parse_preference)
+_message_pair = _of_kind("preference", parse_message_pair)
+_openai_pair = _of_kind("preference", parse_openai_pair)
+_kto = _of_kind("kto", parse_labeled)
+_ranked = _of_kind("ranked", parse_ranked)
+_scored = _of_kind("scored", parse_scored)
 
 
 def _tokens(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
@@ -445,12 +315,22 @@ def _image_text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
         return _conversation(instance, roles)
     if "conversations" in instance:
         return _sharegpt(instance, roles)
-    return _conversation_of(_turns(("", required_text(instance, "text"))), instance)
+    if "text" not in instance:
+        raise LayoutProblem("has no text.")
+    return _conversation_of(_turn("", required_text(instance, "text")), instance)
 
 
 FORMATS: dict[str, Format] = {
     "paired_text_to_text": Format(("prompt", "chosen", "rejected"), _preference, "LMFlow: prompt, chosen, rejected"),
     "preference": Format(("chosen", "rejected"), _preference, "chosen and rejected, texts or messages"),
+    "preference_messages": Format(
+        ("chosen_messages", "rejected_messages"), _message_pair, "LLaMA-Factory: chosen_messages, rejected_messages"
+    ),
+    "openai_preference": Format(
+        ("input", "preferred_output", "non_preferred_output"),
+        _openai_pair,
+        "OpenAI: input with messages and tools, preferred_output, non_preferred_output",
+    ),
     "kto": Format(("label", "completion"), _kto, "prompt, completion and a true or false label"),
     "kto_messages": Format(("label", "messages"), _kto, "messages and a true or false label"),
     "rejected_response": Format(("messages", "rejected_response"), _preference, "ms-swift: pairs with messages"),

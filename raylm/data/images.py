@@ -25,6 +25,7 @@ from raylm.data.remote import key_of, open_object, reason, scheme_of, shown, wit
 from raylm.data.schema import IMAGE_MARK, Message, RowProblem, image_reference
 from raylm.data.templates.segments import Segment
 from raylm.errors import ModelError, RaylmError, first_line
+from raylm.files import LFS_POINTER, is_lfs_pointer
 from raylm.words import counted
 
 FORMATS = ("BMP", "GIF", "JPEG", "JPEG2000", "PNG", "PPM", "TIFF", "WEBP")
@@ -92,7 +93,7 @@ class ImageText:
         has_mark = row.kind != "tokens" and not row.has_images and PLACEHOLDER in str(row.value)
         if has_mark and self._accepts_images:
             (column,) = get_close_matches("image_path", row.ignored_columns, 1, 0.45) or ["NAME"]
-            remedy = f"If they are in the column {column}, set columns={{images: {column}}}."
+            remedy = f"If they are in the column {column}, add `images: {column}` to the `columns` of the dataset."
             raise RowProblem(f"contains {PLACEHOLDER}, but has no images.", remedy)
 
     @cached_property
@@ -260,6 +261,8 @@ def _read(location: str) -> bytes:
         raise RowProblem(error.problem) from None
     except OSError as error:
         raise RowProblem(f"cannot be read: {reason(error)}.") from None
+    if is_lfs_pointer(data):
+        raise RowProblem(*LFS_POINTER)
     if len(data) > MAX_BYTES:
         raise RowProblem(f"is larger than {MAX_BYTES // 2**20} MiB.", "Make it smaller.")
     return data

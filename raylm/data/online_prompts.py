@@ -13,6 +13,8 @@ import pyarrow as pa
 
 from raylm.config.data import DataSection, SourceSection
 from raylm.config.objective import PROMPTS
+from raylm.data.content import PromptUse
+from raylm.data.formats import describe_column
 from raylm.data.prompt_encoder import PromptEncoder
 from raylm.data.questions import QuestionReader
 from raylm.data.readers import place_in_file
@@ -26,23 +28,38 @@ from raylm.data.tokenize import TOKENS_SCHEMA, digest_of
 PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("place", pa.string())).append(pa.field("row", pa.large_string()))
 """`place`: file and row, for messages. `row`: JSON text with the arguments of reward functions, `prompt` and `columns`.
 If the model is asked more than the prompt, such as a system text, `asked` is the whole conversation."""
+NO_REWARDS = PromptUse(frozenset())
+"""Use of prompts whose other columns no code gets."""
 
 
 class PromptReader:
     """Converts rows of dataset files to tokenized prompts."""
 
     def __init__(
-        self, files: Sequence[SourceFile], section: DataSection, source: TokenizerSource, *, max_tokens: int
+        self,
+        files: Sequence[SourceFile],
+        section: DataSection,
+        source: TokenizerSource,
+        *,
+        max_tokens: int,
+        use: PromptUse = NO_REWARDS,
     ) -> None:
-        """max_tokens: maximum length of a prompt. Raises DataError and ModelError if a template is not supported."""
+        """max_tokens: maximum length of a prompt. use: the columns that the code of the user gets.
+
+        Raises DataError and ModelError if a template is not supported.
+        """
         names = [file.template or section.template for file in files]
         encoders = _encoders(names, source.load(), source.name, section)
         self._encoders = [encoders[name] for name in names]
         self._readers = [
-            QuestionReader(file.format, file.columns, name, section.role_map, section.system, "last")
+            QuestionReader(
+                file.format, file.columns, name, section.role_map, section.system, "last", file=file, use=use
+            )
             for file, name in zip(files, names, strict=True)
         ]
-        self._files, self._max_tokens = files, max_tokens
+        self._files = files
+        self._max_tokens = max_tokens
+        self._use = use
 
     def table(self, rows: pa.Table) -> pa.Table:
         """Returns prompts (PROMPTS_SCHEMA) of raw rows (RAW_SCHEMA). The result contains unusable rows too."""
@@ -58,6 +75,7 @@ class PromptReader:
             if raw["text"] is None:
                 raise RowProblem(problem)
             ids, text = self._read(raw["text"], raw["format"], file)
+            prompt |= self._unused_columns(raw["text"], raw["format"], file)
         except Exception as error:
             fault = as_row_problem(error)
             reason, problem = fault.reason, str(fault)
@@ -66,12 +84,25 @@ class PromptReader:
         tokens = {"input_ids": ids, "loss_mask": [False] * len(ids)}
         return {**prompt, **measures, **tokens, "reason": reason, "problem": problem, "row": text}
 
+    def _unused_columns(self, text: str, form: str, file: int) -> dict[str, list[str]]:
+        """Returns `omitted` and `content_columns` of a prompt."""
+        reader = self._readers[file]
+        row = reader.parse(reader.load(text), form)
+        unused = [name for name in row.ignored_columns if not self._use.passes(name)]
+        content = [name for name in row.content_columns if not self._use.may_omit(name)]
+        return {
+            "omitted": [describe_column(name) for name in unused],
+            "content_columns": content if self._files[file].is_guessed(form) else [],
+        }
+
     def _read(self, text: str, form: str, file: int) -> tuple[list[int], str]:
         reader = self._readers[file]
         row = reader.load(text)
         question = reader.question(row, form)
         messages = [dict(message) for message in question.messages]
         options = {"tools": list(question.tools), "chat_template_kwargs": question.template_kwargs}
+        if isinstance(row.get("prompt"), str) and self._encoders[file].is_rendered(row["prompt"]):
+            raise RowProblem("has a prompt that already has the chat template.", "Write the prompt as messages.")
         ids = self._encoders[file].ids({"messages": messages, **options})
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"
@@ -111,12 +142,13 @@ def read_prompts(
     max_tokens: int,
     seed: int,
     files: Sequence[SourceFile] = (),
+    use: PromptUse = NO_REWARDS,
 ) -> tuple[TokenTable, DataReport]:
     """Reads and tokenizes the prompts of datasets. Needs an initialized Ray. See `tokenize_files`."""
     import ray
 
     files = files or list_files(sources)
-    reader = PromptReader(files, section, source, max_tokens=max_tokens)
+    reader = PromptReader(files, section, source, max_tokens=max_tokens, use=use)
     blocks = [reader.table(raw) for raw in read_files(range(len(files)), files, section, seed)]
-    table, report = make_table(blocks, files, sources)
+    table, report = make_table(blocks, files, sources, use)
     return replace(table, refs=[ray.put(block) for block in blocks]), report

@@ -11,8 +11,9 @@ from itertools import cycle
 from typing import Any
 
 from raylm.config.objective import ANSWERS, LABELED, PAIRS
-from raylm.data.formats import ParsedRow, without_loss
-from raylm.data.schema import Message, RowProblem, UnusedRow
+from raylm.data.formats import ParsedRow
+from raylm.data.preferences import without_loss
+from raylm.data.schema import BLANK, Message, RowProblem, UnusedRow
 
 _COMPARED = ("preference", "ranked", "scored")
 
@@ -77,6 +78,8 @@ def conversations_of_rows(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[Ro
                 yield RowConversations(sides, LABELED, 1.0 if row.value["label"] else -1.0)
             elif row.kind in _COMPARED:
                 yield _pair_conversations(row)
+            elif row.kind == "text" and row.empty and not row.content_columns:
+                raise UnusedRow(BLANK, "is blank, so it is skipped.")
             elif row.empty:
                 raise UnusedRow("empty", f"has no text in the column {row.empty}.")
             else:

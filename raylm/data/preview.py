@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
+from os.path import commonprefix
 from typing import Any
 
 from raylm.config.data import DataSection
@@ -10,6 +11,9 @@ from raylm.config.objective import PAIRS
 from raylm.data.readers import place_in_file
 from raylm.data.sources import list_files
 from raylm.data.store import TokenizerSource, read_files, row_tokenizer
+
+_MAX_PENDING = 32
+"""Number of tokens after which a replacement character is regarded as a character of the text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,18 +61,41 @@ def mark_trained(texts: Iterable[str], loss_mask: Iterable[bool]) -> str:
 
 
 def token_texts(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
-    """Yields the text of each token."""
-    pending: list[int] = []
-    for token, group in groupby(ids):
-        number = len(list(group))
-        if number > 1 and token in tokenizer.added_tokens_decoder:
-            yield from (f"[{number} x {tokenizer.decode(token)}]", *[""] * (number - 1))
-            continue
-        for _ in range(number):
-            pending.append(token)
-            text = tokenizer.decode(pending)
-            if text.endswith("\N{REPLACEMENT CHARACTER}") and len(pending) < 4:  # UTF-8 has up to four bytes
-                yield ""
-            else:
-                yield text
-                pending = []
+    """Yields the text of each token. Together they are the text of the sequence, except that repeated control tokens
+    are abbreviated."""
+    control_ids = {number for number, token in tokenizer.added_tokens_decoder.items() if token.special}
+    for token, group in groupby(zip(ids, _split_text(tokenizer, ids), strict=True), key=lambda pair: pair[0]):
+        texts = [text for _, text in group]
+        if len(texts) > 1 and token in control_ids:
+            texts = [f"[{len(texts)} x {tokenizer.decode(token)}]", *[""] * (len(texts) - 1)]
+        yield from texts
+
+
+def _split_text(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
+    """Yields the part of the decoded sequence that each token completes.
+
+    A token is decoded together with the tokens before it. Alone, it would lose its leading space with SentencePiece's
+    decoder, and it can have only some bytes of a character.
+    """
+
+    def decode(start: int, end: int) -> str:
+        return str(tokenizer.backend_tokenizer.decode(list(ids[start:end]), skip_special_tokens=False))
+
+    whole = decode(0, len(ids))
+    context_start = 0  # tokens from here to `pending_start` have complete characters, and were already yielded
+    pending_start = 0
+    pending_offset = 0  # position of the pending tokens in `whole`
+    offset = 0
+    for end in range(1, len(ids)):
+        pending = decode(context_start, end)[len(decode(context_start, pending_start)) :]
+        confirmed = commonprefix([pending, whole[pending_offset : pending_offset + len(pending)]])  # noqa: RUF071
+        next_offset = max(offset, pending_offset + len(confirmed))
+        yield whole[offset:next_offset]
+        offset = next_offset
+        may_continue = pending.endswith("\N{REPLACEMENT CHARACTER}") and end - pending_start < _MAX_PENDING
+        if confirmed == pending and not may_continue:
+            context_start = pending_start
+            pending_start = end
+            pending_offset = offset
+    if len(ids):
+        yield whole[offset:]

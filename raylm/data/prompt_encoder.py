@@ -51,6 +51,10 @@ class PromptEncoder:
         shown, replaced = self._literals.replace_tokens(dict(conversation))
         return self._encode(self._template.prompt(shown), replaced)
 
+    def is_rendered(self, text: str) -> bool:
+        """Returns whether a text is a prompt to which the template was already applied."""
+        return self._template is not None and self._template.is_rendered_prompt(text)
+
     def text_ids(self, text: str) -> list[int]:
         """Returns the token ids of plain text to continue, with the start token that the tokenizer adds. Raises
         RowProblem.

@@ -3,31 +3,18 @@
 Rows can have every format of `raylm.data`. The answer that training needs can be missing.
 """
 
-import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from raylm.data.formats import ParsedRow, detect_format, parse_row, rename_columns
+from raylm.data.advice import add_advice
+from raylm.data.content import PromptUse
+from raylm.data.formats import ParsedRow
 from raylm.data.prompt_encoder import PLAIN
-from raylm.data.schema import Message, RowProblem, load_json
-
-_ANSWERS = {
-    "alpaca": "output",
-    "question_answer": "answer",
-    "prompt_response": "response",
-    "prompt_completion": "completion",
-    "text2text": "output",
-    "image_text": "text",
-}
-"""Format -> key of the answer, which can be missing here."""
-_QUESTIONS = (
-    ("instruction", "alpaca"),
-    ("question", "question_answer"),
-    ("prompt", "prompt_response"),
-    ("input", "text2text"),
-)
-"""Key of a row that has only a question -> format of the row."""
+from raylm.data.prompt_formats import has_turns, parse_prompt_row
+from raylm.data.renaming import Columns, rename_columns
+from raylm.data.schema import LayoutProblem, Message, RowProblem, load_json
+from raylm.data.sources import SourceFile
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,28 +40,34 @@ class Question:
 @dataclass(frozen=True, slots=True)
 class QuestionReader:
     """Converts the rows of one file to questions. format, columns: of the file. template: name of its template.
-    accepts_images: whether messages may have images."""
+    accepts_images: whether messages may have images. file, use: for the advice about `columns`."""
 
     format: str
-    columns: Mapping[str, str]
+    columns: Columns
     template: str
     role_map: Mapping[str, str]
     system: str | None
     turns: str
     accepts_images: bool = False
+    file: SourceFile | None = None
+    use: PromptUse = field(default_factory=PromptUse)
 
     def load(self, text: str) -> dict[str, Any]:
         """Returns the row in a JSON text, with the keys of its format. See `as_row_problem` for its errors."""
         return rename_columns(load_json(text), self.columns)
 
+    def parse(self, row: Mapping[str, Any], form: str = "") -> ParsedRow:
+        """Parses a row that `load` has returned. form: see `question`. Raises RowProblem."""
+        try:
+            return parse_prompt_row(row, self._format_name(form), self.role_map)
+        except LayoutProblem as problem:
+            raise add_advice(problem, row, self.file, self.use) from None
+
     def question(self, row: Mapping[str, Any], form: str = "") -> Question:
         """Returns the question in a row. form: the row's format if its file declares one. Raises RowProblem."""
-        name = self.format if self.format != "auto" else form or "auto"
-        turns, reference = self.turns, row.get("reference")
-        if name == "auto" and isinstance(row.get("turns"), list) and "messages" not in row:  # as in MT-Bench
-            pairs = [({"role": "user", "content": text}, {"role": "assistant", "content": ""}) for text in row["turns"]]
-            row, turns = {**row, "messages": list(itertools.chain(*pairs))}, "all"
-        parsed = _parsed(dict(row), name, self.role_map)
+        turns = "all" if has_turns(row, self._format_name(form)) else self.turns
+        reference = row.get("reference")
+        parsed = self.parse(row, form)
         if self.template == PLAIN:
             return Question(row_id(row), text=_plain_text(parsed), reference=reference)
         if parsed.has_images and not self.accepts_images:
@@ -92,30 +85,14 @@ class QuestionReader:
             row_id(row), tuple(messages), answers, tuple(tools or ()), options, reference=reference, expected=expected
         )
 
+    def _format_name(self, form: str) -> str:
+        return self.format if self.format != "auto" else form or "auto"
+
 
 def row_id(row: Mapping[str, Any]) -> str | int | None:
     """Returns the row's own id if it is text or a number, else None."""
     value = row.get("id")
     return value if isinstance(value, str | int) and not isinstance(value, bool) and value != "" else None
-
-
-def _parsed(row: dict[str, Any], name: str, role_map: Mapping[str, str]) -> ParsedRow:
-    if name == "auto":
-        question = next((form for key, form in _QUESTIONS if row.get(key) is not None), "")
-        try:
-            name = detect_format(row)
-        except RowProblem:
-            if not question:
-                raise
-            name = question
-        if name == "image_text" and row.get("text") is None:
-            name = question or name
-    if name == "prompt_response" and isinstance(row.get("prompt"), list):
-        row, name = {**row, "messages": row["prompt"]}, "conversation"
-    answer = _ANSWERS.get(name)
-    if answer and row.get(answer) is None:
-        row = {**row, answer: [] if isinstance(row.get("prompt"), list) else ""}
-    return parse_row(row, name, role_map, {})
 
 
 def _conversation(row: ParsedRow) -> tuple[list[Message], list[Any]]:

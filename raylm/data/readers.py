@@ -13,7 +13,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, BinaryIO
 
 from raylm.config.data import SourceSection
 from raylm.data.files import open_bytes, suffix_of
@@ -22,6 +22,7 @@ from raylm.data.recorded import read_recorded
 from raylm.data.remote import as_os_error, open_random_access, reason, scheme_of, shown
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.errors import first_line, nearest
+from raylm.files import LFS_POINTER, LFS_START, is_lfs_pointer
 
 MAX_ROW_BYTES = 64 * 2**20
 _PARQUET_ROWS = 16
@@ -211,6 +212,7 @@ def _read_parquet(path: str) -> Iterator[RawRow]:
     import pyarrow.parquet as pq
 
     with open_random_access(path) as stream:
+        _refuse_pointer(stream)
         # With a buffer, Arrow reads one page at a time instead of a complete row group.
         file = pq.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
         yield from _arrow_rows(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
@@ -222,6 +224,7 @@ def _read_arrow(path: str) -> Iterator[RawRow]:
     import pyarrow as pa
 
     with open_random_access(path) as stream:
+        _refuse_pointer(stream)
         try:
             batches = iter(pa.ipc.open_stream(stream))
         except pa.ArrowInvalid:
@@ -229,6 +232,13 @@ def _read_arrow(path: str) -> Iterator[RawRow]:
             file = pa.ipc.open_file(stream)
             batches = map(file.get_batch, range(file.num_record_batches))
         yield from _arrow_rows(batches)
+
+
+def _refuse_pointer(stream: BinaryIO) -> None:
+    """Raises RowProblem if a file with random access is a Git LFS pointer."""
+    if is_lfs_pointer(stream.read(len(LFS_START))):
+        raise RowProblem(*LFS_POINTER)
+    stream.seek(0)
 
 
 def _arrow_rows(batches: Any) -> Iterator[RawRow]:

@@ -18,9 +18,14 @@ import pyarrow.compute as pc
 
 from raylm.config.data import SourceSection
 from raylm.config.objective import ObjectiveSection
+from raylm.data.advice import ContentCounter, UnusedContent
+from raylm.data.columns import Rows
+from raylm.data.content import PromptUse
+from raylm.data.formats import describe_column
 from raylm.data.pack import Weights
 from raylm.data.readers import place_in_file
 from raylm.data.remote import shown
+from raylm.data.schema import BLANK
 from raylm.data.sources import SourceFile
 from raylm.data.table import TokenTable
 from raylm.data.tokenize import HEAD_SCHEMA
@@ -62,7 +67,7 @@ class DataReport:
 
     sequences: more than `used` if rows are split. for_evaluation: used rows that `data.eval_share` holds out. omitted:
     parts of used rows that are not trained, such as an unknown key of messages -> number of rows. kinds: used sequences
-    by kind (ROW_KINDS).
+    by kind (ROW_KINDS). unused_content: of each file whose detected format leaves content unused.
     """
 
     used: int
@@ -75,6 +80,7 @@ class DataReport:
     omitted: Mapping[str, int] = field(default_factory=dict)
     kinds: Mapping[str, int] = field(default_factory=dict)
     num_images: int = 0
+    unused_content: tuple[UnusedContent, ...] = ()
 
     @property
     def rows(self) -> int:
@@ -87,22 +93,20 @@ class DataReport:
         return dict(Counter(row.reason for row in self.rejected))
 
     def check(self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_share: float) -> None:
-        """Raises DataError for the first malformed row or file, if too many rows are rejected, or if none is left.
+        """Raises DataError for unused content, for the first malformed row or file, if too many rows are rejected,
+        or if none is left.
 
         Logs a warning for parts of used rows that are not trained.
         """
+        self.check_unused_content()
         self.check_malformed(on_bad_row)
-        first = f"The first: {self.rejected[0].where} {self.rejected[0].problem}" if self.rejected else ""
+        bad_rows = [row for row in self.rejected if row.reason != BLANK]
+        first = f"The first: {bad_rows[0].where} {bad_rows[0].problem}" if bad_rows else ""
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
             raise DataError(where, f"no row can be used{detail}.", first)
-        if len(self.rejected) > max_bad_share * self.rows:
-            raise DataError(
-                where,
-                f"{len(self.rejected)} of {self.rows} rows are rejected ({self.describe_rejected()}), more than "
-                f"data.max_bad_share={max_bad_share}.",
-                first,
-            )
+        if problem := describe_bad_share(self.used, self.rejected_by_reason, max_bad_share):
+            raise DataError(where, problem, first)
         if self.omitted:
             count = self.omitted.__getitem__
             groups = groupby(sorted(self.omitted, key=count, reverse=True), count)
@@ -116,6 +120,12 @@ class DataReport:
         if fault := next((row for row in malformed if on_bad_row == "error" or row.index < 0), None):
             remedy = "" if fault.index < 0 else "Fix the row, or set data.on_bad_row=quarantine."
             raise DataError(fault.where, fault.problem, remedy)
+
+    def check_unused_content(self, rows: Rows = ()) -> None:
+        """Raises DataError if the detected format of a file leaves a column with content unused. rows: all rows, if
+        they are not from a file."""
+        if self.unused_content:
+            raise self.unused_content[0].error(rows)
 
     def check_kind(self, where: str, objective: ObjectiveSection) -> None:
         """Raises DataError if the objective cannot train on some of the used rows."""
@@ -153,25 +163,39 @@ class DataReport:
         }
 
     def write_rejected(self, path: Path, *, append: bool = False) -> None:
-        """Writes each rejected row as a line of JSON. Creates no file if there are none."""
-        if self.rejected:
-            rows = ({**asdict(row), "file": shown(row.file)} for row in self.rejected)
+        """Writes each rejected row that is not blank as a line of JSON. Creates no file if there are none."""
+        if bad_rows := [row for row in self.rejected if row.reason != BLANK]:
+            rows = ({**asdict(row), "file": shown(row.file)} for row in bad_rows)
             with path.open("a" if append else "w", encoding="utf-8") as file:
                 file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
 
+def describe_bad_share(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_share: float) -> str:
+    """Returns the problem if too many rows are rejected, else "". Blank rows of plain text do not count."""
+    counts = {reason: count for reason, count in rejected_by_reason.items() if reason != BLANK}
+    num_bad = sum(counts.values())
+    num_rows = num_used + num_bad
+    if num_bad <= max_bad_share * num_rows:
+        return ""
+    reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
+    return f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than data.max_bad_share={max_bad_share}."
+
+
 def make_table(
-    heads: Sequence[pa.Table], files: Sequence[SourceFile], sources: Sequence[SourceSection]
+    heads: Sequence[pa.Table],
+    files: Sequence[SourceFile],
+    sources: Sequence[SourceSection],
+    prompts: PromptUse | None = None,
 ) -> tuple[TokenTable, DataReport]:
     """Returns the usable sequences of the datasets, and the counts of all their rows.
 
-    heads: HEAD_SCHEMA of each block, in file order.
+    heads: HEAD_SCHEMA of each block, in file order. prompts: set if the rows are used as prompts.
     """
     rows = pa.concat_tables([HEAD_SCHEMA.empty_table(), *(head.select(HEAD_SCHEMA.names) for head in heads)])
     sizes = np.array([head.num_rows for head in heads], np.int64)
     used = pc.equal(rows["reason"], "")
     is_used = np.asarray(used)
-    file_numbers, indices, lengths, loss_tokens, digests, prompts = (
+    file_numbers, indices, lengths, loss_tokens, digests, prompt_digests = (
         np.asarray(rows[name])[is_used] for name in ("file", "index", "length", "loss_tokens", "digest", "prompt")
     )
     is_new = (np.diff(file_numbers, prepend=-1) != 0) | (np.diff(indices, prepend=-1) != 0)
@@ -180,7 +204,7 @@ def make_table(
         lengths=lengths,
         rows=np.cumsum(is_new) - 1,
         digests=digests,
-        prompts=prompts,
+        prompts=prompt_digests,
         blocks=np.repeat(np.arange(len(heads), dtype=np.int32), sizes)[is_used],
         positions=(np.arange(len(is_used)) - np.repeat(np.cumsum(sizes) - sizes, sizes))[is_used],
         weights=Weights(source_of_file[file_numbers], np.array([source.weight for source in sources])),
@@ -205,5 +229,24 @@ def make_table(
         omitted={one["values"]: one["counts"] for one in pc.value_counts(pc.list_flatten(rows["omitted"])).to_pylist()},
         kinds={one["values"]: one["counts"] for one in pc.value_counts(rows["kind"].filter(used)).to_pylist()},
         num_images=pc.sum(rows["num_images"]).as_py() or 0,
+        unused_content=_find_unused_content(rows, files, prompts),
     )
     return table, report
+
+
+def _find_unused_content(
+    rows: pa.Table, files: Sequence[SourceFile], prompts: PromptUse | None
+) -> tuple[UnusedContent, ...]:
+    """Returns the unused content of each file that has some. rows: HEAD_SCHEMA."""
+    names = set(pc.list_flatten(rows["content_columns"]).to_pylist())
+    if not names:
+        return ()
+    counters: dict[int, ContentCounter] = {}
+    for batch in rows.select(["file", "index", "line", "omitted", "content_columns"]).to_batches(max_chunksize=2**16):
+        for row in batch.to_pylist():
+            if row["file"] not in counters:
+                counters[row["file"]] = ContentCounter(files[row["file"]], prompts)
+            content = row["content_columns"] or ()
+            unused = [name for name in names if name in content or describe_column(name) in (row["omitted"] or ())]
+            counters[row["file"]].add(row["index"], row["line"], unused, content)
+    return tuple(filter(None, (counter.result() for counter in counters.values())))

@@ -1,24 +1,29 @@
 """Reads dataset rows one by one, without Ray: for previews, conversions, counts and prompts."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby, islice
 from typing import Any
 
 from raylm.config.data import SourceSection
 from raylm.config.objective import ObjectiveSection
-from raylm.data.formats import NO_FORMAT, ParsedRow, parse_row
+from raylm.data.advice import ContentCounter, add_advice
+from raylm.data.formats import ParsedRow, parse_row
 from raylm.data.pairs import kind_of_row
 from raylm.data.readers import place_in_file, read_rows
 from raylm.data.remote import scheme_of
-from raylm.data.schema import RowProblem, UnusedRow, as_row_problem, load_json
+from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
 from raylm.data.sources import SourceFile, list_files
 from raylm.errors import DataError
+
+_NUM_FIRST_ROWS = 200
+"""Number of rows of a file whose columns are checked before all rows are read."""
 
 
 @dataclass(frozen=True, slots=True)
 class FileRow:
     """A row of a file. row: None if the row has a problem. is_malformed: False if the row is valid but cannot be
-    used, such as one that `raylm generate` could not answer."""
+    used, such as one that `raylm generate` could not answer. has_wrong_layout: the problem is a LayoutProblem."""
 
     file: SourceFile
     index: int
@@ -26,6 +31,7 @@ class FileRow:
     row: ParsedRow | None
     problem: str = ""
     is_malformed: bool = False
+    has_wrong_layout: bool = False
 
     @property
     def where(self) -> str:
@@ -39,33 +45,54 @@ def iterate_rows(sources: Sequence[SourceSection], role_map: Mapping[str, str]) 
         yield from _rows_of(file, role_map)
 
 
+def check_unused_content(rows: Iterable[FileRow]) -> Iterator[FileRow]:
+    """Yields the rows. Raises DataError after the last row of a file whose detected format leaves content unused."""
+    for file, rows_of_file in groupby(rows, lambda file_row: file_row.file):
+        counter = ContentCounter(file)
+        for file_row in rows_of_file:
+            if row := file_row.row:
+                counter.add(file_row.index, file_row.line, row.ignored_columns, row.content_columns)
+            yield file_row
+        if unused := counter.result():
+            raise unused.error()
+
+
+def first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
+    """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
+    return list(check_unused_content(islice(_rows_of(file, role_map), _NUM_FIRST_ROWS)))
+
+
 def _rows_of(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:
     for raw in read_rows(file.path, file.options):
-        row, problem, is_malformed = None, raw.problem, raw.text is None
-        if raw.text is not None:
-            try:
-                row = parse_text(raw.text, raw.format, file, role_map)
-            except Exception as error:
-                fault = as_row_problem(error)
-                problem, is_malformed = str(fault), not isinstance(fault, UnusedRow)
-        yield FileRow(file, raw.index, raw.line, row, problem, is_malformed)
+        if raw.text is None:
+            yield FileRow(file, raw.index, raw.line, None, raw.problem, is_malformed=True)
+            continue
+        try:
+            file_row = FileRow(file, raw.index, raw.line, parse_text(raw.text, raw.format, file, role_map))
+        except Exception as error:
+            fault = as_row_problem(error)
+            is_malformed = not isinstance(fault, UnusedRow)
+            file_row = FileRow(
+                file, raw.index, raw.line, None, str(fault), is_malformed, isinstance(fault, LayoutProblem)
+            )
+        yield file_row
 
 
 def check_first_rows(
     files: Sequence[SourceFile], role_map: Mapping[str, str], objective: ObjectiveSection, *, on_bad_row: str
 ) -> None:
-    """Checks the first row in the first local file of each dataset, to find unknown formats and rows for another
-    objective before the run starts. Raises DataError."""
+    """Checks the first rows in the first local file of each dataset, to find unknown formats, unused content and rows
+    for another objective before the run starts. Raises DataError."""
     seen: set[int] = set()
     for file in files:
         if file.source in seen or scheme_of(file.path):
             continue
         seen.add(file.source)
-        first = next(_rows_of(file, role_map), None)
+        first = next(iter(first_rows(file, role_map)), None)
         if first and first.row and (problem := objective.problem_with(kind_of_row(first.row))):
             raise DataError(first.where, *problem)
         if first and first.is_malformed and on_bad_row == "error":
-            is_general = first.index < 0 or NO_FORMAT in first.problem  # concerns all rows
+            is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows
             remedy = "" if is_general else "Fix the row, or set data.on_bad_row=quarantine."
             raise DataError(first.where, first.problem, remedy)
 
@@ -73,13 +100,17 @@ def check_first_rows(
 def parse_text(text: str, form: str, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow:
     """Parses the JSON text of a row. form: format according to the file itself.
 
-    See `as_row_problem` for its errors.
+    The result has `content_columns` only if its format is a guess. See `as_row_problem` for its errors.
     """
     name = file.format if file.format != "auto" else form or "auto"
-    row = load_json(text)
-    if name == "auto" and not file.columns and isinstance(row, dict):
-        row = _with_answer(row)
-    return parse_row(row, name, role_map, file.columns, file.path)
+    instance = load_json(text)
+    if name == "auto" and not file.columns and isinstance(instance, dict):
+        instance = _with_answer(instance)
+    try:
+        row = parse_row(instance, name, role_map, file.columns)
+    except LayoutProblem as problem:
+        raise add_advice(problem, instance, file) from None
+    return replace(row, content_columns=()) if row.content_columns and not file.is_guessed(form) else row
 
 
 def _with_answer(row: dict[str, Any]) -> dict[str, Any]:

@@ -6,7 +6,9 @@ content parts) the same keys in all rows, which changes the output of a template
 
 import json
 import logging
+import re
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 from raylm.errors import RaylmError
@@ -28,10 +30,21 @@ is a tool result if it has a name, otherwise a call."""
 _TEXT_KEYS = ("role", "content", "from", "value", "name", "reasoning", "reasoning_content", "thinking")
 IMAGE_MARK = "\ufdd0"
 """Position of an image in the content of a message. Unicode reserves this character for internal use."""
-MESSAGE_KEYS = frozenset((*_TEXT_KEYS, "tool_calls", "function_call", "tool_call_id", "train", "loss", "weight"))
+_LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
+"""Keys that remove the loss of a message: in raylm, AgentInstruct, OpenAI's format and LLaMA-Factory."""
+MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id"))
 """Supported keys of messages. Others are ignored and counted."""
+BLANK = "blank"
+"""Reason of a plain text without text. Such rows separate paragraphs, so they are not bad rows."""
+_LIKELY_ROLES = {
+    "tool": "result|respons|output|observ|python|environment",
+    "tool_call": "call",
+    "system": "sys|instruct|context",
+    "user": "user|human|customer|client|prompter|question|patient|student",
+}
+"""Role -> pattern of the unknown role names that probably mean it."""
 
-
+_PART_TYPES = ("text", "image", "image_url", "reasoning", "thinking", "tool_call")
 _PLAIN_ROLES = {*ROLES, *(alias for alias, role in ROLE_ALIASES.items() if role in ROLES)}
 
 
@@ -72,6 +85,10 @@ class RowProblem(Exception):
 
     def __str__(self) -> str:
         return " ".join(filter(None, (self.problem, self.remedy)))
+
+
+class LayoutProblem(RowProblem):
+    """A row whose columns do not fit a format. data/advice.py adds the `columns` that do."""
 
 
 class UnusedRow(RowProblem):
@@ -128,7 +145,7 @@ def conversation_of(messages: list[Message], instance: Mapping[str, Any]) -> Con
         if not messages or messages[0]["role"] != "system":
             conversation["messages"] = [{"role": "system", "content": system}, *messages]
         elif messages[0]["content"] != system:
-            raise RowProblem("has a system text and a system message.", "Keep one of them.")
+            raise RowProblem("has a system text and a system message.", "Join them in the system message.")
     if tools := parse_tools(instance.get("tools")) or parse_tools(instance.get("functions"), "functions"):
         conversation["tools"] = tools
     if options := from_json_text(instance.get("chat_template_kwargs")):
@@ -191,6 +208,11 @@ def parse_tools(raw: Any, key: str = "tools") -> list[Any]:
     return tools
 
 
+def guess_role(name: str) -> str:
+    """Returns the role that an unknown role name probably means."""
+    return next((role for role, pattern in _LIKELY_ROLES.items() if re.search(pattern, name.lower())), "assistant")
+
+
 def required_text(instance: Mapping[str, Any], key: str) -> str:
     """Returns the text under a key. Raises RowProblem."""
     if key not in instance:
@@ -244,20 +266,22 @@ def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Mes
         if in_text := _calls_in_text(content):
             content, calls = "", in_text
     if role not in ROLES:
-        likely = "tool_call" if "call" in role_name else "assistant"
         raise RowProblem(
             f"role {role_name!r} is not one of {', '.join(ROLES)}.",
-            f"Rename it, or set data.role_map={{{role_name}: {likely}}}.",
+            f"Rename it, or set data.role_map={{{role_name}: {guess_role(role_name)}}}.",
         )
-    text = "" if calls and content is None else _text_of(content, f"{where} ({role})")
-    result: Message = {"role": role, "content": text}
-    if IMAGE_MARK in text and isinstance(content, list):
-        result["images"] = [_image_of(part) for part in content if part["type"] != "text"]
-    if calls:
+    parts = _parse_content("" if calls and content is None else content, f"{where} ({role})")
+    result: Message = {"role": role, "content": parts.text}
+    if parts.images:
+        result["images"] = parts.images
+    if calls or parts.calls:
         if role != "assistant":
             raise RowProblem(f"{where} has tool_calls, but its role is {role}.")
-        result["tool_calls"] = _tool_calls(calls, where)
+        result["tool_calls"] = _tool_calls(calls or [], where) + _tool_calls(parts.calls, where)
     reasoning = message.get("reasoning") or message.get("reasoning_content") or message.get("thinking")
+    if reasoning and parts.reasoning and reasoning != parts.reasoning:
+        raise RowProblem(f"{where} has reasoning in a key and in a content part.", "Join them in one of these.")
+    reasoning = reasoning or parts.reasoning
     if reasoning:
         result["reasoning"] = check_text(reasoning, f"{where}: reasoning")
     for key in ("name", "tool_call_id"):
@@ -288,39 +312,55 @@ def _calls_in_text(content: Any) -> list[Any] | None:
 
 
 def _trains(message: Mapping[str, Any], where: str) -> bool:
-    """Whether a message is trained on. The key is `train` in raylm, `loss` in AgentInstruct, and `weight` in OpenAI's
-    format."""
-    values = {key: message[key] for key in ("train", "loss", "weight") if message.get(key) is not None}
+    """Whether a message is trained on."""
+    values = {key: message[key] for key in _LOSS_KEYS if message.get(key) is not None}
     for key, value in values.items():
         if value not in (0, 1):
             raise RowProblem(f"{where}: {key} is {value!r}, not true, false, 0 or 1.")
     return all(values.values())
 
 
-def _text_of(value: Any, where: str) -> str:
-    """Returns the content of a message as text."""
+@dataclass(slots=True)
+class _Content:
+    """The content of a message. images: see Message. calls: as the row has them."""
+
+    text: str = ""
+    reasoning: str = ""
+    images: list[str | None] = field(default_factory=list)
+    calls: list[Any] = field(default_factory=list)
+
+
+def _parse_content(value: Any, where: str) -> _Content:
+    """Parses a text, or a list of content parts. LLaMA-Factory has the key `value` in parts of all types."""
     if isinstance(value, str):
-        return check_text(value, where)
+        return _Content(check_text(value, where))
     if value is None:
         raise RowProblem(f"{where} has no content.")
     if not isinstance(value, list):
         raise RowProblem(f"{where} has {kind_of(value)} as content.")
-    texts = []
+    content = _Content()
     for part in value:
-        if isinstance(part, dict) and part.get("type") == "text":
-            texts.append(check_text(part.get("text"), f"{where}: a part's text"))
-        elif isinstance(part, dict) and part.get("type") in ("image", "image_url"):
-            texts.append(IMAGE_MARK)
+        kind = part.get("type") if isinstance(part, dict) else kind_of(part)
+        if not isinstance(part, dict) or kind not in _PART_TYPES:
+            raise RowProblem(f"{where} has a content part of type {kind!r}; supported are {', '.join(_PART_TYPES)}.")
+        payload = next((part[key] for key in (kind, "text", "value") if part.get(key) is not None), None)
+        if kind == "text":
+            content.text += check_text(payload, f"{where}: a part's text")
+        elif kind in ("reasoning", "thinking"):
+            content.reasoning += check_text(payload, f"{where}: a part's reasoning")
+        elif kind == "tool_call":
+            content.calls.append(part if payload is None else payload)
         else:
-            kind = part.get("type") if isinstance(part, dict) else kind_of(part)
-            raise RowProblem(f"{where} has a content part of type {kind!r}; only text and image are supported.")
-    return "".join(texts)
+            content.text += IMAGE_MARK
+            content.images.append(_image_of(part))
+    return content
 
 
 def _image_of(part: Mapping[str, Any]) -> str | None:
-    """Returns the reference in a content part: OpenAI's `image_url`, or `image`, `path` or `url`. None if it has
-    none."""
-    return next((image_reference(part[key]) for key in ("image", "image_url", "path", "url") if part.get(key)), None)
+    """Returns the reference in a content part: OpenAI's `image_url`, or `image`, `path`, `url` or `value`. None if it
+    has none."""
+    keys = ("image", "image_url", "path", "url", "value")
+    return next((image_reference(part[key]) for key in keys if part.get(key)), None)
 
 
 def image_reference(value: Any) -> str:

@@ -1,8 +1,8 @@
 """Lists the files of the configured datasets, and how each is read."""
 
 import hashlib
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,20 +12,36 @@ from raylm.data.formats import check_format
 from raylm.data.readers import READERS, ReadOptions, read_rows
 from raylm.data.recorded import is_recorded
 from raylm.data.remote import scheme_of, shown
+from raylm.data.renaming import IMAGE_KEYS, Columns
 from raylm.errors import DataError
+
+NEUTRAL_KEYS = frozenset((*IMAGE_KEYS, "id"))
+"""Keys of `columns` that say nothing about the format of the texts."""
 
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """A file of a dataset. source: index of the dataset in the configuration."""
+    """A file of a dataset. source: index of the dataset in the configuration. dataset: its settings, for advice; None
+    for rows that are not read from a file."""
 
     path: str
     source: int = 0
     format: str = "auto"
-    columns: Mapping[str, str] = field(default_factory=dict)
+    columns: Columns = field(default_factory=dict)
     weight: float = 1.0
     template: str | None = None
     options: ReadOptions = field(default_factory=ReadOptions)
+    dataset: SourceSection | None = field(default=None, compare=False)
+
+    def is_guessed(self, declared_format: str) -> bool:
+        """Returns whether the format of the rows is a guess: neither the user nor the file itself names it."""
+        return self.format == "auto" and not declared_format and self.columns.keys() <= NEUTRAL_KEYS
+
+    def row_settings(self) -> dict[str, Any]:
+        """Returns the values that determine the rows of the file, for digests."""
+        settings = asdict(replace(self, weight=1.0))
+        del settings["dataset"]
+        return settings
 
 
 def list_files(sources: Sequence[SourceSection], setting: str = "data.train and data.eval") -> list[SourceFile]:
@@ -40,7 +56,8 @@ def list_files(sources: Sequence[SourceSection], setting: str = "data.train and 
         options = ReadOptions(source.config, source.split, source.revision, source.streaming, recorded)
         form = "auto" if recorded else source.format  # each recorded row has its format
         for path in [str(Path(source.path).expanduser().resolve())] if recorded else _paths(source.path, setting):
-            files.append(SourceFile(path, number, form, source.columns, source.weight, source.template, options))
+            file = SourceFile(path, number, form, source.columns, source.weight, source.template, options, source)
+            files.append(file)
     seen: set[tuple[str, Any]] = set()
     for file in files:
         key = (file.path, file.options if scheme_of(file.path) == HUB_SCHEME else None)

@@ -22,7 +22,7 @@ _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
 
 
-def data_stats(section: DataSection, source: TokenizerSource) -> dict[str, Any]:
+def data_stats(section: DataSection, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
     """Tokenizes data.train in this process, before data.eval_share applies. Returns DataReport.summary and further
     statistics.
 
@@ -31,7 +31,7 @@ def data_stats(section: DataSection, source: TokenizerSource) -> dict[str, Any]:
     an earlier row. duplicate_examples: (position, position of the first). rejected_examples: for each problem, the
     number of rows, the position of the first one, and its problem.
 
-    Raises DataError and ModelError.
+    Raises DataError and ModelError. checks_columns: whether unused content is an error, as in training.
     """
     files = list_files(section.train)
     rows = row_tokenizer(files, section, source)
@@ -39,6 +39,8 @@ def data_stats(section: DataSection, source: TokenizerSource) -> dict[str, Any]:
     table, report = make_table(heads, files, section.train)
     if fault := next((row for row in report.rejected if row.index < 0), None):
         raise DataError(fault.where, fault.problem)
+    if checks_columns:
+        report.check_unused_content()
     counts = {**report.summary(), "rejected_examples": _group_by_problem(report.rejected)}
     del counts["for_evaluation"]  # these statistics are computed before the split
     every = pa.concat_tables(heads)

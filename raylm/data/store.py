@@ -13,7 +13,7 @@ import random
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from itertools import chain, groupby, islice
 from typing import Any
 
@@ -154,7 +154,7 @@ def find_cache(
     options |= {"date"} if any("strftime_now" in template for template in templates) else set()
     parts = [
         STAGE_VERSION,
-        [asdict(replace(file, weight=1)) for file in files],
+        [file.row_settings() for file in files],
         versions,
         templates,
         tokenizer.backend_tokenizer.to_str(),

@@ -21,6 +21,7 @@ from raylm.data.sources import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.literal import Literals, control_tokens, restore_tokens
 from raylm.data.templates.segments import Rendering, Segment
+from raylm.data.written_tokens import WrittenTokens
 
 RAW_SCHEMA = pa.schema(
     [
@@ -50,6 +51,7 @@ HEAD_SCHEMA = pa.schema(
         ("reason", pa.string()),
         ("problem", pa.string()),
         ("omitted", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
+        ("content_columns", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
     ]
 )
 """Columns of a tokenized sequence without its tokens.
@@ -57,8 +59,9 @@ HEAD_SCHEMA = pa.schema(
 `length`: in tokens, also of a row that is too long and has no tokens here. `digest`: equal for equal tokens. `prompt`:
 equal for rows with equal tokens before the last answer, or equal texts. `kind` and `value`: see RowConversations.
 `first`: length of the first of two sequences that are stored as one; 0 for a single sequence. `num_images`: number of
-images. `reason`: why the row is not used (malformed, too_long, no_loss, equal, empty); empty if it is used. `problem`:
-the same as a sentence. `omitted`: parts of the row that are not trained; only set for its first sequence."""
+images. `reason`: why the row is not used (malformed, too_long, no_loss, equal, empty, blank); empty if it is used.
+`problem`: the same as a sentence. `omitted`: parts of the row that are not trained. `content_columns`: see ParsedRow.
+The last two are set only for the first sequence of a row."""
 
 TOKENS_SCHEMA = pa.schema(
     [
@@ -90,27 +93,34 @@ class RowTokenizer:
         self._literals = Literals(() if section.allow_special_tokens else control_tokens(tokenizer))
         self._bos, self._eos = automatic_bos(tokenizer), tokenizer.eos_token or ""
         self._text_bos = self._bos if section.allow_special_tokens else tokenizer.bos_token or ""  # removed from texts
+        self._written = WrittenTokens(tokenizer)
         self._images = ImageText(load_processor)
 
     def table(self, rows: pa.Table) -> pa.Table:
         """Tokenizes rows: RAW_SCHEMA -> TOKENS_SCHEMA. The result contains unusable rows too, with the reason."""
         raw = rows.to_pylist()
-        sides = conversations_of_rows([self._parse(row) for row in raw])
+        parsed_rows = [self._parse(row) for row in raw]
+        sides = conversations_of_rows(parsed_rows)
         rendered = [self._render(side, row["file"]) for side, row in zip(sides, raw, strict=True)]
         sequences = [part for result in rendered if isinstance(result, _Rendered) for part in result.sequences]
         encoded = iter(self._encoder.encode(sequences))
         heads: list[dict[str, Any]] = []
         tokens = [_NO_TOKENS]
-        for row, result in zip(raw, rendered, strict=True):
-            kept, omitted, first, kind, value = [_NO_TOKENS], list[str](), 0, None, None
+        for row, parsed, result in zip(raw, parsed_rows, rendered, strict=True):
+            kept, first, kind, value = [_NO_TOKENS], 0, None, None
             problem: RowProblem | None = None
+            unused: dict[str, Sequence[str] | None] = {}
             try:
                 if isinstance(result, RowProblem):
                     raise result
                 kind, value = result.sides.kind, result.sides.value
                 kept, omitted, first = self._fit(result, [next(encoded) for _ in result.sequences], row["file"])
+                unused["omitted"] = omitted or None
             except Exception as error:
                 problem = as_row_problem(error)
+            # A row can be malformed because its answer is in an unused column.
+            if isinstance(parsed, ParsedRow) and not isinstance(problem, UnusedRow):
+                unused["content_columns"] = parsed.content_columns or None
             shared = {
                 **{name: row[name] for name in ("file", "index", "line")},
                 **{"kind": kind, "value": value, "first": first, "prompt": _prompt_digest(kept, first)},
@@ -118,10 +128,8 @@ class RowTokenizer:
             }
             for part in kept:
                 length = len(part.input_ids) or (problem.num_tokens if problem else 0)
-                heads.append(
-                    {**shared, **_columns(part, first, kind, value), "length": length, "omitted": omitted or None}
-                )
-                omitted = []
+                heads.append({**shared, **_columns(part, first, kind, value), "length": length, **unused})
+                unused = {}
             tokens += kept
         offsets = pa.array(np.cumsum([len(part.input_ids) for part in tokens]), pa.int64())
         columns = pa.Table.from_pylist(heads, pa.schema(list(TOKENS_SCHEMA)[:-2])).columns
@@ -142,15 +150,17 @@ class RowTokenizer:
         if isinstance(sides, RowProblem):
             return sides
         try:
-            sides = replace(sides, rows=tuple(self._with_system(row) for row in sides.rows))
+            sides = replace(sides, rows=tuple(self._with_system(row, file) for row in sides.rows))
             return _Rendered(sides, [self.render(row, file) for row in sides.rows])
         except Exception as error:
             return as_row_problem(error)
 
-    def _with_system(self, row: ParsedRow) -> ParsedRow:
+    def _with_system(self, row: ParsedRow, file: int) -> ParsedRow:
         """Returns a conversation with the text of data.system if it has no system text, and other rows unchanged."""
         system = self._section.system
         if not system or row.kind not in ("conversation", "image_text") or row.value["messages"][0]["role"] == "system":
+            return row
+        if self._split_rendered_prompt(row, file):
             return row
         return replace(
             row, value={**row.value, "messages": [{"role": "system", "content": system}, *row.value["messages"]]}
@@ -162,20 +172,55 @@ class RowTokenizer:
         There are several if the template rewrites earlier turns.
         """
         self._images.check_marks(row)
+        template = self.templates[file]
+        ends = template.end_tokens() if template else []
+        if segments := self._split_rendered_prompt(row, file):
+            return self._render_chat_text(segments, ends)
         if row.kind in ("conversation", "image_text"):
-            return self._render_conversation(row.value, file)
+            rendering = self._render_conversation(row.value, file)
+            questions = (message["content"] for message in row.value["messages"] if message["role"] == "user")
+            if row.has_text_prompt and any(map(self._written.find_foreign_markup, questions)):
+                return Rendering(rendering.sequences, rendering.dropped or _FOREIGN_MARKUP)
+            return rendering
         if row.kind == "tokens":
             return Rendering([[]])
         if row.kind not in ("text", "text2text"):
             raise RowProblem(f"is a row of kind {row.kind}, which training cannot use yet.")
-        template = self.templates[file]
         if row.kind == "text" and template is not None and (rendered := template.split_rendered(row.value)):
-            return self._render_chat_text(rendered, template.end_tokens())
+            return self._render_chat_text(rendered, ends)
         texts = ("", row.value) if row.kind == "text" else row.value
         prompt, answer = (text.removeprefix(self._text_bos) for text in texts)
-        shown, replaced = self._literals.replace_tokens((prompt, _without_end(answer, [self._eos])))
-        rendered = [Segment(self._bos + shown[0], self._section.loss_on == "all"), Segment(shown[1] + self._eos, True)]
-        return Rendering([restore_tokens(rendered, replaced)], "" if self._eos else _NO_END)
+        answer = self._written.strip_ends(answer, ends)
+        pieces = self._written.split_documents(answer) if row.kind == "text" else [answer]
+        shown, replaced = self._literals.replace_tokens([prompt, *pieces[::2]])
+        pieces[::2] = shown[1:]
+        rendered = [
+            Segment(self._bos + shown[0], self._section.loss_on == "all"),
+            Segment("".join(pieces) + self._eos, True),
+        ]
+        note = _FOREIGN_MARKUP if self._written.find_foreign_markup(prompt + answer) else ""
+        return Rendering([restore_tokens(rendered, replaced)], note if self._eos else _NO_END)
+
+    def _split_rendered_prompt(self, row: ParsedRow, file: int) -> list[Segment]:
+        """Returns prompt and answer of a row whose prompt is a text that already has the chat template, and no segments
+        for other rows. Messages never count as rendered, because the users of a server can write them."""
+        template = self.templates[file]
+        if template is None:
+            return []
+        if row.kind == "text2text":
+            prompt, answer = row.value
+        elif row.kind == "conversation" and row.has_text_prompt and row.value.keys() == {"messages"}:
+            messages = row.value["messages"]
+            if len(messages) != 2 or any(message.keys() != {"role", "content"} for message in messages):
+                return []
+            prompt, answer = (message["content"] for message in messages)
+        else:
+            return []
+        if not template.is_rendered_prompt(prompt):
+            return []
+        shown, replaced = self._literals.replace_tokens(self._written.strip_ends(answer, template.end_tokens()))
+        end = next(iter(template.end_tokens()), "")
+        return [Segment(prompt, False), *restore_tokens([Segment(shown + end, True, turn=0)], replaced)]
 
     def _render_chat_text(self, segments: list[Segment], ends: Sequence[str]) -> Rendering:
         """Renders a text that contains a conversation in the form of the template: control tokens are recognized, the
@@ -200,7 +245,7 @@ class RowTokenizer:
         messages = [dict(message) for message in conversation["messages"]]
         for message in messages:
             if message["role"] == "assistant":
-                message["content"] = _without_end(message["content"], (*ends, self._eos))
+                message["content"] = self._written.strip_ends(message["content"], ends)
         shown, replaced = self._literals.replace_tokens({**conversation, "messages": messages})
         rendering = template.render(shown)
         sequences = rendering.sequences
@@ -339,6 +384,7 @@ class RowTokenizer:
 
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
+_FOREIGN_MARKUP = "control tokens of another model, such as <s> or [INST], which stay text: check data.template"
 _NO_TOKENS = Tokens(np.zeros(0, np.int32), np.zeros(0, bool))
 
 
@@ -352,12 +398,6 @@ class _Rendered:
     @property
     def sequences(self) -> list[list[Segment]]:
         return [sequence for rendering in self.renderings for sequence in rendering.sequences]
-
-
-def _without_end(answer: str, ends: Sequence[str]) -> str:
-    """Returns an answer without the end token that some datasets write as text, because the rendering adds one."""
-    text = answer.rstrip()
-    return next((text.removesuffix(end) for end in ends if end and text.endswith(end)), answer)
 
 
 def _with_images(tokens: Tokens, segments: Sequence[Segment]) -> Tokens:

@@ -25,7 +25,7 @@ from raylm.config.objective import ObjectiveSection
 from raylm.data.pack import plan_epoch
 from raylm.data.plan import RunPlan
 from raylm.data.readers import RawRow
-from raylm.data.report import DataReport, make_table
+from raylm.data.report import DataReport, describe_bad_share, make_table
 from raylm.data.sources import SourceFile
 from raylm.data.store import TokenizerSource, raw_tables, select_rows, tokenize_stage
 from raylm.data.stream import MicroBatch, planned_batches
@@ -156,7 +156,8 @@ def _find_window(folder: Path, step: int) -> Position:
 def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
     """Yields the windows of a run from `start` on. Needs Ray.
 
-    Raises DataError for rows that stop a run (`data.on_bad_row`, `data.max_bad_share`), and for rows of another kind.
+    Raises DataError for rows that stop a run (`data.on_bad_row`, `data.max_bad_share`), for unused content, and for
+    rows of another kind.
     """
     section = data.section
     tokenizer = data.source.load()
@@ -164,6 +165,7 @@ def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
         for blocks in split_windows(_tokenize(data, tokenizer, start), section.window_tokens or 1):
             heads = [block.select(HEAD_SCHEMA.names) for block in blocks]
             table, report = make_table(heads, data.files, section.train)
+            report.check_unused_content()
             report.check_malformed(section.on_bad_row)
             report.check_kind("data.train", data.objective)
             _log_window(data.folder, start, report)
@@ -178,11 +180,10 @@ def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
 
 def _check_total(data: WindowedData) -> None:
     """Raises DataError if too many of the rows that were read so far cannot be used."""
-    total, limit = data.summary(), data.section.max_bad_share
-    if not total["used"] or total["rows"] - total["used"] > limit * total["rows"]:
-        reasons = ", ".join(f"{reason} {count}" for reason, count in total["rejected"].items())
-        problem = f"{total['rows'] - total['used']} of {total['rows']} rows are rejected ({reasons}), more than "
-        raise DataError("data.train", f"{problem}data.max_bad_share={limit}.", f"See {data.folder / REJECTED_FILE}.")
+    total = data.summary()
+    problem = describe_bad_share(total["used"], total["rejected"], data.section.max_bad_share)
+    if problem or not total["used"]:
+        raise DataError("data.train", problem or "no row can be used.", f"See {data.folder / REJECTED_FILE}.")
 
 
 def _plan_window(data: WindowedData, start: Position, table: TokenTable, blocks: Sequence[pa.Table]) -> Window:

@@ -166,7 +166,7 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
     for row in rows:
         file = files[row.file]
         template = file.template or config.template
-        reader = QuestionReader(file.format, file.columns, template, config.role_map, config.system, "last")
+        reader = QuestionReader(file.format, file.columns, template, config.role_map, config.system, "last", file=file)
         try:
             if row.raw.text is None:
                 raise RowProblem(row.raw.problem)

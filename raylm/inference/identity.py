@@ -6,7 +6,6 @@ A run resumes only with the same identity, so answers of different runs are neve
 import hashlib
 import json
 from collections.abc import Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -56,7 +55,7 @@ def describe(
         name = shown(file.path)
         while name in inputs:  # splits of one hub dataset
             name += "+"
-        inputs[name] = _digest([version_of_rows(file), {**asdict(file), "path": "", "weight": 1.0}])
+        inputs[name] = _digest([version_of_rows(file), {**file.row_settings(), "path": ""}])
     return {"settings": hide_secrets(settings), "input": inputs}
 
 

@@ -297,6 +297,7 @@ def reader_of(config: GenerateConfig, file: SourceFile | None) -> QuestionReader
         system=config.system,
         turns=config.turns,
         accepts_images=True,
+        file=file,
     )
 
 

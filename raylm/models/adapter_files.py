@@ -17,6 +17,7 @@ from typing import Any, BinaryIO
 
 from raylm.config.training import LoraSection
 from raylm.errors import ModelError
+from raylm.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.models.folder import read_model_config
 
 logger = logging.getLogger(__name__)
@@ -79,8 +80,11 @@ def read_shapes(stream: BinaryIO, where: str, *, num_bytes: int | None = None) -
     num_bytes: size of the file, if it is known, to detect incomplete files. Raises ModelError.
     """
     broken = ModelError(where, f"{WEIGHTS_FILE} is not a complete safetensors file.", _COPY)
-    length = int.from_bytes(stream.read(8), "little")
+    start = stream.read(8)
+    length = int.from_bytes(start, "little")
     if not 2 <= length <= _MAX_HEADER_BYTES:
+        if is_lfs_pointer(start + stream.read(len(LFS_START))):
+            raise ModelError(f"{where}: {WEIGHTS_FILE}", *LFS_POINTER)
         raise broken
     try:
         header = json.loads(stream.read(length).decode())

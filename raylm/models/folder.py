@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from raylm.errors import ModelError
-from raylm.files import write_whole
+from raylm.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_whole
 from raylm.locks import lock_file, work_folder
 
 logger = logging.getLogger(__name__)
@@ -72,6 +72,7 @@ def locate(path: str) -> ModelLocation:
     if local.is_file():
         if local.suffix != ".gguf":
             raise ModelError(path, "is a file, but not a .gguf file.", "Use a hub id, a model folder or a GGUF file.")
+        _refuse_pointers([local])
         return ModelLocation("gguf", str(local.resolve()))
     if path.startswith((".", "/", "~")) or path.count("/") > 1 or local.suffix == ".gguf":
         raise ModelError(path, "there is no such file or folder.", "Use a hub id, a model folder or a GGUF file.")
@@ -235,6 +236,11 @@ def _check_folder(folder: Path) -> None:
         elif not export and (folder / "checkpoints").is_dir():
             remedy = f"Export the model of this run: raylm export {folder}"
         raise ModelError(str(folder), "has no config.json, so it is not a model folder.", remedy)
+    # tokenizer.model and similar files are read only if there is no tokenizer.json.
+    endings = (".safetensors", ".json") if (folder / "tokenizer.json").is_file() else ("",)
+    _refuse_pointers(
+        [file for name in _MODEL_FILES for file in sorted(folder.glob(name)) if file.name.endswith(endings)]
+    )
     if any(folder.glob("*.safetensors")):
         if not is_adapter(str(folder)):  # adapter_files.py checks adapters
             check_weights(folder)
@@ -246,6 +252,14 @@ def _check_folder(folder: Path) -> None:
             "Convert them to safetensors first.",
         )
     raise ModelError(str(folder), "has no weights (*.safetensors).", "Copy the complete model folder.")
+
+
+def _refuse_pointers(files: Sequence[Path]) -> None:
+    """Raises ModelError for the first file that is a Git LFS pointer."""
+    for file in files:
+        with contextlib.suppress(OSError), file.open("rb") as stream:  # the code that needs the file reports OSError
+            if is_lfs_pointer(stream.read(len(LFS_START))):
+                raise ModelError(str(file), *LFS_POINTER)
 
 
 def check_weights(folder: Path) -> None:

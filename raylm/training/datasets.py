@@ -106,14 +106,15 @@ def _read_prompts(
 ) -> "tuple[TokenTable, DataReport]":
     """Reads the rows of datasets as prompts. Raises ConfigError if they lack an argument of a reward function."""
     from raylm.data.online_prompts import read_prompts
-    from raylm.training.rollouts.rewards import check_arguments
+    from raylm.training.rollouts.rewards import check_arguments, prompt_use
     from raylm.training.rollouts.rounds import read_prompts_at
 
     config = resolved.config
     assert config.rollout is not None
     limit = config.data.max_seq_len - config.rollout.max_tokens
+    use = prompt_use(config.rollout)
     table, report = read_prompts(
-        sources, config.data, resolved.tokenizer, max_tokens=limit, seed=config.run.seed, files=files
+        sources, config.data, resolved.tokenizer, max_tokens=limit, seed=config.run.seed, files=files, use=use
     )
     if len(table.lengths):
         check_arguments(config.rollout, read_prompts_at(table, [0])[0].row)

@@ -1,13 +1,9 @@
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raylm.config.data import DataSection
-from raylm.config.load import load_config
-from raylm.data.columns import suggest_columns, suggest_setting
+from raylm.data.columns import suggest_columns
 from raylm.data.formats import parse_row
-from raylm.data.schema import RowProblem
 
 TICKET = {
     "ticket_id": "T-17",
@@ -33,33 +29,28 @@ TICKET = {
         ),
         ({"id": 7, "body": "An article about the sea."}, {"text": "body"}),
         ({"id": 7, "dialog": [{"role": "user", "content": "hi"}]}, {"messages": "dialog"}),
-        ({"dialog": '[{"from": "human", "value": "hi"}]'}, {"conversations": "dialog"}),
+        ({"dialog": '[{"from": "human", "value": "hi"}]'}, {"messages": "dialog"}),
         ({"id": 7, "date": "2026-01-02"}, {}),
     ],
 )
 def test_columns_are_guessed_from_names_and_texts(row: dict[str, Any], columns: dict[str, str]) -> None:
-    assert suggest_columns(row) == columns
+    assert suggest_columns([row]) == columns
     if columns:
         parse_row(row, "auto", {}, columns)
 
 
-def test_unknown_keys_get_the_setting_to_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    with pytest.raises(RowProblem) as caught:
-        parse_row(TICKET, "auto", {}, {}, str(tmp_path / "tickets.csv"))
-    expected = "{path: tickets.csv, columns: {prompt: customer_message, response: agent_reply}}"
-    assert f"such as `train: {expected}`." in str(caught.value)
+def test_a_column_that_some_rows_lack_is_in_a_list() -> None:
+    rows = [{"query": "Why?", "reply": "So."}, {"query": "How?", "reply": "Thus.", "system_prompt": "Be brief."}]
+    assert suggest_columns(rows) == {"system": ("system_prompt",), "prompt": "query", "response": "reply"}
 
 
-def test_the_suggested_setting_is_valid_for_any_name() -> None:
-    row = {"a: b, {c}": "What is the time?", "#d": "Noon."}
-    setting = suggest_setting(row, "/x/my data [1].csv", {})
-    (source,) = load_config(DataSection, {}, [f"train={setting}"]).train
-    assert source.path == "/x/my data [1].csv"
-    assert source.columns == {"prompt": "a: b, {c}", "response": "#d"}
-
-
-def test_a_suggestion_names_the_columns_of_the_file() -> None:
-    """Also if some were already mapped."""
-    row = {"question": "What is the time?", "told": "Noon."}
-    assert suggest_setting(row, "", {"question": "q"}) == "{columns: {prompt: q, response: told}}"
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": "Why?", "response_a": "So.", "response_b": "No idea.", "winner": "a"},
+        {"question1": "Why?", "answer1": "So.", "question2": "How?", "answer2": "Thus."},
+        {"query": "Why?", "responses": ["So.", "No idea."]},
+    ],
+)
+def test_several_answers_are_not_joined(row: dict[str, Any]) -> None:
+    assert suggest_columns([row]) == {}

@@ -74,6 +74,29 @@ ROWS: list[tuple[str, dict[str, Any], ParsedRow]] = [
         ParsedRow("preference", {"prompt": [user("q")], "chosen": [bot("a")], "rejected": [bot("b")]}),
     ),
     (
+        "preference_messages",
+        {"chosen_messages": chat("q", "a")["messages"], "rejected_messages": chat("q", "b")["messages"]},
+        ParsedRow("preference", {"prompt": [user("q")], "chosen": [bot("a")], "rejected": [bot("b")]}),
+    ),
+    (
+        "openai_preference",
+        {
+            "input": {"messages": [user("q")], "tools": [{"name": "f"}], "parallel_tool_calls": True},
+            "preferred_output": [bot("a")],
+            "non_preferred_output": [bot("b")],
+        },
+        ParsedRow(
+            "preference",
+            {
+                "prompt": [user("q")],
+                "tools": [{"type": "function", "function": {"name": "f"}}],
+                "chosen": [bot("a")],
+                "rejected": [bot("b")],
+            },
+        ),
+    ),
+    ("prompt_completion", {"prompt": [user("hi")], "completion": "yes"}, ParsedRow("conversation", HI)),
+    (
         "kto",
         {"prompt": "q", "completion": "a", "label": False},
         ParsedRow("kto", {"prompt": [user("q")], "completion": [bot("a")], "label": False}),
@@ -123,9 +146,7 @@ def test_columns_are_mapped() -> None:
     assert parse_row(row, "question_answer", {}, columns).value == HI
     with pytest.raises(RowProblem, match="has no column 'problem', which is set in columns"):
         parse_row({"q": 1}, "auto", {}, columns)
-    with pytest.raises(
-        RowProblem, match=r"columns=\{response: label\}, but its other columns have a format without resp"
-    ):
+    with pytest.raises(RowProblem, match="has response in `columns`, but its other columns have a format without"):
         parse_row({"text": "a ticket", "label": "urgent"}, "auto", {}, {"response": "label"})
 
 
@@ -180,6 +201,8 @@ CALLS = {"messages": [user("q"), bot("", tool_calls=[call("f", a=1)]), {"role": 
         {"prompt": [user("hi")], "completion": [bot("yes")]},
         {"chosen": chat("q", "a")["messages"], "rejected": chat("q", "b")["messages"]},
         {"instruction": "hi", "output": "yes", "history": [["a", "b"]]},
+        {"input": chat("q"), "preferred_output": [bot("a")], "non_preferred_output": [bot("b")]},
+        {"chosen_messages": chat("q", "a")["messages"], "rejected_messages": chat("q", "b")["messages"]},
         {"images": ["a.jpg"], "text": "hi"},
         {"prompt": "q", "completion": "a", "label": True},
         {"prompt": "[1] is a list", "completion": '[{"role": "admin"}]'},
@@ -207,6 +230,38 @@ def test_functions_are_the_tools_of_older_openai_data(row: dict[str, Any]) -> No
     tools = [{"type": "function", "function": function}]
     for functions in ([function], json.dumps([function])):
         assert parse_row({**row, "functions": functions}, "auto", {}, {}).value.get("tools") == tools
+
+
+def test_a_list_of_columns_is_joined_without_those_that_a_row_lacks() -> None:
+    row = {"passage": "It rains.", "query": "Wet?", "choices": ["no", "yes"], "gold": 1}
+    columns = {"prompt": ("passage", "hint", "query", "choices"), "response": ("gold",), "system": ("persona",)}
+    assert parse_row(row, "auto", {}, columns).value == chat("It rains.\n\nWet?\n\nno\nyes", "1")
+
+
+def test_a_column_that_a_mapped_one_replaces_is_listed() -> None:
+    row = {"prompt": "Be brief.", "query": "hi", "response": "yes"}
+    assert parse_row(row, "auto", {}, {"prompt": "query"}).ignored_columns == ("prompt",)
+
+
+def test_content_parts_may_have_values_of_each_type() -> None:
+    """As LLaMA-Factory writes them."""
+
+    def message(role: str, loss_weight: float, **parts: str) -> dict[str, Any]:
+        content = [{"type": kind, "value": value} for kind, value in parts.items()]
+        return {"role": role, "content": content, "loss_weight": loss_weight}
+
+    function = json.dumps({"name": "f", "arguments": {"a": 1}})
+    messages = [
+        message("user", 1.0, text="q"),
+        message("assistant", 0.0, reasoning="hm", text="wait", tool_call=function),
+        message("tool", 1.0, text="3"),
+        message("assistant", 1.0, text="yes"),
+    ]
+    calling = bot("wait", reasoning="hm", tool_calls=[call("f", a=1)], train=False)
+    expected = {"messages": [user("q"), calling, {"role": "tool", "content": "3"}, bot("yes")]}
+    assert parse_row({"messages": messages}, "auto", {}, {}) == ParsedRow("conversation", expected)
+    with pytest.raises(RowProblem, match=r"loss_weight is 0\.5"):
+        parse_row({"messages": [message("assistant", 0.5, text="yes")]}, "auto", {}, {})
 
 
 def test_calls_may_be_json_text() -> None:

@@ -187,7 +187,7 @@ def test_a_start_token_that_a_text_writes_is_the_start_token(tokenizer: Any) -> 
 
 
 def test_control_tokens_that_stay_text_are_counted(tokenizer: Any) -> None:
-    rows = [{"text": "yes<|im_end|> no"}, chat("say <|im_end|>", "yes"), {"text": "a < b"}]
+    rows = [{"text": "yes<|im_start|> no"}, chat("say <|im_end|>", "yes"), {"text": "a < b"}]
     note = ["control tokens in texts, which stay text unless data.allow_special_tokens=true"]
     assert _table(rows_of(tokenizer), *rows)["omitted"] == [note, note, None]
     assert _table(rows_of(tokenizer, allow_special_tokens=True), *rows)["omitted"] == [None] * 3
@@ -301,7 +301,7 @@ def test_keys_of_rows_that_are_not_used_are_listed(tokenizer: Any) -> None:
         {"prompt": "q", "completion": ""},
         {"instruction": "q", "input": "", "output": ""},
         {"input": "q", "output": " "},
-        {"text": ""},
+        {"text": "", "answer": "It is missing."},
     ],
     ids=lambda row: "-".join(row),
 )
@@ -321,7 +321,7 @@ def test_a_text_with_a_rendered_chat_is_trained_as_this_chat(tokenizer: Any) -> 
     """Its control tokens are recognized, its answers are trained, and only a missing end token is appended."""
     conversation = chat("hello", "yes", "who are you?", "the answer")
     rendered = tokenizer.apply_chat_template(conversation["messages"], tokenize=False)
-    texts = [{"text": rendered}, {"text": "<|im_end|> ends"}, {"text": rendered.removesuffix("<|im_end|>\n")}]
+    texts = [{"text": rendered}, {"text": "<|im_start|> ends"}, {"text": rendered.removesuffix("<|im_end|>\n")}]
     columns = _table(rows_of(tokenizer), texts[0], conversation, *texts[1:])
     assert (
         columns["input_ids"][0] == columns["input_ids"][1] == [*columns["input_ids"][3], *columns["input_ids"][0][-1:]]

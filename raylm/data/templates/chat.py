@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import Any
@@ -83,6 +84,24 @@ class ChatTemplate:
                 start = spans.pop()[0]
             spans.append((start, match.end(2), len(spans)))
         return _segments(Rendered(text, spans)) if spans else []
+
+    def is_rendered_prompt(self, text: str) -> bool:
+        """Returns whether a text has the markup of this template before a question, and ends with the markup before an
+        answer."""
+        return any(start in text and text.rstrip().endswith(end) for start, end in self._prompt_markups)
+
+    @cached_property
+    def _prompt_markups(self) -> set[tuple[str, str]]:
+        """The last characters before a question, which no system text changes, and the text after it: with and without
+        thinking."""
+        markups = set()
+        for options in ({}, {"enable_thinking": False}, {"enable_thinking": True}):
+            with suppress(RowProblem):
+                prompt = self.prompt({"messages": [{"role": "user", "content": "Qq"}], "chat_template_kwargs": options})
+                before, _, after = prompt.rpartition("Qq")
+                if before.strip() and after.strip():
+                    markups.add((before.rstrip()[-6:], after.strip()))
+        return markups
 
     def _find_dropped(self, marked: str) -> tuple[str, bool]:
         """Returns the part of a marked conversation for which rows are rejected, or "", and whether its tools are

@@ -25,6 +25,7 @@ import numpy as np
 from raylm.config.data import DataSection, SourceSection
 from raylm.config.rollout import RewardSection, RolloutSection
 from raylm.config.sections import ModelSection
+from raylm.data.content import PromptUse
 from raylm.data.encode import Encoder, Tokens
 from raylm.data.formats import ParsedRow
 from raylm.data.schema import RowProblem
@@ -89,6 +90,15 @@ def check_arguments(section: RolloutSection, row: str) -> None:
                 f"{source.path} has the argument {missing[0]}, but the dataset has no such column.",
                 f"Available: prompts, completions, {', '.join(columns)}.",
             )
+
+
+def prompt_use(section: RolloutSection) -> PromptUse:
+    """Returns which columns of the dataset the reward functions, the environment or the agent get."""
+    functions = [load_function(source.path) for source in section.rewards if is_function(source.path)]
+    parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]
+    if section.converses or any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):
+        return PromptUse(None)
+    return PromptUse(frozenset(parameter.name for parameter in parameters))
 
 
 class FunctionScorer:

@@ -1,0 +1,236 @@
+"""Distinguishes the columns of a row that have content from metadata such as ids, sources, categories and scores.
+
+The name decides if it is clear (`context`, `prompt_id`). Otherwise the value decides: messages and sentences are
+content. Both are guesses, so a dataset is judged by many rows (`is_frequent`), and the user can overrule the result.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+from raylm.data.schema import from_json_text
+
+SYSTEM = "system"
+TOOLS = "tools"
+HISTORY = "history"
+CONTEXT = "context"
+QUESTION = "question"
+REASONING = "reasoning"
+ANSWER = "answer"
+CHOSEN = "chosen"
+REJECTED = "rejected"
+OTHER = "other"
+PROMPT_PARTS = (SYSTEM, TOOLS, HISTORY, CONTEXT, QUESTION)
+ANSWER_PARTS = (REASONING, ANSWER, CHOSEN, REJECTED)
+LABEL_COLUMNS = ("label", "kto_tag")
+"""Names of columns in which true and false mark good and bad answers."""
+
+_CLEAR_WORDS = {
+    REJECTED: "rejected dispreferred unpreferred",
+    CHOSEN: "chosen preferred",
+    SYSTEM: "system",
+    TOOLS: "tools functions",
+    HISTORY: "history",
+    CONTEXT: "context contexts passage passages input inputs choices options hint",
+    QUESTION: "question prompt query instruction instructions problem",
+    ANSWER: "answer answers response responses reply output outputs completion solution summary translation",
+}
+"""Part of a conversation -> words with which the name of a column says that any text in it is this part."""
+_LIKELY_WORDS = {
+    REJECTED: "loser losing worse worst bad wrong incorrect negative",
+    CHOSEN: "winner winning better best good right correct accepted positive",
+    SYSTEM: "sys persona preamble",
+    CONTEXT: "document documents article background evidence schema table",
+    QUESTION: "q request inquiry message customer user human task source src",
+    REASONING: "reasoning thinking thought thoughts cot rationale explanation",
+    ANSWER: "a target tgt label result expected reference gold truth resolution agent assistant bot gpt",
+}
+"""The same for columns that have content only if their value looks like it."""
+_METADATA = (
+    "id ids uid uuid idx index key hash sha checksum url urls uri link page path file filename name names author "
+    "authors annotator creator owner publisher company organization email date time timestamp at year version license "
+    "licence copyright citation attribution category categories class type kind genre domain tag tags keywords "
+    "language lang locale split subset dataset origin provenance model generator score scores rating ratings rank "
+    "reward quality difficulty level weight count length len tokens status style format meta metadata info"
+)
+"""Last words in the names of metadata."""
+_METADATA_PREFIXES = ("meta", "metadata", "num", "is", "has", "score", "rating", "judge", "annotator", "license")
+_SHORT_METADATA = "source sources title topic topics subject section note notes comment comments remark remarks"
+"""Last words in the names of columns that are metadata unless they have a long text."""
+_FILLERS = ("text", "content", "message", "messages", "str", "a", "b", "j", "k")
+"""Words at the end of a name that do not say which part it is."""
+_NAME_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+_UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
+"""Letters of scripts without spaces between words. Two of them count as a word."""
+_SENTENCE_ENDS = tuple(".?!;\u3002\uff1f\uff01\u061f\u0964")
+_MAX_CHARACTERS = 1000
+"""Number of characters at the beginning of a text whose words are counted."""
+_MAX_END_CHARACTERS = 32
+"""Maximum length of the markup after the answer in a plain text."""
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnName:
+    """The meaning of a column's name.
+
+    part: of a conversation, or OTHER. is_clear: whether every text in the column is content. is_short_metadata: whether
+    only a long text is content. stem: the words without numbers and letters, as in `answer_1` and `answer_b`.
+    """
+
+    part: str
+    is_clear: bool
+    is_metadata: bool
+    is_short_metadata: bool
+    stem: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class UsedTexts:
+    """The texts of a row that reach the model. is_plain: the row is a plain text, which is in both lists."""
+
+    prompt: Sequence[str]
+    answers: Sequence[str]
+    is_plain: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PromptUse:
+    """How rows are used that are read as prompts. reward_columns: columns that reward functions, an environment or an
+    agent get; None for all."""
+
+    reward_columns: frozenset[str] | None = None
+
+    def passes(self, column: str) -> bool:
+        """Returns whether the user's code gets a column."""
+        return self.reward_columns is None or column in self.reward_columns
+
+    def may_omit(self, column: str) -> bool:
+        """Returns whether a column need not be in the prompt. The model writes the answers itself."""
+        return self.passes(column) or read_name(column).part in ANSWER_PARTS
+
+
+@lru_cache(maxsize=4096)
+def read_name(name: str) -> ColumnName:
+    """Returns the meaning of a column's name."""
+    words = [word.lower() for word in _NAME_WORD.findall(name)] or [name]
+    while len(words) > 1 and words[-1] in _FILLERS:
+        words.pop()
+    if "preferred" in words and {"non", "not", "less"} & set(words):
+        words = ["rejected"]
+    is_metadata = words[-1] in _METADATA.split() or (len(words) > 1 and words[0] in _METADATA_PREFIXES)
+    clear_parts = [_find_part(word, _CLEAR_WORDS) for word in words]
+    parts = [part or _find_part(word, _LIKELY_WORDS) for word, part in zip(words, clear_parts, strict=True)]
+    # `system_prompt` is no question, and `rejected_answer` is no answer.
+    qualifiers = [part for part in (REJECTED, CHOSEN, SYSTEM) if part in parts]
+    part = next(filter(None, [*qualifiers, *reversed(parts)]), OTHER)
+    is_clear = bool(clear_parts[-1]) and not is_metadata
+    return ColumnName(part, is_clear, is_metadata, words[-1] in _SHORT_METADATA.split(), tuple(words))
+
+
+def is_content(name: str, value: Any) -> bool:
+    """Returns whether the value of a column looks like a part of a conversation or of a text."""
+    meaning = read_name(name)
+    if isinstance(value, int | float):
+        return meaning.stem == ("answer",)
+    value = parse_container(value)
+    if is_messages(value):
+        return True
+    if meaning.is_metadata or not has_value(value):
+        return False
+    if isinstance(value, dict):
+        return any(is_content(key, inner) for key, inner in value.items())
+    if meaning.is_clear:
+        return True
+    if isinstance(value, list):
+        return any(is_content(name, inner) for inner in value if not isinstance(inner, int | float))
+    return _count_words(value) >= 25 if meaning.is_short_metadata else _is_prose(value)
+
+
+def is_repeated(name: str, value: Any, used: UsedTexts) -> bool:
+    """Returns whether the used texts contain the value of a column, or the value is the same row in another form, such
+    as the column `text` of Alpaca."""
+    part = read_name(name).part
+    used_texts = [*used.prompt, *used.answers]
+    if isinstance(value, str) and not used.is_plain and part not in PROMPT_PARTS:
+        lines = (line.strip() for text in used_texts for line in text.splitlines())
+        if used.prompt and used.answers and all(line in value for line in lines):
+            return True
+    if is_messages(parse_container(value)):
+        part = OTHER
+    if part in PROMPT_PARTS:
+        used_texts = list(used.prompt)
+    elif part == ANSWER and used.is_plain:  # the text of a multiple-choice question contains its answer too
+        used_texts = [text.rstrip()[-len(str(value)) - _MAX_END_CHARACTERS :] for text in used.answers]
+    elif part in ANSWER_PARTS:
+        used_texts = list(used.answers)
+    joined = "\n".join(used_texts)
+    return str(value).strip() in joined or all(text.strip() in joined for text in texts_in(parse_container(value)))
+
+
+def is_frequent(num_with_content: int, num_with_value: int) -> bool:
+    """Returns whether a column has content in enough of the rows in which it has a value. Some names and categories are
+    as long as a sentence."""
+    return num_with_content > 0 and 3 * num_with_content >= num_with_value
+
+
+def is_boolean(value: Any) -> bool:
+    """Returns whether a value is true or false, also as text in a CSV file."""
+    return isinstance(value, bool) or (isinstance(value, str) and value.lower() in ("true", "false"))
+
+
+def has_value(value: Any) -> bool:
+    """Returns False for null, blank text, and empty lists and objects, also as JSON text."""
+    return value.strip() not in ("", "[]", "{}") if isinstance(value, str) else value not in (None, [], {})
+
+
+def is_messages(value: Any) -> bool:
+    """Returns whether a value is a message, a list of messages, or an object with `messages`."""
+    if isinstance(value, dict):
+        return _is_message(value) or is_messages(value.get("messages"))
+    return isinstance(value, list) and bool(value) and all(map(_is_message, value))
+
+
+def parse_container(value: Any) -> Any:
+    """Returns the list or object in a JSON text, and other values unchanged."""
+    return from_json_text(value) if isinstance(value, str) and value[:1] in ("[", "{") else value
+
+
+def texts_in(value: Any) -> Iterator[str]:
+    """Yields the texts and numbers in a JSON value as text. Of messages, it yields only the content."""
+    if isinstance(value, Mapping):
+        keys = ("content", "value") if _is_message(value) else value.keys() - {"type"}
+        yield from texts_in([value.get(key) for key in keys])
+    elif isinstance(value, list | tuple):
+        for inner in value:
+            yield from texts_in(inner)
+    elif has_value(value):
+        yield str(value)
+
+
+def _is_message(value: Any) -> bool:
+    if not isinstance(value, dict):
+        return False
+    has_text = "content" in value or "tool_calls" in value
+    return ("role" in value and has_text) or ("from" in value and "value" in value)
+
+
+def _find_part(word: str, words_of_parts: Mapping[str, str]) -> str:
+    return next((part for part, words in words_of_parts.items() if word in words.split()), "")
+
+
+def _is_prose(text: str) -> bool:
+    """Whether a text is a sentence or longer, and not a name or a category."""
+    num_words = _count_words(text)
+    text = text.strip()
+    if num_words >= 2 and (text.endswith(_SENTENCE_ENDS) or "\n" in text):
+        return True
+    words = text[:_MAX_CHARACTERS].split()
+    is_name = 2 * sum(word.istitle() for word in words) > len(words)
+    return num_words >= (10 if is_name else 5)
+
+
+def _count_words(text: str) -> int:
+    spaced, num_unspaced = _UNSPACED.subn(" ", text[:_MAX_CHARACTERS])
+    return sum(any(map(str.isalpha, word)) for word in spaced.split()) + num_unspaced // 2
