@@ -86,7 +86,7 @@ def _is_always_set(name: str, rows: Rows) -> bool:
 
 def _sort_columns(rows: Rows, values: dict[str, Any], prompts: PromptUse | None) -> _Names:
     """Returns the columns with content by their part. Removes columns that repeat others from `values`."""
-    names = [name for name in values if _has_content(name, rows)]
+    names = [name for name in values if _has_content(name, rows) or _is_source_of_target(name, values)]
     for name in sorted(names, key=lambda name: is_messages(values[name])):
         if _repeats_others(name, [other for other in names if other != name], rows, values):
             names.remove(name)
@@ -123,6 +123,12 @@ def _has_content(name: str, rows: Rows) -> bool:
     return is_frequent(sum(is_content(name, value) for value in values), len(values))
 
 
+def _is_source_of_target(name: str, values: Mapping[str, Any]) -> bool:
+    """Whether a column is the text to translate or to edit, and not the origin of the row."""
+    has_target = any(read_name(other).stem in (("target",), ("tgt",)) for other in values)
+    return has_target and read_name(name).stem in (("source",), ("src",)) and not {"src", "source"} <= values.keys()
+
+
 def _repeats_others(name: str, others: Sequence[str], rows: Rows, values: Mapping[str, Any]) -> bool:
     """Whether a column is a copy of some messages, or a text that is made of all other columns."""
     part = read_name(name).part
@@ -151,8 +157,9 @@ def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_answer: bo
     short values."""
     taken = {name for names in parts.values() for name in names}
     spare = [name for name in values if name not in taken and _can_be_turn(name, values[name])]
-    spare.sort(key=lambda name: len(str(values[name])), reverse=True)
+    spare.sort(key=lambda name: (not read_name(name).is_short_metadata, len(str(values[name]))), reverse=True)
     spare_questions = [name for name in spare if read_name(name).part == QUESTION and _is_words(values[name])]
+    spare_questions = [name for name in spare_questions if not read_name(name).is_short_metadata]
     spare_answers = [name for name in spare if read_name(name).part == ANSWER]
     unnamed = [name for name in spare if read_name(name).part == OTHER and _is_words(values[name])]
     lacks_answer = needs_answer and not parts[ANSWER] and not parts[CHOSEN]
@@ -171,8 +178,12 @@ def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_answer: bo
         parts[QUESTION] = ordered[:1]
         parts[ANSWER] = ordered[1:]
     if not parts[QUESTION]:
-        named_questions = parts.pop(CONTEXT, []) or (spare_questions[:1] if not parts[OTHER] else [])
-        parts[QUESTION] = named_questions or parts.pop(OTHER, []) or unnamed[:1]
+        inputs = [name for name in parts[CONTEXT] if read_name(name).stem[-1].startswith("input")]
+        short = [name for name in spare if name not in parts[ANSWER] and isinstance(values[name], str)]
+        choices = (inputs, [] if parts[OTHER] else spare_questions[:1], parts[CONTEXT], parts[OTHER], short[:1])
+        parts[QUESTION] = list(next(filter(None, choices), []))
+        for part in (CONTEXT, OTHER):
+            parts[part] = [name for name in parts[part] if name not in parts[QUESTION]]
 
 
 def _can_be_turn(name: str, value: Any) -> bool:
@@ -208,7 +219,7 @@ def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool
     first_answer = min(map(names.index, parts[ANSWER]), default=len(names))
     after_answer = [name for name in parts[OTHER] if names.index(name) > first_answer and not parts[_CHAT]]
     context = _in_order([*parts[CONTEXT], *(name for name in parts[OTHER] if name not in after_answer)], values)
-    answer = _in_order([*parts[REASONING], *parts[ANSWER], *after_answer], values)
+    answer = [*parts[REASONING], *_in_order([*parts[ANSWER], *after_answer], values)]
     if parts[ANSWER] == ["output"] and isinstance(values["output"], list) and not is_messages(values["output"]):
         return {"input": [*parts[SYSTEM], *context, *after_answer, *parts[QUESTION]]}
     keys = {"system": parts[SYSTEM], "tools": parts[TOOLS]}
@@ -232,7 +243,7 @@ def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool
     if any(is_messages(values[name]) for name in answer):
         return {**keys, "completion": answer} if parts[QUESTION] or parts[_CHAT] else {**keys, "messages": answer}
     if needs_answer and not parts[_CHAT] and not (parts[QUESTION] and answer):
-        texts = _in_order([*parts[QUESTION], *context, *answer], values)
+        texts = _in_order([*parts[SYSTEM], *parts[QUESTION], *context, *answer], values)
         return {"text": texts} if all(isinstance(values[name], str) for name in texts) else {}
     return {**keys, answer_key: answer if parts[ANSWER] else []}
 

@@ -65,6 +65,8 @@ _NAME_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
 """Letters of scripts without spaces between words. Two of them count as a word."""
 _SENTENCE_ENDS = tuple(".?!;\u3002\uff1f\uff01\u061f\u0964")
+_MIN_LONG_WORDS = 25
+"""Number of words from which a title, a source or a note is content."""
 _MAX_CHARACTERS = 1000
 """Number of characters at the beginning of a text whose words are counted."""
 _MAX_END_CHARACTERS = 32
@@ -114,7 +116,7 @@ class PromptUse:
 @lru_cache(maxsize=4096)
 def read_name(name: str) -> ColumnName:
     """Returns the meaning of a column's name."""
-    words = [word.lower() for word in _NAME_WORD.findall(name)] or [name]
+    words = [word.lower() for word in _NAME_WORD.findall(name.replace("CoT", "Cot"))] or [name]
     while len(words) > 1 and words[-1] in _FILLERS:
         words.pop()
     if "preferred" in words and {"non", "not", "less"} & set(words):
@@ -139,13 +141,16 @@ def is_content(name: str, value: Any) -> bool:
         return True
     if meaning.is_metadata or not has_value(value):
         return False
+    if meaning.is_clear:
+        return not isinstance(value, dict) or any(isinstance(inner, str | list | dict) for inner in value.values())
     if isinstance(value, dict):
         return any(is_content(key, inner) for key, inner in value.items())
-    if meaning.is_clear:
-        return True
     if isinstance(value, list):
         return any(is_content(name, inner) for inner in value if not isinstance(inner, int | float))
-    return _count_words(value) >= 25 if meaning.is_short_metadata else _is_prose(value)
+    if meaning.is_short_metadata:
+        return _count_words(value) >= _MIN_LONG_WORDS
+    is_calculation = meaning.part in (CONTEXT, REASONING) and len(value.split(maxsplit=2)) == 3
+    return is_calculation or _is_prose(value)
 
 
 def is_repeated(name: str, value: Any, used: UsedTexts) -> bool:

@@ -74,6 +74,8 @@ LAYOUTS: list[Row] = [
     {"system": SYSTEM, "user": QUESTION, "assistant": ANSWER},
     {"problem": QUESTION, "solution": THOUGHT, "final_answer": ANSWER},
     {"src": QUESTION, "tgt": ANSWER},
+    {"Question": QUESTION, "Complex_CoT": THOUGHT, "Response": ANSWER},
+    {"context": CONTEXT, "question": QUESTION, "answers": {"text": [ANSWER], "answer_start": [3]}},
     {"prompt": [*HISTORY, user(QUESTION)], "response": ANSWER},
     {"messages": [user(QUESTION)], "response": ANSWER},
     {**chat(QUESTION, ANSWER), "context": CONTEXT},
@@ -206,6 +208,21 @@ def test_advice_for_prompts_keeps_the_solution_out(row: Row, tokenizer: Any, tmp
 )
 def test_metadata_and_copies_do_not_stop_a_run(row: Row, tokenizer: Any, tmp_path: Path) -> None:
     assert train_on(write(tmp_path / "a.jsonl", [{**METADATA, **row}]), tokenizer)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"instruction": "Translate.", "source": "tide", "target": "Flut"},
+        {"user": "wet?", "context": "It rains.", "assistant": "surely"},
+        {"sum": "17+4", "target": "21"},
+        {"question": "Sum?", "chain_of_thought": "17 + 4 = 21", "answer": 21},
+    ],
+    ids=name_of,
+)
+def test_advice_keeps_short_parts(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+    (rendered,) = train_on(advice_for(write(tmp_path / "a.jsonl", [row]), tokenizer), tokenizer)
+    assert [value for value in row.values() if str(value) not in rendered] == []
 
 
 def test_a_few_long_values_are_not_content(tokenizer: Any, tmp_path: Path) -> None:

@@ -107,7 +107,8 @@ def test_roles_are_mapped() -> None:
         ),
         (
             {"messages": [{"role": "user", "content": [{"type": "video"}]}, BOT]},
-            "message 0 (user) has a content part of type 'video'; supported are text, image, image_url, reasoning, thinking, tool_call.",
+            "message 0 (user) has a content part of type 'video'; supported are text, image, image_url, "
+            "reasoning, thinking, tool_call.",
         ),
     ],
 )

@@ -196,6 +196,18 @@ def test_the_first_window_is_read_before_a_worker_asks(data: WindowedData) -> No
 
 
 @pytest.mark.usefixtures("ray_cluster", "without_actors")
+def test_windows_skip_blank_rows_and_stop_at_unused_content(data: WindowedData) -> None:
+    path = Path(data.files[2].path)
+    usable = path.read_text()
+    path.write_text(usable.replace("\n", '\n{"text": ""}\n' * 3))
+    expected = _steps(data)
+    assert _steps(data, 20) == expected[40:]
+    path.write_text(usable + json.dumps({"text": "Who?", "label": "It is me."}))
+    with pytest.raises(DataError, match=r"b\.jsonl: line 21: .* does not use the column label"):
+        _steps(replace(data, num_steps=90))
+
+
+@pytest.mark.usefixtures("ray_cluster", "without_actors")
 def test_windows_without_usable_rows(data: WindowedData) -> None:
     """They have no steps. Rows after the last usable one are also checked."""
     section = data.section.model_copy(update={"on_bad_row": "quarantine", "window_tokens": 1})
