@@ -343,10 +343,11 @@ class Session:
         """Returns the tokens of rows. Raises DataError for the first one that cannot be used."""
         import ray
 
-        found = self._rows.table(_raw_table(rows))
+        raw = _raw_table(rows)
+        found = self._rows.table(raw)
         table, report = make_table([found], [_FILE], [SourceSection(path=_FILE.path)])
         if not has_own_loss:  # which gets all columns
-            report.check_unused_content(rows)
+            report.check_unused_content(raw["text"].to_pylist())
         for bad in report.rejected:
             raise DataError(bad.where, bad.problem)
         if not rows:
@@ -363,8 +364,10 @@ class Session:
         if not isinstance(prompt, str | Mapping):
             return list(prompt)
         row = {"prompt": prompt} if isinstance(prompt, str) else prompt
-        table = self._prompts.table(_raw_table([row]))
-        make_table([table], [_FILE], [SourceSection(path=_FILE.path)], NO_REWARDS)[1].check_unused_content([row])
+        raw = _raw_table([row])
+        table = self._prompts.table(raw)
+        _, report = make_table([table], [_FILE], [SourceSection(path=_FILE.path)], NO_REWARDS)
+        report.check_unused_content(raw["text"].to_pylist())
         (found,) = table.to_pylist()
         if found["reason"]:
             raise DataError("a prompt", found["problem"])

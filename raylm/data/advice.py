@@ -54,15 +54,15 @@ class UnusedContent:
     num_rows: int
     prompts: PromptUse | None = None
 
-    def error(self, rows: Rows = ()) -> DataError:
-        """Returns the error that stops a run. rows: all rows, if they are not from a file."""
+    def error(self, texts: Sequence[str] = ()) -> DataError:
+        """Returns the error that stops a run. texts: all rows as JSON, if they are not from a file."""
         if self.file.dataset:
             raw_rows = (raw for raw in read_rows(self.file.path, self.file.options) if raw.index == self.index)
             first_rows = list(_load_rows(raw.text for raw in islice(raw_rows, 1)))
             examples = [*_read_examples(self.file.dataset), *first_rows]
         else:
-            first_rows = list(rows[self.index : self.index + 1])
-            examples = _choose_examples(rows)
+            first_rows = list(_load_rows(texts[self.index : self.index + 1]))
+            examples = _choose_examples(_load_rows(texts))
         detect = detect_prompt_format if self.prompts else detect_format
         format_name = next((detect(rename_columns(row, self.file.columns)) for row in first_rows), "NAME")
         names = join_names(self.columns)

@@ -19,7 +19,6 @@ import pyarrow.compute as pc
 from raylm.config.data import SourceSection
 from raylm.config.objective import ObjectiveSection
 from raylm.data.advice import ContentCounter, UnusedContent
-from raylm.data.columns import Rows
 from raylm.data.content import PromptUse
 from raylm.data.formats import describe_column
 from raylm.data.pack import Weights
@@ -121,11 +120,11 @@ class DataReport:
             remedy = "" if fault.index < 0 else "Fix the row, or set data.on_bad_row=quarantine."
             raise DataError(fault.where, fault.problem, remedy)
 
-    def check_unused_content(self, rows: Rows = ()) -> None:
-        """Raises DataError if the detected format of a file leaves a column with content unused. rows: all rows, if
-        they are not from a file."""
+    def check_unused_content(self, texts: Sequence[str] = ()) -> None:
+        """Raises DataError if the detected format of a file leaves a column with content unused. texts: all rows as
+        JSON, if they are not from a file."""
         if self.unused_content:
-            raise self.unused_content[0].error(rows)
+            raise self.unused_content[0].error(texts)
 
     def check_kind(self, where: str, objective: ObjectiveSection) -> None:
         """Raises DataError if the objective cannot train on some of the used rows."""

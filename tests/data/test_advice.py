@@ -291,11 +291,11 @@ def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> No
 
 def test_rows_without_a_file_get_advice(tokenizer: Any) -> None:
     """As those of a session."""
-    rows = [{"text": QUESTION, "label": ANSWER}]
-    block = rows_of(tokenizer).table(table_of([json.dumps(row) for row in rows]))
+    text = json.dumps({"text": QUESTION, "label": ANSWER})
+    block = rows_of(tokenizer).table(table_of([text]))
     _, report = make_table([block], [SourceFile("rows")], [SourceSection(path="rows")])
     with pytest.raises(DataError, match=r"`columns: \{prompt: text, response: label\}`.* remove it from the rows"):
-        report.check_unused_content(rows)
+        report.check_unused_content([text])
 
 
 def test_the_first_rows_stop_a_run_before_it_starts(tmp_path: Path) -> None:
