@@ -23,6 +23,7 @@ from typing import Any
 
 from raylm.config.data import DataSection, SourceSection
 from raylm.config.rollout import RewardSection, RolloutSection
+from raylm.data.content import PromptUse
 from raylm.data.encode import Tokens
 from raylm.data.formats import ParsedRow
 from raylm.data.schema import RowProblem
@@ -136,6 +137,15 @@ def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str,
                 raise ConfigError("rollout.rewards", problem, f"Available: {', '.join(available)}.")
             if name in reasons:
                 logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
+
+
+def prompt_use(section: RolloutSection) -> PromptUse:
+    """Returns which columns of the dataset the reward functions, the environment or the agent get."""
+    functions = [load_function(source.path) for source in section.rewards if is_function(source.path)]
+    parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]
+    if section.converses or any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):
+        return PromptUse(None)
+    return PromptUse(frozenset(parameter.name for parameter in parameters))
 
 
 class FunctionScorer:
