@@ -45,6 +45,10 @@ class ConfigError(RaylmError):
     """A configuration that cannot be read, or has invalid or contradicting values."""
 
 
+class UnscoredError(ConfigError):
+    """A round of online training in which too many answers have no reward. All ranks raise it together."""
+
+
 class DataError(RaylmError):
     """A dataset file or row that cannot be used."""
 

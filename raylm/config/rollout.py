@@ -36,6 +36,11 @@ class RewardSection(Section):
     trust_remote_code: bool = False
     """Run Python code from the repository of a reward model. Enable it only for authors you trust."""
 
+    @property
+    def is_function(self) -> bool:
+        """Whether the source is a function, not a reward model."""
+        return ":" in self.path and "://" not in self.path
+
 
 Rewards = Annotated[tuple[Annotated[RewardSection, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
 

@@ -188,6 +188,12 @@ RULES: tuple[Rule, ...] = (
         "so one slow conversation would restart the workers. Raise cluster.stuck_timeout_s, or lower rollout.timeout_s",
     ),
     (
+        lambda c: c.rollout and c.rollout.rewards and c.rollout.reward_timeout_s >= c.cluster.stuck_timeout_s,
+        "rollout.reward_timeout_s={0.rollout.reward_timeout_s:g} is not below cluster.stuck_timeout_s="
+        "{0.cluster.stuck_timeout_s:g}, so one slow call would restart the workers. Raise cluster.stuck_timeout_s, or "
+        "lower rollout.reward_timeout_s",
+    ),
+    (
         lambda c: c.rollout and c.rollout.samples == 1 and c.objective.is_online and not c.objective.distills,
         "objective.name={0.objective.name} compares the answers to a prompt. Set rollout.samples=2 or more",
     ),

@@ -134,7 +134,7 @@ def rate(
     # Two models must get the same arguments, and a server returns no ids.
     has_ids = not any(is_address(model) for model in (config.model, config.against) if model)
     groups = {
-        place: Group(question.row, [text["answer"]], [text["token_ids"]] if has_ids else None)
+        place: Group(question.row, [_full_answer(text)], [text["token_ids"]] if has_ids else None)
         for place, (question, text) in enumerate(zip(questions, texts, strict=True))
         if not text.get("error")
     }

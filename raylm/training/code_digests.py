@@ -9,7 +9,7 @@ import ast
 import hashlib
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from raylm.addresses import hide_arguments, hide_secrets
@@ -24,14 +24,13 @@ _SCRIPTS = (".py", ".sh", ".js", ".mjs", ".ts", ".rb")
 def digest_code(config: TrainConfig) -> dict[str, str]:
     """Returns a digest for each setting that names code or a reward model. It does not depend on the folder of the
     files, so they may move."""
-    digests = {}
-    for setting, names in _names_by_setting(config).items():
-        digest = hashlib.sha256()
-        for name in names:
-            files = _find_files(name)
-            digest.update(b"".join(file.read_bytes() for file in files))
-            digest.update(_describe(name, has_files=bool(files), is_reward=setting == "rollout.rewards").encode())
-        digests[setting] = digest.hexdigest()[:16]
+    digests = {setting: _digest(names) for setting, names in _names_by_setting(config).items()}
+    sources = config.rollout.rewards if config.rollout else ()
+    models = [
+        model_content(exported_model(source.path), source.revision) for source in sources if not source.is_function
+    ]
+    if models:
+        digests["rollout.rewards"] = _digest([digests.get("rollout.rewards", ""), *models])
     return digests
 
 
@@ -42,28 +41,30 @@ def list_code_files(config: TrainConfig) -> list[Path]:
 
 
 def _names_by_setting(config: TrainConfig) -> dict[str, list[str]]:
-    """Returns the functions, classes, models and addresses in each setting that has some, or the words of a command."""
+    """Returns the functions, classes and addresses in each setting that has some, or the words of a command."""
     names = {
         "training.callbacks": list(config.training.callbacks),
         "objective.function": [config.objective.function or ""],
     }
     if rollout := config.rollout:
         environment = rollout.environment or ()
-        names["rollout.rewards"] = [source.path for source in rollout.rewards]
+        names["rollout.rewards"] = [source.path for source in rollout.rewards if source.is_function]
         names["rollout.environment"] = [environment] if isinstance(environment, str) else list(environment)
+        names["rollout.environment"].append(rollout.action_field or "")
         names["rollout.agent"] = [rollout.agent or ""]
         if rollout.is_command:
             names["rollout.agent"] = shlex.split(hide_arguments(shlex.join(rollout.command)))
     return {setting: values for setting, values in names.items() if any(values)}
 
 
-def _describe(name: str, *, has_files: bool, is_reward: bool) -> str:
-    """Returns what identifies a name in addition to its files."""
-    if has_files:
-        return Path(name).name
-    if is_reward and Path(exported_model(name), "config.json").is_file():
-        return model_content(exported_model(name))
-    return str(hide_secrets(name))
+def _digest(names: Sequence[str]) -> str:
+    """Returns a digest of some texts, and of the files that they name, without their folders."""
+    digest = hashlib.sha256()
+    for name in names:
+        files = _find_files(name)
+        digest.update(b"".join(file.read_bytes() for file in files))
+        digest.update(str(Path(name).name if files else hide_secrets(name)).encode() + b"\0")
+    return digest.hexdigest()[:16]
 
 
 def _find_files(name: str) -> list[Path]:

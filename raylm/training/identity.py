@@ -26,7 +26,10 @@ _SETTINGS: Any = {
     "run": {"seed"},
     "data": {"max_seq_len", "packing", "shuffle", "template", "loss_on", "window_tokens"},
     "training": {"method", "global_batch_size", "ema_decay"},
-    "rollout": {"rewards", "samples", "max_tokens", "temperature", "environment", "max_turns", "steps_per_round"},
+    "rollout": {
+        "rewards": {"__all__": {"path", "weight", "num_gpus"}},  # the content of a reward model counts as code
+        **dict.fromkeys(("samples", "max_tokens", "temperature", "environment", "max_turns", "steps_per_round"), True),
+    },
     **dict.fromkeys(("optimizer", "schedule", "loss"), True),
 }
 
@@ -51,6 +54,7 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
     templates = (config.data.template, *(source.template or "" for source in config.data.train))
     files = [Path(name) for name in templates if name.endswith((".yaml", ".yml")) and Path(name).is_file()]
     until = [time_text(source.until) for source in config.data.train if source.until]
+    teacher = config.objective.teacher
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
     return {
         **hide_secrets(config.model_dump(mode="json", include=_SETTINGS)),
@@ -64,7 +68,7 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
         "objective": objective if config.objective.name != "sft" else None,
         **({} if config.objective.is_online else {"rollout": None}),  # which then only measures
         "objective.function": config.objective.function,
-        "objective.teacher": (teacher := config.objective.teacher) and model_content(teacher, None, with_weights=True),
+        "objective.teacher": teacher and model_content(teacher, config.objective.teacher_revision),
         "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
         "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
     }

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from raylm.errors import TrainingError
+from raylm.errors import TrainingError, UnscoredError
 from raylm.optim.schedules import learning_rate_factor
 from raylm.training.batch import Batch
 from raylm.training.callbacks.base import Callback, Run, StepResult
@@ -49,8 +49,7 @@ def run_loop(
             run.beat(f"waits for the data of step {run.step + 1}")
             run.micro_batches = next(iterator)
             data_seconds = time.perf_counter() - started
-            for callback in callbacks:
-                _call(callback.before_step, run)
+            _prepare_step(run, callbacks, has_new_steps=run.step > first_step)
             factor = learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
             for group, rate in zip(strategy.optimizer.param_groups, base_rates, strict=True):
                 group["lr"] = rate * factor
@@ -78,6 +77,18 @@ def run_loop(
             if _agree_to_save(run):
                 for callback in callbacks:
                     _call(callback.save, run)
+
+
+def _prepare_step(run: Run, callbacks: Sequence[Callback], *, has_new_steps: bool) -> None:
+    """Calls `before_step`. If the rewards of the step have failed, saves the steps before it: the repaired code would
+    make all rounds after the last checkpoint again."""
+    try:
+        for callback in callbacks:
+            _call(callback.before_step, run)
+    except UnscoredError:
+        for callback in callbacks if has_new_steps else ():
+            _call(callback.save, run)
+        raise
 
 
 def _describe_remedy(run: Run) -> str:

@@ -25,12 +25,10 @@ def check_models(config: TrainConfig) -> Any:
         check_heads(structure_of(config.model, model_config), config.training.sequence_parallel_size)
     check_method(config, model_config)
     if config.rollout:
-        from raylm.training.rollouts.rewards import is_function
-
         if config.model.rope:
             rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
         for source in config.rollout.rewards:
-            if not is_function(source.path):
+            if not source.is_function:
                 check_config(reward_model_of(source, config.data.max_seq_len))
     return model_config
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.addresses import has_hidden_argument
 from raylm.config.data import SourceSection
 from raylm.config.deepspeed import read_deepspeed_json
+from raylm.config.rollout import RewardSection
 from raylm.config.training import CheckpointSection
 from raylm.config.tree import TrainConfig
 from raylm.data.recorded import for_objective
@@ -45,7 +46,7 @@ class ResolvedRun:
     """A run whose inputs are decided. It means the same on every node and in every working directory."""
 
     config: TrainConfig
-    """The settings with absolute paths, the commit of a hub model, and the date of the run's first start."""
+    """The settings with absolute paths, the commits of hub models, and the date of the run's first start."""
     tokenizer: "TokenizerSource"
     train_files: tuple[SourceFile, ...]
     """Empty for a session."""
@@ -78,9 +79,9 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
     from raylm.data.store import TokenizerSource
 
-    model = config.model.model_copy(update={"revision": resolve_commit(config.model.path, config.model.revision)})
+    config = _with_commits(config)
+    model = config.model
     tokenizer = TokenizerSource(as_folder(model.path), model.path, model.revision, model.trust_remote_code)
-    config = config.model_copy(update={"model": model})
     return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
 
 
@@ -152,6 +153,28 @@ def _at_absolute_path(source: SourceSection) -> SourceSection:
     is_local = not scheme_of(path) and (local.exists() or any(sign in path for sign in "*?["))
     template = source.template and _absolute_yaml(source.template)
     return source.model_copy(update={"path": os.path.abspath(local) if is_local else path, "template": template})
+
+
+def _with_commits(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration with the commits of all hub models: the policy, the teacher and reward models."""
+    model = config.model
+    objective = config.objective
+    sections: dict[str, Any] = {
+        "model": model.model_copy(update={"revision": resolve_commit(model.path, model.revision)})
+    }
+    if objective.teacher:
+        commit = resolve_commit(objective.teacher, objective.teacher_revision)
+        sections["objective"] = objective.model_copy(update={"teacher_revision": commit})
+    if config.rollout:
+        rewards = tuple(map(_with_commit, config.rollout.rewards))
+        sections["rollout"] = config.rollout.model_copy(update={"rewards": rewards})
+    return config.model_copy(update=sections)
+
+
+def _with_commit(source: RewardSection) -> RewardSection:
+    if source.is_function:
+        return source
+    return source.model_copy(update={"revision": resolve_commit(exported_model(source.path), source.revision)})
 
 
 def _absolute_location(location: str | None) -> str | None:

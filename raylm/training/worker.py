@@ -49,6 +49,12 @@ def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool])
     config, training, module = run.config, run.config.training, run.strategy.module
     read, names = data.evaluation, config.data.eval_names
     measures: list[Callable[[Run], dict[str, float]]] = [lambda run: evaluate(run, read(), names)] if read else []
+    if config.rollout:  # first, so that a step whose rewards fail has changed nothing
+        from raylm.training.callbacks.rollouts import RatedAnswers, Rollouts
+
+        is_online = config.objective.is_online
+        yield (answers := Rollouts(config.rollout, data.rollouts) if is_online else RatedAnswers(data.rollouts))
+        measures += [answers.evaluate] if config.data.has_evaluation and not run.job.replay else []
     if training.method == "lisa":
         from raylm.training.callbacks.lisa import Lisa
 
@@ -57,12 +63,6 @@ def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool])
         from raylm.training.callbacks.reference import Reference
 
         yield Reference(data.reference, run.job.reference_caches)
-    if config.rollout:
-        from raylm.training.callbacks.rollouts import RatedAnswers, Rollouts
-
-        is_online = config.objective.is_online
-        yield (answers := Rollouts(config.rollout, data.rollouts) if is_online else RatedAnswers(data.rollouts))
-        measures += [answers.evaluate] if config.data.has_evaluation and not run.job.replay else []
     if config.objective.teacher:
         from raylm.training.callbacks.teacher import Teacher
 

@@ -18,8 +18,9 @@ from pyarrow import feather
 import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.tree import TrainConfig
+from raylm.errors import ConfigError
 from raylm.runs.checkpoint import sha256_of
-from raylm.runs.metrics import read_metrics
+from raylm.runs.metrics import read_events, read_metrics
 from raylm.training.rollouts.engine import Prompt, Request, Weights, start_engines
 from tests import in_driver
 from tests.tiny import build_tiny_model
@@ -128,6 +129,40 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
         assert np.isnan(row["reward"]) == (json.loads(row["prompt"])["columns"]["bonus"] == 1)
         assert row["status"] == ("failed" if np.isnan(row["reward"]) else "scored")
     assert list(runs.values()) == [3] * 8
+
+
+SANDBOX_AGENT = """
+from openai import OpenAI
+
+def solve(row):
+    reply = OpenAI().chat.completions.create(model="", messages=[{"role": "user", "content": row["prompt"]}])
+    if row["bonus"] >= 2:
+        raise ConnectionError("the sandbox is down")
+    return len(reply.choices[0].message.content) / 10
+"""
+
+
+def test_a_run_continues_with_a_repaired_agent(
+    settings: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """All conversations of the second step fail, before the first regular checkpoint. The first step is not lost."""
+    run, agent = tmp_path / "run", tmp_path / "agent.py"
+    agent.write_text(SANDBOX_AGENT)
+    changed = {"rollout.rewards": [], "rollout.agent": f"{agent}:solve", "data.eval": [], "data.shuffle": False}
+    changed |= {
+        "training.max_steps": 2,
+        "checkpoint.interval_steps": 500,
+        "run.dir": str(run),
+        "training.method": "lisa",
+    }
+    with pytest.raises(ConfigError, match=r"8 of 8 answers have no reward.*continue with training\.resume=auto"):
+        raylm.train(settings, changed)
+    assert "the sandbox is down" in caplog.text
+    assert any("the sandbox is down" in event.get("warning", "") for event in read_events(run))
+    agent.write_text(SANDBOX_AGENT.replace(">= 2", "> 99").replace("return ", "return 100 + "))
+    assert in_driver.train(settings, changed | {"training.resume": "auto"}).steps == 2
+    rounds = [feather.read_table(path).to_pylist() for path in sorted(run.glob("rounds/round-*"))]
+    assert [{(row["attempt"], row["reward"] >= 100) for row in rows} for rows in rounds] == [{(0, False)}, {(1, True)}]
 
 
 ENVIRONMENT = """

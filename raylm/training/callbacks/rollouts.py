@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 import torch
 
 from raylm.config.rollout import RolloutSection
+from raylm.errors import UnscoredError
 from raylm.locks import work_folder
 from raylm.optim.build import averaging_beta
 from raylm.runs.checkpoint import CheckpointMeta, checkpoint_name
@@ -123,7 +124,14 @@ class RatedAnswers(Callback):
                 run.beat(f"{doing}: {reached}")
                 run.show(reached)
             seen = reached
-        return run.strategy.broadcast(pending.result() if is_first else None)
+        try:
+            result = pending.result() if is_first else None
+        except UnscoredError as error:
+            result = error
+        result = run.strategy.broadcast(result)
+        if isinstance(result, UnscoredError):  # on all ranks, so that they can write a checkpoint
+            raise result
+        return result
 
 
 class Rollouts(RatedAnswers):

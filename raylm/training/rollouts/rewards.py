@@ -84,11 +84,6 @@ class Rating:
     by_source: list[float]
 
 
-def is_function(path: str) -> bool:
-    """Whether a reward source is a function, not a reward model."""
-    return ":" in path and "://" not in path
-
-
 def check_rewards(section: RolloutSection, *, needs_rewards: bool = True) -> LoadedProgram:
     """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head.
 
@@ -101,7 +96,7 @@ def check_rewards(section: RolloutSection, *, needs_rewards: bool = True) -> Loa
     if section.replay and not any(Path(section.replay).glob("rounds/round-*")):
         raise ConfigError("rollout.replay", f"{section.replay} has no recorded rounds.", "Give an online run.")
     for source in section.rewards:
-        if is_function(source.path):
+        if source.is_function:
             load_function(source.path)
         else:
             check_config(reward_model_of(source))
@@ -127,7 +122,7 @@ def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str,
         if name not in reasons
     ]
     available = [*passed, *columns]
-    for source in filter(lambda source: is_function(source.path), section.rewards):
+    for source in filter(lambda source: source.is_function, section.rewards):
         for name, parameter in inspect.signature(load_function(source.path)).parameters.items():
             if name in available or parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL):
                 continue
@@ -141,7 +136,7 @@ def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str,
 
 def prompt_use(section: RolloutSection) -> PromptUse:
     """Returns which columns of the dataset the reward functions, the environment or the agent get."""
-    functions = [load_function(source.path) for source in section.rewards if is_function(source.path)]
+    functions = [load_function(source.path) for source in section.rewards if source.is_function]
     parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]
     if section.converses or any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):
         return PromptUse(None)
@@ -257,7 +252,7 @@ class Scorers:
         import ray
 
         path, num_gpus = self._source.path, self._source.num_gpus
-        if is_function(path):
+        if self._source.is_function:
             actor = ray.remote(num_cpus=0)(FunctionScorer).remote(path, self._markers)
         else:
             actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(
@@ -273,7 +268,7 @@ class Scorers:
         """Returns the result of FunctionScorer.score for each group. on_call: called after each group."""
         import ray
 
-        limit = _MAX_PROCESSES if is_function(self._source.path) else 1
+        limit = _MAX_PROCESSES if self._source.is_function else 1
         ray.wait([self._loaded])
         with ThreadPoolExecutor(limit) as pool:
             calls = [pool.submit(self._rate, group, state) for group in groups]

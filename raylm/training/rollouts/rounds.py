@@ -12,7 +12,7 @@ The steps of a round:
 A resumed run reads the file, so it repeats its steps exactly and generates no answer twice. The cost is about 12 bytes
 per token on disk. Each answer is written to a file `answers-…` as soon as it is complete, until the round is, so
 neither a killed run nor a failed reward function loses any. A resumed run rates these answers again, and repeats the
-conversations that have failed.
+conversations that have failed. Rounds of other code or other weights are set aside before it starts (origin.py).
 """
 
 import hashlib
@@ -68,13 +68,14 @@ ROUND_SCHEMA = pa.schema(
         ("status", pa.string()),
         ("problem", pa.string()),
         ("program_failed", pa.bool_()),
+        ("attempt", pa.int32()),
     ]
 )
 """One row per sequence of tokens, usually one per answer. `step`: the step (from 0) that trains on it. `group`: number
 of the prompt in the round. `sample`: number of the answer to the prompt. `place`: file and row of the prompt.
 `log_probs`, `weights_steps`: see Tokens. `rewards`: of each source. `reward`: their weighted sum, NaN without a
 reward. `status`, `problem`: see Score. `program_failed`: the agent or the environment did not finish the
-conversation."""
+conversation. `attempt`: number of the start of the run that has generated it (runs/attempts.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,11 +111,12 @@ class RoundMaker:
     ) -> None:
         """folder: for the recorded rounds. plan: the prompts of each step. engines: actors of RolloutEngine, or none if
         all rounds are recorded.
-        evaluation: prompts of `data.eval`."""
+        evaluation: prompts of `data.eval`. attempt: number of this start of the run."""
         assert config.rollout is not None
         self._config, self._section, self._settings = config, config.rollout, config.objective.settings
         self._folder, self._prompts, self._plan = folder, prompts, plan
         self._has_engines, self._evaluation = bool(engines), evaluation
+        self._attempt = attempt
         if engines:
             tokenizer = tokenizer_source(config.model).load()
             self._engines = Engines(engines)
@@ -137,7 +139,7 @@ class RoundMaker:
         replay = self._section.replay
         path = (Path(replay) / "rounds" if replay else self._folder) / _file_name(number)
         table = feather.read_table(path) if path.is_file() else ROUND_SCHEMA.empty_table()
-        return table if "sample" in table.column_names else _convert(table, self._section.samples)
+        return table if table.column_names == ROUND_SCHEMA.names else _convert(table, self._section.samples)
 
     def make(self, number: int, weights: Weights) -> pa.Table:
         """Generates, rewards and records a round, or the steps that its record lacks. Several threads can make rounds.
@@ -169,7 +171,7 @@ class RoundMaker:
             self._refill(groups, number, weights)
         self._engines.rest()
         rows = [
-            {**row, "step": step, "group": group}
+            {**row, "step": step, "group": group, "attempt": self._attempt}
             for group, ((step, _), answers) in enumerate(zip(indices, groups, strict=True), known.num_rows)
             for row in answers.rows
         ]
@@ -357,12 +359,13 @@ def _read_answers(log: Path) -> dict[int, list[Answer]]:
 
 
 def _convert(table: pa.Table, samples: int) -> pa.Table:
-    """Converts a round of version 0.1.0."""
+    """Converts a round of an earlier version. Columns that it cannot know are null."""
     rows = table.to_pylist()
     for place, row in enumerate(rows):
         is_sampled = row.get("is_sampled") or [True] * len(row["answer_ids"])
         step = row.get("weights_step") or 0
-        row |= {"sample": place % samples, "weights_steps": [step if mask else -1 for mask in is_sampled]}
+        row.setdefault("sample", place % samples)
+        row.setdefault("weights_steps", [step if mask else -1 for mask in is_sampled])
     return pa.Table.from_pylist(rows, ROUND_SCHEMA)
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
-from raylm.errors import ConfigError
+from raylm.errors import UnscoredError
 
 _MAX_REWARD = 1e30
 """Larger rewards could be infinite in fp32."""
@@ -96,7 +96,7 @@ class UnscoredLimit:
         self._shares: dict[int, float] = {}
 
     def check(self, number: int, groups: Sequence[Sequence[Score]]) -> None:
-        """Raises ConfigError if no answer has a reward, or more than the limit in the last rounds have none. A single
+        """Raises UnscoredError if no answer has a reward, or more than the limit in the last rounds have none. A single
         prompt stops a run only with a limit of 0, and nothing stops it with a limit of 1.
 
         number: of the round, or the step of the evaluation. A further call with the same number replaces the earlier
@@ -110,7 +110,7 @@ class UnscoredLimit:
         recent = sum(share for _, share in sorted(self._shares.copy().items())[-_WINDOW:])  # threads add rounds
         allowed = max(self._max_share * _WINDOW, 1 / len(groups)) if self._max_share else 0.0
         if recent > allowed or (len(unscored) == len(scores) and len(groups) > 1):
-            raise ConfigError(
+            raise UnscoredError(
                 f"rollout.max_unscored_share={self._max_share:g}",
                 f"{len(unscored)} of {len(scores)} answers have no reward. {most_common_problem(unscored)}.",
                 "Fix this, or set rollout.max_unscored_share=1 to skip such answers. Then continue with "
