@@ -57,9 +57,10 @@ def suggest_columns(rows: Rows, prompts: PromptUse | None = None) -> dict[str, s
         return {}
     columns: dict[str, str | tuple[str, ...]] = {}
     for key, names in _choose_keys(parts, values, needs_answer=prompts is None).items():
-        if names == [key] and not _needs_conversion(key, values[key]):
+        is_plain = len(names) == 1 and not any(_needs_conversion(key, value) for value in _values_of(names[0], rows))
+        if is_plain and names == [key]:
             continue
-        if len(names) == 1 and not _needs_conversion(key, values[names[0]]) and _is_always_set(names[0], rows):
+        if is_plain and _is_always_set(names[0], rows):
             columns[key] = names[0]
         elif names:
             columns[key] = tuple(names)

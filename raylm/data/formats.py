@@ -39,6 +39,7 @@ from raylm.data.schema import (
     RowProblem,
     as_utf8,
     conversation_of,
+    kind_of,
     messages_under,
     optional_text,
     parse_conversation,
@@ -254,8 +255,9 @@ def _alpaca(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
 
 def _pair(question: str, answer: str) -> Parser:
     def parse(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-        if isinstance(instance[question], list | dict) or isinstance(instance[answer], list | dict):
-            raise LayoutProblem(f"has a list or an object as {question} or {answer}, not text.")
+        for key in (question, answer):
+            if not isinstance(instance[key], str | None):
+                raise LayoutProblem(f"{key} is {kind_of(instance[key])}, not text.")
         return _conversation_of(_turn(required_text(instance, question), required_text(instance, answer)), instance)
 
     return parse
