@@ -203,15 +203,18 @@ def plan(
     from raylm.training.before_start import check_before_start
     from raylm.training.resolve import resolve
 
-    resolved = resolve(loaded)
-    checked = resolved.config
     # Results of another run in the directory do not matter for a plan.
-    check_run_dir(checked.model_copy(update={"run": checked.run.model_copy(update={"overwrite": True})}))
+    check_run_dir(loaded.model_copy(update={"run": loaded.run.model_copy(update={"overwrite": True})}))
+    resolved = resolve(loaded)
     check_before_start(resolved)
     from raylm.planning.plan import plan_training
 
     return plan_training(
-        checked, resolved.tokenizer, tokens_per_second=tokens_per_second, utilization=utilization, memory_gib=memory_gib
+        resolved.config,
+        resolved.tokenizer,
+        tokens_per_second=tokens_per_second,
+        utilization=utilization,
+        memory_gib=memory_gib,
     )
 
 

@@ -65,13 +65,20 @@ def hide_arguments(command: str) -> str:
     for previous, word in pairwise(["", *words]):
         if _SECRET_OPTION.fullmatch(previous) and not word.startswith("--"):
             hidden.append(_HIDDEN)
-        elif address := _ADDRESS.search(word):
-            hidden.append(word[: address.start()] + hide_secrets(address[0]))
-        elif ".py:" in word:  # a function, whose file can have any name
-            hidden.append(word)
+        elif " " in word and not _SECRET_VALUE.search(word):  # a command within the command, as after `sh -c`
+            hidden.append(hide_arguments(word))
         else:
-            hidden.append(_KNOWN_KEY.sub(_HIDDEN, _SECRET_VALUE.sub(rf"\g<1>{_HIDDEN}", word)))
+            hidden.append(_hide_in_word(word))
     return command if hidden == words else shlex.join(hidden)
+
+
+def _hide_in_word(word: str) -> str:
+    if ".py:" in word:  # a function, whose file can have any name
+        return word
+    address = _ADDRESS.search(word)
+    if address and not _SECRET_VALUE.search(word[: address.start() + 1]):
+        return word[: address.start()] + hide_secrets(address[0])
+    return _KNOWN_KEY.sub(_HIDDEN, _SECRET_VALUE.sub(rf"\g<1>{_HIDDEN}", word))
 
 
 def has_hidden_argument(command: str) -> bool:

@@ -46,7 +46,7 @@ class ConfigError(RaylmError):
 
 
 class UnscoredError(ConfigError):
-    """A round of online training in which too many answers have no reward. All ranks raise it together."""
+    """A round or an evaluation in which too many answers have no reward. All ranks raise it together."""
 
 
 class DataError(RaylmError):

@@ -7,7 +7,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -53,16 +53,43 @@ def ray_session(address: str | None, *, num_cpus: int, environment: Mapping[str,
     """Yields the connected `ray` module.
 
     Uses the open connection if there is one, else the cluster at `address`, RAY_ADDRESS or that of this job. Without a
-    cluster, starts a local Ray with `num_cpus` logical CPUs, which stops at the end of the block. environment:
-    variables for a local Ray. Raises ClusterError if the cluster does not answer.
+    cluster, starts a local Ray with `num_cpus` logical CPUs, which stops at the end of the last block that uses it.
+    environment: variables for a local Ray. Raises ClusterError if the cluster does not answer.
     """
     for name, value in _IMPORT_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
     import ray
 
-    if ray.is_initialized():
+    if not ray.is_initialized():
+        _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus, environment)))
+    with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # without one, the user has connected
         yield ray
-        return
+
+
+class _Connection:
+    """A connection that several blocks use, such as two open sessions. The last one that ends closes it."""
+
+    def __init__(self, context: AbstractContextManager[None]) -> None:
+        self._context = context
+        self._num_users = 0
+        context.__enter__()
+
+    def __enter__(self) -> None:
+        self._num_users += 1
+
+    def __exit__(self, *error: Any) -> None:
+        self._num_users -= 1
+        if not self._num_users:
+            _CONNECTIONS.remove(self)
+            self._context.__exit__(*error)
+
+
+_CONNECTIONS: list[_Connection] = []
+"""The open connections of this process. There are several only after a call of `ray.shutdown()` within a block."""
+
+
+@contextmanager
+def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[str, str] | None) -> Iterator[None]:
     _quiet_ray()
     remote = address or os.environ.get("RAY_ADDRESS")
     if remote:
@@ -86,7 +113,7 @@ def ray_session(address: str | None, *, num_cpus: int, environment: Mapping[str,
         threading.Thread(target=_exit_after_ray, args=(ray, gcs_address, is_over), daemon=True).start()
     try:
         with environment_variables(variables):
-            yield ray
+            yield
     except ray.exceptions.RayError:
         if not remote and has_died(gcs_address):
             _terminate()

@@ -36,7 +36,7 @@ from raylm.data.table import TokenTable
 from raylm.errors import ConfigError, DataError, TrainingError
 from raylm.optim.table import optimizer_row
 from raylm.ray_session import results_of, start_actor
-from raylm.runs.checkpoint import checkpoint_name
+from raylm.runs.checkpoint import checkpoint_name, newest_checkpoint
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END
 from raylm.runs.sinks.follow import send_metrics
@@ -156,7 +156,7 @@ class Session:
         """
         self._config, self._sampling = _read_settings(model, settings or {})
         self._gradients: PackResult | None = None
-        self._num_samples, self._saved = 0, ""
+        self._num_samples = 0
         self._workers: Future[Outcome] = Future()
         with ExitStack() as stack:
             self._start(stack)
@@ -171,7 +171,7 @@ class Session:
         self._prompts = PromptReader([_FILE], config.data, resolved.tokenizer, max_tokens=max_tokens)
         started = stack.enter_context(start_run(resolved, engines=self._sampling))
         self._run = started.job.run
-        self._saved = str(started.job.start_from or "")
+        self._start_from = started.job.start_from
         stack.enter_context(send_metrics(config, self._run.path))
         self._start_workers(started)
         stack.callback(self._end_workers)
@@ -247,12 +247,12 @@ class Session:
         return [[_sample_of(answer) for answer in some] for some in answers]
 
     def save(self, name: str | None = None) -> Path:
-        """Writes a checkpoint of weights and optimizer, and returns its folder. name: of a link to it.
+        """Writes a checkpoint of weights and optimizer, and returns its folder. name: of a link to it, which also keeps
+        it from `checkpoint.keep_last`.
 
         `raylm export RUN` exports it, and `training.resume` continues from it, in a session or with `raylm train`.
         """
         path = self._run.checkpoints / checkpoint_name(self._call("save")[0])
-        self._saved = str(path)
         if name in (None, path.name):
             return path
         link = path.with_name(str(name))
@@ -300,7 +300,8 @@ class Session:
                 self._gradients = None
                 self._channel.call.remote("discard", {})  # after the interrupted call
                 raise
-        remedy = f"Continue with training.resume={self._saved}." if self._saved else "Nothing was saved."
+        saved = newest_checkpoint(self._run.checkpoints) or self._start_from
+        remedy = f"Continue with training.resume={saved}." if saved else "Nothing was saved."
         reason = self._workers.exception()
         raise TrainingError(
             "session", f"the workers have ended: {reason or 'the session is closed'}", remedy

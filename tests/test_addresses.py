@@ -71,6 +71,9 @@ def test_a_configuration_read_back_asks_for_the_full_address(tmp_path: Path) -> 
         ("agent -k sk-abcdefghijkl", "agent -k REMOVED"),
         ("agent --url=https://me:abc@host/x", "agent --url=https://REMOVED@host/x"),
         ('agent --no-auth --name "a b"', 'agent --no-auth --name "a b"'),
+        ("sh -c 'python a.py --token abc'", "sh -c 'python a.py --token REMOVED'"),
+        ("sh -c 'env API_KEY=abc ./a https://host'", "sh -c 'env API_KEY=REMOVED'"),
+        ('agent --json \'{"api_key": "abc"}\'', "agent --json '{\"api_key\": REMOVED'"),
         ("tools.auth:solve", "tools.auth:solve"),
     ],
 )

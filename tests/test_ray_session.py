@@ -27,7 +27,10 @@ with ray_session.ray_session(None, num_cpus=1) as ray:
     ray.shutdown()
     time.sleep(3)
 print("continues", flush=True)
+first = ray_session.ray_session(None, num_cpus=1)
+first.__enter__()
 with ray_session.ray_session(None, num_cpus=1):
+    first.__exit__(None, None, None)  # as the older one of two sessions: Ray stays for the other
     next(child for child in psutil.Process().children(recursive=True) if "gcs_server" in child.name()).kill()
     time.sleep(30)
 """

@@ -1,6 +1,7 @@
 """Lists the files of the configured datasets, and how each is read."""
 
 import hashlib
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -69,6 +70,17 @@ def list_files(sources: Sequence[SourceSection], setting: str = "data.train and 
         if not file.options.recorded:
             check_readable(file.path)
     return files
+
+
+def name_files(files: Sequence[SourceFile]) -> list[str]:
+    """Returns a different name for each file: its path without secrets, and a number if the path occurs again, as for
+    two splits of a hub dataset."""
+    counts = Counter[str]()
+    names = []
+    for path in (shown(file.path) for file in files):
+        counts[path] += 1
+        names.append(path if counts[path] == 1 else f"{path}#{counts[path]}")
+    return names
 
 
 def version_of_rows(file: SourceFile) -> str:

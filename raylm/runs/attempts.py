@@ -73,7 +73,9 @@ class Attempt:
 
     def takes_same_steps(self, other: "Attempt") -> bool:
         """Returns whether it makes no difference, except for rounding, which of the two takes a step."""
-        return (self.identity, self.num_steps, self.code) == (other.identity, other.num_steps, other.code)
+        if (self.identity, self.num_steps, self.code) != (other.identity, other.num_steps, other.code):
+            return False
+        return bool(self.settings["training"]["precision"] == other.settings["training"]["precision"])
 
 
 def read_attempts(run_dir: Path) -> list[Attempt]:

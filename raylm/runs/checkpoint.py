@@ -215,9 +215,11 @@ def _check_digests(path: Path, meta: CheckpointMeta, names: list[str]) -> None:
 
 
 def prune(root: Path, *, keep_last: int, keep_best: bool) -> None:
-    """Keeps the newest `keep_last` checkpoints and, with keep_best, the best one. Deletes all others."""
+    """Keeps the newest `keep_last` checkpoints, those that a link in `root` names, and with keep_best the best one.
+    Deletes all others."""
     checkpoints = list_checkpoints(root)
-    keep = set(checkpoints[-keep_last:])
+    named = {link.resolve() for link in root.glob("*") if link.is_symlink()}
+    keep = {*checkpoints[-keep_last:], *(path for path in checkpoints if path.resolve() in named)}
     if keep_best and (best := best_checkpoint(map(read_meta, checkpoints))) is not None:
         keep.add(root / checkpoint_name(best.step))
     for path in checkpoints:

@@ -20,8 +20,7 @@ from raylm.config.objective import PAIRS
 from raylm.config.tree import TrainConfig
 from raylm.data.preview import mark_trained, token_texts
 from raylm.data.readers import read_rows
-from raylm.data.remote import shown
-from raylm.data.sources import list_files
+from raylm.data.sources import list_files, name_files
 from raylm.data.store import TokenizerSource, raw_table, row_tokenizer
 from raylm.errors import DataError, RunDirError
 from raylm.models.folder import as_folder
@@ -123,8 +122,8 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     source = TokenizerSource(as_folder(model.path, model.revision), model.path, model.revision, model.trust_remote_code)
     files, tokenizer, texts = list_files(config.data.train), source.load(), dict[bytes, str]()
     rows_of = row_tokenizer(files, config.data, source, tokenizer)
-    for number, file in enumerate(files):
-        wanted = rows[[paths[one] == shown(file.path) for one in rows["file"]]]
+    for number, (file, name) in enumerate(zip(files, name_files(files), strict=True)):
+        wanted = rows[[paths[one] == name for one in rows["file"]]]
         left = set(wanted["index"].tolist())
         found = []
         for raw in read_rows(file.path, file.options) if left else ():

@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
@@ -44,12 +44,15 @@ def run_loop(
         base_rates = [group["lr"] for group in strategy.optimizer.param_groups]
         strategy.module.train()
         first_step = run.step
+        saved_step = run.step
         while not run.is_over:
             started = time.perf_counter()
             run.beat(f"waits for the data of step {run.step + 1}")
             run.micro_batches = next(iterator)
             data_seconds = time.perf_counter() - started
-            _prepare_step(run, callbacks, has_new_steps=run.step > first_step)
+            with _saving_if_rewards_fail(run, callbacks, saved_step):
+                for callback in callbacks:
+                    _call(callback.before_step, run)
             factor = learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
             for group, rate in zip(strategy.optimizer.param_groups, base_rates, strict=True):
                 group["lr"] = rate * factor
@@ -72,22 +75,25 @@ def run_loop(
             result = StepResult(
                 run.step, means[0], grad_norm, rate, tokens, loss_tokens, seconds, data_seconds, metrics=metrics
             )
-            for callback in callbacks:
-                _call(callback.after_step, run, result)
+            with _saving_if_rewards_fail(run, callbacks, saved_step):
+                for callback in callbacks:
+                    _call(callback.after_step, run, result)
             if _agree_to_save(run):
+                saved_step = run.step
                 for callback in callbacks:
                     _call(callback.save, run)
 
 
-def _prepare_step(run: Run, callbacks: Sequence[Callback], *, has_new_steps: bool) -> None:
-    """Calls `before_step`. If the rewards of the step have failed, saves the steps before it: the repaired code would
-    make all rounds after the last checkpoint again."""
+@contextmanager
+def _saving_if_rewards_fail(run: Run, callbacks: Sequence[Callback], saved_step: int) -> Iterator[None]:
+    """Saves the steps after `saved_step` if too many answers of a round or an evaluation have no reward. Without the
+    checkpoint, the repaired code would make all their rounds again."""
     try:
-        for callback in callbacks:
-            _call(callback.before_step, run)
+        yield
     except UnscoredError:
-        for callback in callbacks if has_new_steps else ():
-            _call(callback.save, run)
+        if run.step > saved_step:
+            for callback in callbacks:
+                _call(callback.save, run)
         raise
 
 
@@ -95,9 +101,12 @@ def _describe_remedy(run: Run) -> str:
     """Returns what to do if the first step of a start is not finite. No learning rate has had an effect on it."""
     if run.job.start_from is None:
         return "The base model gives these values: try training.precision=fp32, with training.resume=auto."
+    problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
+    if run.job.start_from.parent != run.job.run.checkpoints or run.config.checkpoint.mirror:
+        return f"{problem} start in a new run.dir, with an older checkpoint in training.resume or without one."
     return (
-        f"{run.job.start_from} already has these weights. Lower optimizer.learning_rate, and delete this folder "
-        "to use an older one, or start again with run.overwrite=true training.resume=null."
+        f"{problem} delete this checkpoint to continue from an older one, or start from the base model with "
+        "run.overwrite=true training.resume=null."
     )
 
 

@@ -123,7 +123,7 @@ def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
         problem = (
             f"step {step} cannot be repeated: the settings of the steps since the checkpoint before it are unknown."
         )
-        raise RunDirError(str(run.path), problem, "Choose a later step.")
+        raise RunDirError(str(run.path), problem, "An older version of raylm has taken them, or another machine.")
     return stages
 
 

@@ -23,7 +23,9 @@ from raylm.runs.run_dir import RunDir, find_lasting_result
 
 logger = logging.getLogger(__name__)
 
-_START_AGAIN = "Choose a new run.dir, or replace the run with run.overwrite=true training.resume=null."
+_START_AGAIN = (
+    "Choose a new run.dir, or replace the run by one from the base model: run.overwrite=true training.resume=null."
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,8 +19,7 @@ from raylm.addresses import hide_secrets
 from raylm.config.data import DataSection
 from raylm.config.rollout import RolloutSection
 from raylm.data.files import strip_time
-from raylm.data.remote import shown
-from raylm.data.sources import version_of_rows
+from raylm.data.sources import name_files, version_of_rows
 from raylm.files import write_whole
 from raylm.ray_session import ray_session
 from raylm.runs.attempts import (
@@ -162,7 +161,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,
         identity=identity_of(config, data.prepared.store, loss_tokens=data.prepared.report.loss_tokens),
         datasets=tuple(_describe_datasets(resolved, data.prepared, versions)),
-        files={shown(file.path): version for file, version in zip(resolved.train_files, versions, strict=True)},
+        files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )
 
 

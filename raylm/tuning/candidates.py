@@ -4,6 +4,7 @@ import hashlib
 import json
 import logging
 import random
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime
@@ -24,6 +25,7 @@ from raylm.ray_session import is_local
 from raylm.runs.mirror import join_address
 from raylm.training.before_start import check_before_start
 from raylm.training.resolve import ResolvedRun, resolve
+from raylm.tuning.journal import read_journal
 from raylm.tuning.resources import local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, describe, draw, grid
 
@@ -63,7 +65,9 @@ class Candidates:
         self.config, self.sweep_dir = inline_base(config), sweep_dir
         self._base: dict[str, Any] = flat_overrides(self.config.base)  # type: ignore[assignment]
         self._passed: set[str] = set()
-        self._created = datetime.now(UTC)
+        earlier = read_journal(sweep_dir)
+        self.until = earlier.until if earlier.trials and earlier.until else time.time()
+        """See SweepState."""
         self._check_keys()
         first = self._first()
         self.base_settings = {k: v for k, v in flat_settings(first).items() if k not in self.config.space}
@@ -217,7 +221,7 @@ class Candidates:
 
     def resolve(self, config: TrainConfig) -> ResolvedRun:
         """Resolves the configuration of a trial. All trials use the same recorded answers. Raises RaylmError."""
-        return resolve(config, now=self._created)
+        return resolve(config, now=datetime.fromtimestamp(self.until, UTC))
 
     def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> ResolvedRun:
         """Resolves a trial, and makes the checks that `raylm train` makes before it starts Ray: the slow ones once for

@@ -72,11 +72,13 @@ class Trial:
 @dataclass(slots=True)
 class SweepState:
     """State of a sweep. seconds: wall time of all sessions; folder: working directory of the first session, from which
-    relative paths of the configuration are resolved."""
+    relative paths of the configuration are resolved. until: Unix time of the first session; trials use the answers that
+    a server has recorded before it."""
 
     trials: dict[int, Trial] = field(default_factory=dict)
     seconds: float = 0.0
     folder: str = ""
+    until: float = 0.0
 
     @property
     def tokens(self) -> int:
@@ -186,6 +188,7 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
     if event == "session":
         end_session(state)
         state.folder = state.folder or details["folder"]
+        state.until = state.until or details.get("until", 0.0)
     elif event == "trial":
         state.trials[details["number"]] = Trial(**details)
     else:

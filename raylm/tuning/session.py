@@ -65,7 +65,7 @@ class Session:
         self._closing: list[Follower] = []
         self._failures = 0
         self.interrupted = False
-        journal.write("session", folder=self.state.folder or os.getcwd())
+        journal.write("session", folder=self.state.folder or os.getcwd(), until=candidates.until)
 
     def __reduce__(self) -> Any:
         """Ray Tune pickles its stopper, which refers to the session. It is never restored from there."""

@@ -6,7 +6,7 @@ import pytest
 from raylm.config.data import SourceSection
 from raylm.config.objective import ObjectiveSection
 from raylm.data.rows import check_first_rows
-from raylm.data.sources import list_files
+from raylm.data.sources import list_files, name_files
 from raylm.errors import DataError
 
 ROW = {"messages": [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]}
@@ -75,3 +75,8 @@ def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
     check("good.json", "other.json", on_bad_row="quarantine")
     with pytest.raises(DataError, match=r"good.json: instance 0 .*: conversations or texts cannot be used with"):
         check("good.json", objective="dpo")
+
+
+def test_two_splits_of_a_hub_dataset_have_different_names() -> None:
+    files = list_files([SourceSection(path="hf://org/rows", split=split) for split in ("train", "test")])
+    assert name_files(files) == ["hf://org/rows", "hf://org/rows#2"]

@@ -26,8 +26,8 @@ from raylm.data.windows import WindowedData, split_windows
 from raylm.errors import ConfigError, DataError
 from raylm.runs.metrics import read_metrics
 from raylm.training.datasets import plan_order, prepare_data
+from raylm.training.identity import identity_of
 from raylm.training.resolve import resolve
-from raylm.training.run import identity_of
 from tests import in_driver
 from tests.training.support import make_config
 

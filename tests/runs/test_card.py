@@ -78,6 +78,11 @@ def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
     assert "the weights after step 10 of 12" in card.text
 
 
+def test_a_card_names_another_precision(tmp_path: Path) -> None:
+    text = card_of(tmp_path, 7, attempt(0, {}), attempt(3, {"training.precision": "fp32"})).text
+    assert "step 3: the same with `training.resume=auto training.precision=fp32`" in text
+
+
 def test_the_card_of_a_session_has_no_recipe_without_data(tmp_path: Path) -> None:
     text = card_of(tmp_path, 4, attempt(0, {"data.train": [], "training.max_steps": None})).text
     assert "`raylm.Session`" in text

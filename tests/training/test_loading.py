@@ -1,7 +1,6 @@
 """Policy, teacher and reward model get the same checks, before the start and after loading."""
 
 import json
-import math
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -16,7 +15,7 @@ from raylm.config.sections import ModelSection
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model
 from raylm.training.before_start import check_run
-from raylm.training.rollouts.rewards import ModelScorer
+from raylm.training.rollouts.rewards import Group, ModelScorer
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
@@ -149,9 +148,8 @@ def test_the_answers_of_a_pair_share_a_row_also_without_packing(tmp_path: Path) 
 
 def test_a_reward_model_does_not_rate_conversations_beyond_its_context(tmp_path: Path) -> None:
     scorer = ModelScorer(RewardSection(path=str(build_model(tmp_path, "reward"))), use_gpu=False)
-    short, long = scorer.score(PROMPT, ["yes", "z" * 300])[0]
-    assert math.isfinite(short)
-    assert math.isnan(long)
+    short, long = scorer.score(Group(PROMPT, ["yes", "z" * 300]), None)
+    assert (short.status, long.status) == ("scored", "failed")
 
 
 @pytest.fixture
@@ -184,7 +182,7 @@ def test_each_model_needs_its_own_permission_to_run_code(
         check("reward", reward)
     check("reward", f"[{{path: {reward}, trust_remote_code: true}}]")
     scorer = ModelScorer(RewardSection(path=str(reward), trust_remote_code=True), use_gpu=False)
-    assert scorer.score(PROMPT, ["yes"])[0] == [0.0]
+    assert scorer.score(Group(PROMPT, ["yes"]), None)[0].reward == 0
 
 
 def test_teacher_and_reward_model_have_their_own_revisions(
@@ -200,7 +198,7 @@ def test_teacher_and_reward_model_have_their_own_revisions(
     check("teacher", "team/teacher", revision)
     assert distill(tiny_model_dir, "team/teacher", tmp_path / "run", revision) == pytest.approx(0, abs=1e-5)
     scorer = ModelScorer(RewardSection(path="team/reward", revision=commit), use_gpu=False)
-    assert scorer.score(PROMPT, ["yes"])[0] == [0.0]
+    assert scorer.score(Group(PROMPT, ["yes"]), None)[0].reward == 0
     with pytest.raises(ModelError, match=r"Check objective\.teacher"):
         check("teacher", "team/teacher")
     with pytest.raises(ConfigError, match=r"teacher_revision needs objective\.teacher"):

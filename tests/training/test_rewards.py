@@ -224,4 +224,4 @@ def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir
     scores = [rate(model, Group(row, ["A model."])) for row in rows]
     assert scores[0] == pytest.approx(scores[1], rel=1e-5)
     assert len({round(score, 4) for (score,) in scores[1:]}) == 4
-    assert model.score(rows[2], ["<think>Who am I?</think>A model."])[0] == scores[2], "it does not read thinking"
+    assert rate(model, Group(rows[2], ["<think>Who am I?</think>A model."])) == scores[2], "it does not read thinking"

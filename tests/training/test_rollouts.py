@@ -14,7 +14,9 @@ from raylm.errors import CheckpointError
 from raylm.runs.checkpoint import newest_checkpoint
 from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
+from raylm.training.callbacks import StepResult
 from raylm.training.callbacks.base import Callback, Run
+from raylm.training.callbacks.load import pickle_callbacks
 from raylm.training.job import WorkerData, WorkerJob
 from raylm.training.rollouts.rounds import ROUND_SCHEMA, RoundMaker
 from raylm.training.worker import run_worker
@@ -76,7 +78,13 @@ def train_online(
     run.path.mkdir(parents=True, exist_ok=True)
     start = (lambda: RoundMaker(config, run.rounds, None, None, ())) if rank == 0 else None  # type: ignore[arg-type]
     job = WorkerJob(
-        config, run, config.training.max_steps or STEPS, (STEPS,), {"setting": 1}, start_from, callbacks=callbacks
+        config,
+        run,
+        config.training.max_steps or STEPS,
+        (STEPS,),
+        {"setting": 1},
+        start_from,
+        callbacks=pickle_callbacks(callbacks),
     )
     run_worker(job, WorkerData(lambda: (), None, rollouts=start), torch.device("cpu"), rank=rank, world_size=world_size)
 
@@ -177,14 +185,13 @@ def test_only_runs_that_generate_answers_have_their_metrics(tiny_model_dir: Path
 def test_micro_batches_exceed_a_row_only_if_prompts_are_computed_once(
     alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, attention: str
 ) -> None:
-    sizes: list[int] = []
-
     class Sizes(Callback):
-        def before_step(self, run: Run) -> None:
-            sizes.extend(batch.num_tokens for batch in run.micro_batches)
+        def after_step(self, run: Run, result: StepResult) -> None:
+            run.log({"my/tokens": max(batch.num_tokens for batch in run.micro_batches)})
 
     settings = [*OBJECTIVES["kl"], f"model.attention={attention}", "data.max_seq_len=20"]
     train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings), callbacks=(Sizes(),))
+    sizes = [line["my/tokens"] for line in read_metrics(tmp_path) if "my/tokens" in line]
     assert (max(sizes) > 20) == (attention == "segments")
     assert_same(tmp_path, alone("kl"))
 

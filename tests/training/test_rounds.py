@@ -18,6 +18,7 @@ from raylm.config.tree import TrainConfig
 from raylm.data.online_prompts import read_prompts
 from raylm.data.store import TokenizerSource
 from raylm.errors import ConfigError
+from raylm.runs.checkpoint import newest_checkpoint
 from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import plan_order
@@ -225,10 +226,10 @@ def test_complete_answers_are_kept_if_the_engine_fails(tiny_model_dir: Path, fun
 
 
 def train(config: TrainConfig, maker: RoundMaker) -> list[dict[str, Any]]:
-    """Trains for two steps from the start, as `training.resume=auto` does without a checkpoint. Returns the metrics."""
+    """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(exist_ok=True)
-    job = WorkerJob(config, run, 2, (4,), {"setting": 1}, None)
+    job = WorkerJob(config, run, 2, (4,), {"setting": 1}, newest_checkpoint(run.checkpoints))
     assert run_worker(job, WorkerData(rollouts=lambda: maker), CPU, rank=0, world_size=1).steps == 2
     return read_metrics(run.path)
 
@@ -300,6 +301,7 @@ def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
     maker, _ = make_conversations(config, lambda key: ENDS["failed"] if key == "None" else Outcome(1.0))
     with pytest.raises(ConfigError, match="8 of 8 answers have no reward"):
         train(config, maker)
+    assert (tmp_path / "run/checkpoints/step-00000002").is_dir(), "else repaired code would make all rounds again"
     maker, keys = make_conversations(config, lambda key: Outcome(2.0))
     assert values_of(train(config, maker), "eval/reward") == [2]
     assert keys == ["None"] * 8

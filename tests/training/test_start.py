@@ -14,7 +14,7 @@ from raylm.config.load import load_config
 from raylm.config.tree import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
-from raylm.runs.checkpoint import CheckpointMeta
+from raylm.runs.checkpoint import CheckpointMeta, list_checkpoints, prune
 from raylm.runs.metrics import MetricsWriter
 from raylm.training.before_start import check_run
 from raylm.training.checkpoint_writer import CheckpointWriter
@@ -129,6 +129,14 @@ def test_each_start_is_recorded_and_its_changes_are_logged(
     assert job.config.data.date == date(2026, 1, 2)
     for change in ("optimizer.learning_rate was", "and is now 0.5", "the code of rollout.rewards has changed"):
         assert change in caplog.text
+
+
+def test_a_checkpoint_that_has_a_name_is_kept(start: Start) -> None:
+    job = start()
+    first, *_, last = (save(job, step) for step in (1, 2, 3))
+    first.with_name("before-rl").symlink_to(first.name)  # as `Session.save` does
+    prune(job.run.checkpoints, keep_last=1, keep_best=False)
+    assert list_checkpoints(job.run.checkpoints) == [first, last]
 
 
 def test_the_date_stays_also_before_the_first_checkpoint(start: Start) -> None:

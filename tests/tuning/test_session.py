@@ -146,6 +146,12 @@ def test_a_resumed_session_starts_with_unfinished_trials_and_skips_ended_ones(se
     assert [start(third) for _ in range(4)] == [1, 2, 3, None]
 
 
+def test_a_resumed_sweep_uses_the_recorded_answers_of_its_first_start(settings: dict[str, Any]) -> None:
+    first = session(settings)
+    start(first)
+    assert candidates_of(settings).until == first.state.until > 0
+
+
 def test_a_sweep_ends_when_it_reaches_a_limit_of_the_budget(settings: dict[str, Any]) -> None:
     tokens = session(settings, budget={"tokens": 25})
     assert start(tokens) == 0

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor
 
+from raylm.runs.metrics import read_metrics
 from raylm.training.batch import Batch, empty_batch
 from raylm.training.callbacks.averages import averaged_weights
 from raylm.training.callbacks.base import Callback, Run, StepResult
@@ -21,7 +22,7 @@ class Evaluation(Callback):
         self._measures, self._is_delayed = measures, False
 
     def start(self, run: Run) -> None:
-        """See Callback."""
+        """See Callback. If all steps are done but the last evaluation has failed, repeats it."""
         section = run.config.training
         self._interval = Interval(
             run,
@@ -29,7 +30,8 @@ class Evaluation(Callback):
             per_epoch=section.evals_per_epoch,
             minutes=section.eval_interval_minutes,
         )
-        if section.eval_on_start and run.planned_step == 0:
+        is_before_training = section.eval_on_start and run.planned_step == 0
+        if is_before_training or (run.is_over and run.strategy.broadcast(not _has_evaluated(run))):
             self._evaluate(run)
 
     def after_step(self, run: Run, result: StepResult) -> None:
@@ -51,6 +53,11 @@ class Evaluation(Callback):
         with averaged_weights(run.strategy, run.config):
             for measure in self._measures:
                 run.log(measure(run))
+
+
+def _has_evaluated(run: Run) -> bool:
+    lines = [line for line in read_metrics(run.job.run.path) if line["step"] == run.step]
+    return any(name.startswith("eval/") for line in lines for name in line)
 
 
 def evaluate(run: Run, batches: Iterable[Batch], names: tuple[str, ...] = ()) -> dict[str, float]:
