@@ -9,6 +9,7 @@ import pytest
 from transformers.utils import chat_template_utils
 
 from raylm.config.data import DataSection
+from raylm.data.rows import parse_text
 from raylm.data.sources import SourceFile
 from raylm.data.store import TokenizerSource, row_tokenizer
 from raylm.data.tokenize import TOKENS_SCHEMA, RowTokenizer
@@ -115,6 +116,20 @@ def test_answers_of_generate_are_trained(tokenizer: Any) -> None:
         == _table(rows_of(tokenizer), chat("hi", "yes"), {"input": "hi", "output": " yes"})["input_ids"]
     )
     assert columns["omitted"] == [None, None]
+
+
+@pytest.mark.parametrize(
+    ("keys", "answer"),
+    [
+        ({"answer": "sohi", "full_answer": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
+        ({"answer": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
+        ({"answer": "so</think>hi", "full_answer": "<think>so</think>hi"}, {"content": "<think>so</think>hi"}),
+        ({"answer": "finalhi", "full_answer": "hi"}, {"content": "hi"}),
+    ],
+)
+def test_the_thinking_in_answers_of_generate_stays_separate(keys: dict[str, str], answer: dict[str, str]) -> None:
+    text = json.dumps({**GENERATED, "messages": [user("hello")], "final_answer": "hi", **keys})
+    assert parse_text(text, "", SourceFile("a"), {}).value["messages"][-1] == {"role": "assistant", **answer}
 
 
 def test_rows_that_generate_has_not_answered_are_not_used(tokenizer: Any) -> None:

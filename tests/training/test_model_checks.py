@@ -1,5 +1,6 @@
 """Whether the tokens of the policy, its template and its teacher fit together."""
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -74,6 +75,23 @@ def test_an_end_token_that_cannot_be_learned_is_reported(
 def test_a_base_model_can_have_a_chat_template(check: Check, tiny_model_dir: Path, tmp_path: Path) -> None:
     assert "has not learned" in check(build_base_model(tmp_path / "base", template=CHATML), "training.method=lora")
     assert check(tiny_model_dir, "training.method=lora") == ""
+
+
+@pytest.mark.parametrize(
+    ("row", "warns"),
+    [
+        ({"text": "hello"}, False),
+        ({"prompt": "hello", "completion": " world"}, False),
+        ({"text": "<|im_start|>user\nhi<|im_end|>\n<|im_start|>assistant\nyes<|im_end|>\n"}, True),
+        ({"input_ids": [5, 6, IM_END]}, True),
+    ],
+)
+def test_plain_text_needs_no_end_token_of_the_template(
+    check: Check, tmp_path: Path, row: dict[str, Any], warns: bool
+) -> None:
+    (tmp_path / "plain.jsonl").write_text(json.dumps(row))
+    base = build_base_model(tmp_path / "base", template=CHATML)
+    assert ("has not learned" in check(base, "training.method=lora", f"data.train={tmp_path}/plain.jsonl")) is warns
 
 
 @pytest.mark.parametrize("tied", [True, False])
