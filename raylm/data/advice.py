@@ -36,6 +36,7 @@ _NUM_EXAMPLES = 50
 columns."""
 _UNQUOTED = re.compile(r"[\w./]([\w ./-]*[\w./-])?")
 _NO_ADVICE = "Name its columns with `columns`, or convert the rows to a format that has a place for all their parts."
+_OTHERWISE = "Otherwise, use `columns`, or convert the rows to a format that has a place for all their parts."
 _SEE_FORMATS = "`raylm data templates` lists the formats."
 
 
@@ -70,7 +71,10 @@ class UnusedContent:
         problem = f"the detected format {format_name} does not use {subject} content ({counted(self.num_rows, 'row')})."
         setting = _suggest_setting(examples, self.file.dataset, self.prompts)
         ignore = f"set `format: {format_name}` for this dataset" if self.file.dataset else "remove it from the rows"
-        remedy = f"{setting or _NO_ADVICE} If this content is not meant for training, {ignore}."
+        ignore = f"If this content is not meant for {'the prompt' if self.prompts else 'training'}, {ignore}."
+        if self.prompts and self.prompts.has_kwargs:
+            ignore += " If only a reward function needs a column, name it as an argument."
+        remedy = f"{setting} {ignore}" if setting else f"{ignore} {_OTHERWISE}"
         return DataError(place_in_file(self.file.path, self.index, self.line), problem, remedy)
 
 

@@ -12,6 +12,7 @@ from raylm.data.content import (
     ANSWER_PARTS,
     CHOSEN,
     CONTEXT,
+    HEADING_WORDS,
     HISTORY,
     LABEL_COLUMNS,
     OTHER,
@@ -26,6 +27,8 @@ from raylm.data.content import (
     is_boolean,
     is_content,
     is_frequent,
+    is_label,
+    is_media,
     is_messages,
     is_repeated,
     parse_container,
@@ -48,6 +51,8 @@ def suggest_columns(rows: Rows, prompts: PromptUse | None = None) -> dict[str, s
     rows: examples as the files have them. prompts: set if the rows need no answer.
     """
     values = _longest_values(rows)
+    media = [name for name in values if is_media(name, values[name])]
+    values = {name: value for name, value in values.items() if name not in media}
     parts = _sort_columns(rows, values, prompts)
     if not parts[_CHAT] and not any(is_messages(values[name]) for name in parts[CHOSEN]):
         _complete_turn(parts, values, needs_answer=prompts is None)
@@ -56,7 +61,12 @@ def suggest_columns(rows: Rows, prompts: PromptUse | None = None) -> dict[str, s
     if _has_alternatives(parts, values):
         return {}
     columns: dict[str, str | tuple[str, ...]] = {}
-    for key, names in _choose_keys(parts, values, needs_answer=prompts is None).items():
+    keys = _choose_keys(parts, values, needs_answer=prompts is None)
+    images = [name for name in media if read_name(name).names_images]
+    has_images = any(_values_of(key, rows) for key in IMAGE_KEYS)
+    if len(images) == 1 and keys and "text" not in keys and not has_images:
+        keys["images"] = images
+    for key, names in keys.items():
         is_plain = len(names) == 1 and not any(_needs_conversion(key, value) for value in _values_of(names[0], rows))
         if is_plain and names == [key]:
             continue
@@ -87,7 +97,7 @@ def _is_always_set(name: str, rows: Rows) -> bool:
 
 def _sort_columns(rows: Rows, values: dict[str, Any], prompts: PromptUse | None) -> _Names:
     """Returns the columns with content by their part. Removes columns that repeat others from `values`."""
-    names = [name for name in values if _has_content(name, rows) or _is_source_of_target(name, values)]
+    names = [name for name in values if _has_content(name, rows) or _is_short_part(name, values)]
     for name in sorted(names, key=lambda name: is_messages(values[name])):
         if _repeats_others(name, [other for other in names if other != name], rows, values):
             names.remove(name)
@@ -104,7 +114,7 @@ def _sort_columns(rows: Rows, values: dict[str, Any], prompts: PromptUse | None)
             parts[part].append(name)
     if prompts:
         return parts
-    parts[_LABEL] = [name for name in LABEL_COLUMNS if _is_label(name, values)][:1]
+    parts[_LABEL] = [name for name in LABEL_COLUMNS if _is_label(name, rows, parts[ANSWER])][:1]
     if not parts[REJECTED]:
         parts[ANSWER] += parts.pop(CHOSEN, [])
     elif not parts[CHOSEN]:
@@ -124,8 +134,13 @@ def _has_content(name: str, rows: Rows) -> bool:
     return is_frequent(sum(is_content(name, value) for value in values), len(values))
 
 
-def _is_source_of_target(name: str, values: Mapping[str, Any]) -> bool:
-    """Whether a column is the text to translate or to edit, and not the origin of the row."""
+def _is_short_part(name: str, values: Mapping[str, Any]) -> bool:
+    """Whether the other columns show that a title is that of a question, or that a source is the text to translate or
+    to edit, and not the origin of the row."""
+    if read_name(name).stem[-1] in HEADING_WORDS:
+        meanings = [read_name(other) for other in values]
+        has_answer = any(meaning.is_clear and meaning.part in ANSWER_PARTS for meaning in meanings)
+        return has_answer and any(meaning.stem[-1] == "body" for meaning in meanings)
     has_target = any(read_name(other).stem in (("target",), ("tgt",)) for other in values)
     return has_target and read_name(name).stem in (("source",), ("src",)) and not {"src", "source"} <= values.keys()
 
@@ -147,10 +162,13 @@ def _repeats_others(name: str, others: Sequence[str], rows: Rows, values: Mappin
     return True
 
 
-def _is_label(name: str, values: Mapping[str, Any]) -> bool:
-    """Whether a column marks good and bad answers. 0 and 1 do so only in rows with the keys of KTO."""
-    has_kto_keys = name == "label" and ("completion" in values or "messages" in values)
-    return is_boolean(values.get(name)) or (has_kto_keys and values.get(name) in (0, 1, "0", "1"))
+def _is_label(name: str, rows: Rows, answer_columns: Sequence[str]) -> bool:
+    """Whether a column marks good and bad answers. In rows with the keys of KTO, 0 and 1 always do so."""
+    labels = _values_of(name, rows)
+    if any("completion" in row or "messages" in row for row in rows) and labels and labels[0] in (0, 1, "0", "1"):
+        return True
+    answers = list(texts_in([_values_of(column, rows) for column in answer_columns]))
+    return bool(labels) and all(is_label(name, label, answers) for label in labels)
 
 
 def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool) -> None:
@@ -227,6 +245,8 @@ def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool
     answer_key = "completion"
     if not parts[QUESTION]:
         chat = [*parts[HISTORY], *parts[_CHAT]]
+        if not parts[ANSWER] and any(_ends_with_answer(values[name]) for name in parts[_CHAT]):
+            context = parts[CONTEXT]  # the other columns are probably notes about the conversation
         keys["system"] = [*parts[SYSTEM], *context]
         keys["prompt" if parts[ANSWER] or parts[CHOSEN] else "messages"] = chat
         if chat == ["conversations"] and not parts[ANSWER] and not parts[_LABEL]:
@@ -245,8 +265,14 @@ def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool
         return {**keys, "completion": answer} if parts[QUESTION] or parts[_CHAT] else {**keys, "messages": answer}
     if needs_answer and not parts[_CHAT] and not (parts[QUESTION] and answer):
         texts = _in_order([*parts[SYSTEM], *parts[QUESTION], *context, *answer], values)
-        return {"text": texts} if all(isinstance(values[name], str) for name in texts) else {}
+        is_plain = all(isinstance(values[name], str) and not _names_question(name) for name in texts)
+        return {"text": texts} if is_plain else {}
     return {**keys, answer_key: answer if parts[ANSWER] else []}
+
+
+def _names_question(name: str) -> bool:
+    last_word = read_name(read_name(name).stem[-1])
+    return last_word.part == QUESTION and not last_word.is_short_metadata
 
 
 def _in_order(names: Collection[str], values: Mapping[str, Any]) -> list[str]:
@@ -255,5 +281,5 @@ def _in_order(names: Collection[str], values: Mapping[str, Any]) -> list[str]:
 
 def _needs_conversion(key: str, value: Any) -> bool:
     """Whether a value has to be written as text, which only a list of columns does."""
-    is_text_key = key not in ("history", "tools", "label")
+    is_text_key = key not in ("history", "tools", "label", "images")
     return is_text_key and not isinstance(value, str) and not is_messages(value)

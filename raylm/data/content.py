@@ -5,7 +5,7 @@ content. Both are guesses, so a dataset is judged by many rows (`is_frequent`), 
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -42,7 +42,7 @@ _LIKELY_WORDS = {
     REJECTED: "loser losing worse worst bad wrong incorrect negative",
     CHOSEN: "winner winning better best good right correct accepted positive",
     SYSTEM: "sys persona preamble",
-    CONTEXT: "document documents article background evidence schema table",
+    CONTEXT: "document documents article background evidence schema table info page file",
     QUESTION: "q request inquiry message customer user human task source src",
     REASONING: "reasoning thinking thought thoughts cot rationale explanation",
     ANSWER: "a target tgt label result expected reference gold truth resolution agent assistant bot gpt",
@@ -56,17 +56,37 @@ _METADATA = (
     "reward quality difficulty level weight count length len tokens status style format meta metadata info"
 )
 """Last words in the names of metadata."""
+_LONG_METADATA = (
+    "id ids url urls uri link name names author authors license licence copyright citation attribution category "
+    "categories tag tags keywords tokens score scores rating ratings meta metadata"
+)
+"""Those of `_METADATA` that stay metadata if they have a long text."""
 _METADATA_PREFIXES = ("meta", "metadata", "num", "is", "has", "score", "rating", "judge", "annotator", "license")
 _SHORT_METADATA = "source sources title topic topics subject section note notes comment comments remark remarks"
 """Last words in the names of columns that are metadata unless they have a long text."""
+_SENTENCE_WORDS = ("source", "note", "comment")
+"""Those of `_SHORT_METADATA` in which a sentence is content, such as a text to translate or to classify."""
+HEADING_WORDS = ("title", "subject")
+"""Those of `_SHORT_METADATA` in which a question is content."""
+_SIDE_METADATA = "model generator source reward rank logp logps logprob logprobs length len id"
+"""Words that make `chosen` and `rejected` after them metadata, as in `model_chosen`."""
+_OTHER_SYSTEMS = (("source", "system"), ("target", "system"), ("operating", "system"))
+_IMAGE_WORDS = frozenset(("image", "images", "img", "imgs", "photo", "photos", "picture", "pictures", "screenshot"))
+_MEDIA_WORDS = _IMAGE_WORDS | {"video", "videos", "audio", "audios", "speech", "wav"}
+_MEDIA_FILE = re.compile(
+    r"^data:(image|video|audio)/|\.(jpe?g|png|gif|webp|bmp|tiff?|mp4|avi|mov|mkv|webm|wav|mp3|flac|ogg|m4a)(\?|$)",
+    re.IGNORECASE,
+)
+_YEAR = re.compile(r"\b(19|20)\d\d\b")
 _FILLERS = ("text", "content", "message", "messages", "str", "a", "b", "j", "k")
 """Words at the end of a name that do not say which part it is."""
 _NAME_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
 """Letters of scripts without spaces between words. Two of them count as a word."""
-_SENTENCE_ENDS = tuple(".?!;\u3002\uff1f\uff01\u061f\u0964")
+_QUESTION_ENDS = tuple("?\uff1f\u061f")
+_SENTENCE_ENDS = (*_QUESTION_ENDS, *".!;\u3002\uff01\u0964")
 _MIN_LONG_WORDS = 25
-"""Number of words from which a title, a source or a note is content."""
+"""Number of words from which a title, a note or another column with the name of metadata is content."""
 _MAX_CHARACTERS = 1000
 """Number of characters at the beginning of a text whose words are counted."""
 _MAX_END_CHARACTERS = 32
@@ -77,8 +97,9 @@ _MAX_END_CHARACTERS = 32
 class ColumnName:
     """The meaning of a column's name.
 
-    part: of a conversation, or OTHER. is_clear: whether every text in the column is content. is_short_metadata: whether
-    only a long text is content. stem: the words without numbers and letters, as in `answer_1` and `answer_b`.
+    part: of a conversation, or OTHER. is_clear: whether every text in the column is content. is_metadata: whether a
+    short text is never content. is_short_metadata: whether a short text is content only in some layouts, as a title.
+    stem: the words without numbers and letters, as in `answer_1` and `answer_b`.
     """
 
     part: str
@@ -86,6 +107,11 @@ class ColumnName:
     is_metadata: bool
     is_short_metadata: bool
     stem: tuple[str, ...]
+
+    @property
+    def names_images(self) -> bool:
+        """Whether the name has a word for images."""
+        return not _IMAGE_WORDS.isdisjoint(self.stem)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,36 +125,56 @@ class UsedTexts:
 
 @dataclass(frozen=True, slots=True)
 class PromptUse:
-    """How rows are used that are read as prompts. reward_columns: columns that reward functions, an environment or an
-    agent get; None for all."""
+    """How rows are used that are read as prompts.
+
+    reward_columns: columns that reward functions name as arguments; None if an environment or an agent gets all.
+    has_kwargs: whether a reward function gets the other columns too. Most do not read them, so this is no reason to
+    omit a part of the prompt.
+    """
 
     reward_columns: frozenset[str] | None = None
+    has_kwargs: bool = False
 
-    def passes(self, column: str) -> bool:
-        """Returns whether the user's code gets a column."""
-        return self.reward_columns is None or column in self.reward_columns
+    def uses(self, column: str, *, has_content: bool) -> bool:
+        """Returns whether the user's code probably reads a column."""
+        if self.reward_columns is None or column in self.reward_columns:
+            return True
+        meaning = read_name(column)
+        is_for_prompt = meaning.part in PROMPT_PARTS and (meaning.is_clear or has_content)
+        return self.has_kwargs and not is_for_prompt and not (has_content and _MEDIA_WORDS & set(meaning.stem))
 
     def may_omit(self, column: str) -> bool:
-        """Returns whether a column need not be in the prompt. The model writes the answers itself."""
-        return self.passes(column) or read_name(column).part in ANSWER_PARTS
+        """Returns whether a column with content need not be in the prompt. The model writes the answers itself."""
+        meaning = read_name(column)
+        if self.uses(column, has_content=True) or meaning.part in ANSWER_PARTS:
+            return True
+        is_for_prompt = meaning.is_clear and meaning.stem[0] != "test"  # `test_inputs` check a program
+        return self.has_kwargs and not is_for_prompt and _MEDIA_WORDS.isdisjoint(meaning.stem)
 
 
 @lru_cache(maxsize=4096)
 def read_name(name: str) -> ColumnName:
     """Returns the meaning of a column's name."""
     words = [word.lower() for word in _NAME_WORD.findall(name.replace("CoT", "Cot"))] or [name]
+    names_text = len(words) > 1 and words[-1] in ("text", "content")
     while len(words) > 1 and words[-1] in _FILLERS:
         words.pop()
     if "preferred" in words and {"non", "not", "less"} & set(words):
         words = ["rejected"]
-    is_metadata = words[-1] in _METADATA.split() or (len(words) > 1 and words[0] in _METADATA_PREFIXES)
+    if words == ["answer", "key"]:
+        words = ["answer"]
+    is_metadata = _is_metadata(words)
+    is_short_metadata = words[-1] in _SHORT_METADATA.split() and not names_text
+    if names_text and words[-1] not in _LONG_METADATA.split():  # `page_content`
+        is_metadata = _has_metadata_prefix(words)
     clear_parts = [_find_part(word, _CLEAR_WORDS) for word in words]
     parts = [part or _find_part(word, _LIKELY_WORDS) for word, part in zip(words, clear_parts, strict=True)]
     # `system_prompt` is no question, and `rejected_answer` is no answer.
     qualifiers = [part for part in (REJECTED, CHOSEN, SYSTEM) if part in parts]
-    part = next(filter(None, [*qualifiers, *reversed(parts)]), OTHER)
-    is_clear = bool(clear_parts[-1]) and not is_metadata
-    return ColumnName(part, is_clear, is_metadata, words[-1] in _SHORT_METADATA.split(), tuple(words))
+    part = ANSWER if words == ["model"] else next(filter(None, [*qualifiers, *reversed(parts)]), OTHER)
+    is_source_text = names_text and words == ["source"]
+    is_clear = (bool(clear_parts[-1]) or is_source_text or words == ["question", "title"]) and not is_metadata
+    return ColumnName(part, is_clear, is_metadata, is_short_metadata and not is_clear, tuple(words))
 
 
 def is_content(name: str, value: Any) -> bool:
@@ -139,8 +185,12 @@ def is_content(name: str, value: Any) -> bool:
     value = parse_container(value)
     if is_messages(value):
         return True
-    if meaning.is_metadata or not has_value(value):
+    if not has_value(value):
         return False
+    if meaning.is_metadata:
+        return isinstance(value, str) and _is_content_of_metadata(meaning, value)
+    if meaning.part in (CHOSEN, REJECTED) and _names_a_score(meaning) and _is_number(value):
+        return False  # a score in a CSV file
     if meaning.is_clear:
         return not isinstance(value, dict) or any(isinstance(inner, str | list | dict) for inner in value.values())
     if isinstance(value, dict):
@@ -148,9 +198,27 @@ def is_content(name: str, value: Any) -> bool:
     if isinstance(value, list):
         return any(is_content(name, inner) for inner in value if not isinstance(inner, int | float))
     if meaning.is_short_metadata:
-        return _count_words(value) >= _MIN_LONG_WORDS
+        return _is_content_of_short_metadata(meaning, value)
     is_calculation = meaning.part in (CONTEXT, REASONING) and len(value.split(maxsplit=2)) == 3
     return is_calculation or _is_prose(value)
+
+
+def is_media(name: str, value: Any) -> bool:
+    """Returns whether a column has images, videos or audio: as names of files, or as the objects of the hub."""
+    if _MEDIA_WORDS.isdisjoint(read_name(name).stem):
+        return False
+    value = parse_container(value)
+    files = value if isinstance(value, list) else [value]
+    has_data = any(isinstance(file, dict) and (file.get("bytes") or file.get("array")) for file in files)
+    return has_data or any(map(_MEDIA_FILE.search, texts_in(files)))
+
+
+def is_label(name: str, value: Any, answers: Iterable[str]) -> bool:
+    """Returns whether a value of one of LABEL_COLUMNS marks answers as good or bad. Next to a short answer such as
+    "positive", a `label` of 0 or 1 is the number of a class."""
+    if is_boolean(value):
+        return True
+    return value in (0, 1, "0", "1") and (name != "label" or any(map(_is_prose, answers)))
 
 
 def is_repeated(name: str, value: Any, used: UsedTexts) -> bool:
@@ -223,6 +291,49 @@ def _is_message(value: Any) -> bool:
 
 def _find_part(word: str, words_of_parts: Mapping[str, str]) -> str:
     return next((part for part, words in words_of_parts.items() if word in words.split()), "")
+
+
+def _is_metadata(words: Sequence[str]) -> bool:
+    """Whether the words of a name say that a column is metadata."""
+    if words[-1] in _METADATA.split() or tuple(words) in _OTHER_SYSTEMS:
+        return True
+    if words[-1] in (CHOSEN, REJECTED) and len(words) > 1 and words[-2] in _SIDE_METADATA.split():
+        return True
+    return _has_metadata_prefix(words)
+
+
+def _has_metadata_prefix(words: Sequence[str]) -> bool:
+    return len(words) > 1 and words[0] in _METADATA_PREFIXES
+
+
+def _is_content_of_metadata(meaning: ColumnName, text: str) -> bool:
+    if meaning.stem[-1] in _LONG_METADATA.split() or _has_metadata_prefix(meaning.stem):
+        return False
+    if meaning.stem == ("model",):  # Gemma's name of the assistant
+        return _is_sentence(text) or _count_words(text) >= 10
+    return _count_words(text) >= _MIN_LONG_WORDS
+
+
+def _is_content_of_short_metadata(meaning: ColumnName, text: str) -> bool:
+    if _count_words(text) >= _MIN_LONG_WORDS:
+        return True
+    if meaning.stem[-1] in HEADING_WORDS:
+        return text.rstrip().endswith(_QUESTION_ENDS)
+    is_citation = _YEAR.search(text) is not None
+    return meaning.stem[-1] in _SENTENCE_WORDS and _is_sentence(text) and not is_citation
+
+
+def _names_a_score(meaning: ColumnName) -> bool:
+    """Whether a name has a word that is no part of a conversation, as `helpfulness_chosen`."""
+    return any(read_name(word).part == OTHER for word in meaning.stem)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(from_json_text(value), int | float)
+
+
+def _is_sentence(text: str) -> bool:
+    return _count_words(text) >= 3 and text.rstrip().endswith(_SENTENCE_ENDS)
 
 
 def _is_prose(text: str) -> bool:

@@ -10,7 +10,17 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from raylm.data.content import LABEL_COLUMNS, UsedTexts, has_value, is_boolean, is_content, is_repeated, texts_in
+from raylm.data.content import (
+    LABEL_COLUMNS,
+    UsedTexts,
+    has_value,
+    is_content,
+    is_label,
+    is_media,
+    is_repeated,
+    read_name,
+    texts_in,
+)
 from raylm.data.images import place_images
 from raylm.data.pack import IGNORE_INDEX
 from raylm.data.preferences import (
@@ -173,8 +183,12 @@ def _find_content(row: ParsedRow, unused: Mapping[str, Any]) -> tuple[str, ...]:
         used = _used_texts(row)
         names = [name for name in names if not is_repeated(name, unused[name], used)]
     if row.kind in ("conversation", "text2text"):  # without their label, bad answers would be trained
-        names += [name for name in LABEL_COLUMNS if is_boolean(unused.get(name))]
-    return tuple(sorted(names))
+        labels = [name for name in LABEL_COLUMNS if name in unused]
+        names += [name for name in labels if is_label(name, unused[name], _used_texts(row).answers)]
+    if row.kind != "text":  # articles and web pages are complete without their images
+        media = [name for name, value in unused.items() if is_media(name, value)]
+        names += [name for name in media if not (row.has_images and read_name(name).names_images)]
+    return tuple(sorted(set(names)))
 
 
 def _used_texts(row: ParsedRow) -> UsedTexts:

@@ -90,7 +90,8 @@ class PromptReader:
         """Returns `omitted` and `content_columns` of a prompt."""
         reader = self._readers[file]
         row = reader.parse(reader.load(text), form)
-        unused = [name for name in row.ignored_columns if not self._use.passes(name)]
+        ignored = row.ignored_columns
+        unused = [name for name in ignored if not self._use.uses(name, has_content=name in row.content_columns)]
         content = [name for name in row.content_columns if not self._use.may_omit(name)]
         return {
             "omitted": [describe_column(name) for name in unused],

@@ -167,10 +167,24 @@ def _without_prompt(prompt: list[Message], *answers: list[Message]) -> tuple[lis
             break
         num_shared += 1
     beginning = answers[0][:num_shared]
+    if conversation := _continue_prompt(prompt, beginning):
+        return conversation, [answer[num_shared:] for answer in answers]
     overlap = min(len(prompt), num_shared)
     if prompt and (not overlap or prompt[-overlap:] != beginning[-overlap:]):
         return prompt, list(answers)
     return max(prompt, beginning, key=len), [answer[num_shared:] for answer in answers]
+
+
+def _continue_prompt(prompt: list[Message], messages: list[Message]) -> list[Message]:
+    """Returns the messages if they begin with the prompt, else an empty list. Either can lack the system message."""
+    if not prompt or not messages:
+        return []
+    if prompt[0]["role"] == "system" and messages[0]["role"] != "system":
+        messages = [prompt[0], *messages]
+    elif messages[0]["role"] == "system" and prompt[0]["role"] != "system":
+        prompt = [messages[0], *prompt]
+    has_question = prompt[-1]["role"] != "system"
+    return messages if has_question and messages[: len(prompt)] == prompt else []
 
 
 def _context(prompt: list[Message], instance: Mapping[str, Any], request: Any = None) -> dict[str, Any]:

@@ -3,18 +3,24 @@
 Rows can have every format of `raylm.data`. The answer that training needs can be missing.
 """
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 
-from raylm.data.advice import add_advice
+from raylm.data.advice import ContentCounter, add_advice
 from raylm.data.content import PromptUse
 from raylm.data.formats import ParsedRow
 from raylm.data.prompt_encoder import PLAIN
 from raylm.data.prompt_formats import has_turns, parse_prompt_row
+from raylm.data.readers import read_rows
 from raylm.data.renaming import Columns, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, load_json
-from raylm.data.sources import SourceFile
+from raylm.data.sources import NUM_FIRST_ROWS, SourceFile, first_local_files
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +93,21 @@ class QuestionReader:
 
     def _format_name(self, form: str) -> str:
         return self.format if self.format != "auto" else form or "auto"
+
+
+def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
+    """Warns if the questions in the first rows of a local dataset lack the content of a column."""
+    for file in first_local_files(files):
+        counter = ContentCounter(file, use)
+        for raw in islice(read_rows(file.path, file.options), NUM_FIRST_ROWS):
+            if raw.text is None or not file.is_guessed(raw.format):
+                continue
+            with suppress(Exception):  # the problem is reported when the row is answered
+                row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns), "auto", role_map)
+                needed = [name for name in row.content_columns if not use.may_omit(name)]
+                counter.add(raw.index, raw.line, row.ignored_columns, needed)
+        if unused := counter.result():
+            logger.warning("%s", unused.error())
 
 
 def row_id(row: Mapping[str, Any]) -> str | int | None:

@@ -11,13 +11,10 @@ from raylm.data.advice import ContentCounter, add_advice
 from raylm.data.formats import ParsedRow, parse_row
 from raylm.data.pairs import kind_of_row
 from raylm.data.readers import place_in_file, read_rows
-from raylm.data.remote import scheme_of
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
-from raylm.data.sources import SourceFile, list_files
+from raylm.data.sources import NUM_FIRST_ROWS, SourceFile, first_local_files, list_files
+from raylm.data.templates.reasoning import split_reasoning
 from raylm.errors import DataError
-
-_NUM_FIRST_ROWS = 200
-"""Number of rows of a file whose columns are checked before all rows are read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +56,7 @@ def check_unused_content(rows: Iterable[FileRow]) -> Iterator[FileRow]:
 
 def first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
     """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
-    return list(check_unused_content(islice(_rows_of(file, role_map), _NUM_FIRST_ROWS)))
+    return list(check_unused_content(islice(_rows_of(file, role_map), NUM_FIRST_ROWS)))
 
 
 def _rows_of(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:
@@ -83,11 +80,7 @@ def check_first_rows(
 ) -> None:
     """Checks the first rows in the first local file of each dataset, to find unknown formats, unused content and rows
     for another objective before the run starts. Raises DataError."""
-    seen: set[int] = set()
-    for file in files:
-        if file.source in seen or scheme_of(file.path):
-            continue
-        seen.add(file.source)
+    for file in first_local_files(files):
         first = next(iter(first_rows(file, role_map)), None)
         if first and first.row and (problem := objective.problem_with(kind_of_row(first.row))):
             raise DataError(first.where, *problem)
@@ -129,5 +122,21 @@ def _with_answer(row: dict[str, Any]) -> dict[str, Any]:
         raise UnusedRow("cut", "has an answer that was cut at max_tokens. Generate it again with a higher value.")
     if "messages" not in row:
         return {"prompt": row.get("prompt"), "completion": row["answer"]}
-    answer = {"role": "assistant", "content": row["answer"]}
-    return {"messages": [*row["messages"], answer], "tools": row.get("tools")}
+    return {"messages": [*row["messages"], _answer_message(row)], "tools": row.get("tools")}
+
+
+def _answer_message(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the answer in a row of `raylm generate`. Raises UnusedRow if it has only thinking.
+
+    Thinking in <think> tags stays in the text, as in other datasets, so that templates without thinking can train it.
+    Other markers belong to one family of models, and the template writes its own.
+    """
+    if not isinstance(row.get("final_answer"), str):
+        return {"role": "assistant", "content": row["answer"]}
+    if not row["final_answer"].strip():
+        raise UnusedRow("no_answer", "has thinking, but no answer after it.")
+    text = row.get("full_answer") or row["answer"]
+    reasoning = split_reasoning(text).reasoning
+    if reasoning is None or text.lstrip().startswith("<think>"):
+        return {"role": "assistant", "content": text}
+    return {"role": "assistant", "content": row["final_answer"], "reasoning": reasoning}

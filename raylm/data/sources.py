@@ -1,9 +1,12 @@
 """Lists the files of the configured datasets, and how each is read."""
 
 import hashlib
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
+from difflib import get_close_matches
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +16,18 @@ from raylm.data.formats import check_format
 from raylm.data.readers import READERS, ReadOptions, read_rows
 from raylm.data.recorded import is_recorded
 from raylm.data.remote import scheme_of, shown
-from raylm.data.renaming import IMAGE_KEYS, Columns
-from raylm.errors import DataError
+from raylm.data.renaming import IMAGE_KEYS, Columns, mapped_columns
+from raylm.data.schema import from_json_text
+from raylm.errors import DataError, nearest
+
+logger = logging.getLogger(__name__)
 
 NEUTRAL_KEYS = frozenset((*IMAGE_KEYS, "id"))
 """Keys of `columns` that say nothing about the format of the texts."""
+NUM_FIRST_ROWS = 200
+"""Number of rows of a file whose columns are checked before all rows are read."""
+_MAX_SEARCHED_ROWS = 20_000
+"""Number of rows of a dataset in which a column of `columns` is searched."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +58,8 @@ class SourceFile:
 def list_files(sources: Sequence[SourceSection], setting: str = "data.train and data.eval") -> list[SourceFile]:
     """Returns the files of all datasets, in order. setting: name of the setting, for messages.
 
-    Raises DataError for files that are missing, unreadable or listed twice.
+    Raises DataError for files that are missing, unreadable or listed twice, and for a column in a list of `columns`
+    that no row has.
     """
     files: list[SourceFile] = []
     for number, source in enumerate(sources):
@@ -69,7 +80,18 @@ def list_files(sources: Sequence[SourceSection], setting: str = "data.train and 
         seen.add(key)
         if not file.options.recorded:
             check_readable(file.path)
+    for number, source in enumerate(sources):
+        _check_listed_columns(source, [file for file in files if file.source == number])
     return files
+
+
+def first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
+    """Returns the first local file of each dataset."""
+    first_files: dict[int, SourceFile] = {}
+    for file in files:
+        if not scheme_of(file.path):
+            first_files.setdefault(file.source, file)
+    return list(first_files.values())
 
 
 def name_files(files: Sequence[SourceFile]) -> list[str]:
@@ -92,6 +114,28 @@ def version_of_rows(file: SourceFile) -> str:
             "".join(row.text or "" for row in read_rows(file.path, file.options)).encode()
         ).hexdigest()
     return fingerprint(file.path)
+
+
+def _check_listed_columns(source: SourceSection, files: Sequence[SourceFile]) -> None:
+    """Raises DataError for a wrong name in a list of `columns`. A single row does not show it, because it may lack
+    these columns. If the dataset is too large to search, and no column has a similar name, it only warns."""
+    listed = [name for names in source.columns.values() if not isinstance(names, str) for name in names]
+    if not listed:
+        return
+    present: set[str] = set()
+    raw_rows = (raw for file in files for raw in read_rows(file.path, file.options))
+    for raw in islice(raw_rows, _MAX_SEARCHED_ROWS):
+        row = from_json_text(raw.text)
+        present.update(row if isinstance(row, dict) else ())
+        if present.issuperset(listed):
+            return
+    if not present:  # the problems of the rows are reported later
+        return
+    name = next(name for name in listed if name not in present)
+    if next(raw_rows, None) is None or get_close_matches(name, present - mapped_columns(source.columns)):
+        problem = f"no row has the column {name!r}, which is set in columns."
+        raise DataError(shown(source.path), problem, nearest(name, sorted(present)))
+    logger.warning("%s: the first %d rows have no column %r", shown(source.path), _MAX_SEARCHED_ROWS, name)
 
 
 def _paths(path: str, setting: str) -> list[str]:

@@ -36,7 +36,7 @@ from raylm.ray_session import uses_local_ray
 
 logger = logging.getLogger(__name__)
 
-STAGE_VERSION = 14
+STAGE_VERSION = 15
 """Part of the cache keys. Increase it with every change after which rows have other tokens."""
 READ_ROWS = 1024
 READ_BYTES = 8 * 2**20

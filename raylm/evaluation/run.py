@@ -22,6 +22,7 @@ from raylm.config.evaluation import EvaluateConfig, TaskSection
 from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveSection
 from raylm.config.tree import TrainConfig
+from raylm.data.questions import warn_about_unused_content
 from raylm.data.rows import check_first_rows
 from raylm.data.sources import SourceFile, list_files
 from raylm.data.split import HELD_OUT
@@ -196,7 +197,9 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
     has_server = any(is_address(model) for model in (config.model, config.against) if model)
     for job in jobs:
         if job.task and job.task.rewards:
-            check_functions(job.task.rewards, job.rows[0].row, has_server=has_server)
+            use = check_functions(job.task.rewards, job.rows[0].row, has_server=has_server)
+            if job.task.data in config.data:  # the prompt of a declared task names its columns
+                warn_about_unused_content(job.files, config.role_map, use)
     names = [job.name for job in jobs]
     if twice := next((name for name in names if names.count(name) > 1), None):
         raise ConfigError("data", f"two tasks or datasets are named {twice}.", "Set `name` of a dataset.")

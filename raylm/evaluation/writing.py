@@ -11,6 +11,7 @@ from typing import Any
 from raylm.config.evaluation import EvaluateConfig, TaskSection
 from raylm.config.inference import GenerateConfig
 from raylm.config.rollout import Rewards, RolloutSection
+from raylm.data.content import PromptUse
 from raylm.data.prompt_encoder import PLAIN
 from raylm.data.readers import read_rows
 from raylm.data.templates.reasoning import Markers, final_answer_of
@@ -69,10 +70,13 @@ def write_answers(
     return lines
 
 
-def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> None:
+def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> PromptUse:
     """Raises ConfigError for reward functions that cannot be loaded or need arguments that they would not get, and
-    ModelError for models that are no reward models. row: see Question. has_server: whether a server answers."""
-    from raylm.training.rollouts.rewards import check_arguments, check_rewards
+    ModelError for models that are no reward models. row: see Question. has_server: whether a server answers.
+
+    Returns the columns that the functions get.
+    """
+    from raylm.training.rollouts.rewards import check_arguments, check_rewards, prompt_use
 
     section = RolloutSection(rewards=rewards)
     unavailable = {"trainer_state": "only a training has it"}
@@ -83,6 +87,7 @@ def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> None:
         check_arguments(section, row, unavailable)
     except ConfigError as error:
         raise ConfigError("rewards", error.problem, error.remedy) from None
+    return prompt_use(section)
 
 
 def _write(

@@ -18,8 +18,10 @@ from typing import Any
 from raylm import errors
 from raylm.config.engine import check_engine_keys, gpus_of_engine
 from raylm.config.inference import GenerateConfig
+from raylm.data.content import PromptUse
 from raylm.data.files import suffix_of
 from raylm.data.prompt_encoder import PLAIN
+from raylm.data.questions import warn_about_unused_content
 from raylm.data.readers import RawRow
 from raylm.data.remote import scheme_of
 from raylm.data.sources import SourceFile, list_files
@@ -74,6 +76,7 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
     check_engine_keys(config.engine, RESERVED)
     files = list_files(config.data, "the setting data")
     _check_output_is_no_input(config, files)
+    warn_about_unused_content(files, config.role_map, PromptUse(frozenset()))
     config = config.model_copy(update={"model": exported_model(config.model)})
     folder = as_folder(config.model)
     _check_templates(config, folder, files)

@@ -4,6 +4,8 @@
 package, so most errors are raised within a second. `check_processor` runs after Ray has assigned CPUs or GPUs.
 """
 
+from dataclasses import replace
+
 from raylm.config.deepspeed import deepspeed_config
 from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError, DataError, nearest
@@ -16,13 +18,12 @@ def check_run(config: TrainConfig) -> ResolvedRun:
     """Resolves a configuration, and makes all checks that need neither Ray nor weights. Raises RaylmError."""
     check_address(config.cluster.address)
     check_run_dir(config)
-    resolved = resolve(config)
-    check_before_start(resolved)
-    return resolved
+    return check_before_start(resolve(config))
 
 
-def check_before_start(resolved: ResolvedRun) -> None:
-    """Makes the checks of `check_run` that need the configuration and the tokenizer of the model."""
+def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
+    """Makes the checks of `check_run` that need the configuration and the tokenizer of the model. Returns the run with
+    the result of importing its environment."""
     config = resolved.config
     from raylm.data.store import row_tokenizer
     from raylm.data.templates.table import chat_template
@@ -43,7 +44,9 @@ def check_before_start(resolved: ResolvedRun) -> None:
     if config.rollout:
         from raylm.training.rollouts.rewards import check_rewards
 
-        has_tools = bool(check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards).tools)
+        program = check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
+        has_tools = bool(program.tools)
+        resolved = replace(resolved, program_ignores_columns=program.ignores_columns)
     source = resolved.tokenizer
     tokenizer = source.load()
     if has_tools:
@@ -59,11 +62,12 @@ def check_before_start(resolved: ResolvedRun) -> None:
         for name in config.data.template_kwargs.keys() - template.variables:
             remedy = nearest(name, sorted(template.variables)) if template.variables else "Remove it."
             raise DataError("data.template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
-    check_tokenizers(config, model_config, tokenizer)
+    check_tokenizers(config, model_config, tokenizer, resolved.train_files)
     tokenizer, _ = tokenizer_and_end(config, tokenizer)
     check_embedding(config, tokenizer, model_config, section.path)
     if config.export.enabled:
         check_files(section.path, model_config.save_pretrained, tokenizer.save_pretrained)
+    return resolved
 
 
 def check_processor(config: TrainConfig, *, on_gpu: bool) -> None:

@@ -7,6 +7,7 @@ serve an adapter that contains rows.
 """
 
 import logging
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,9 @@ from torch import Tensor
 from raylm.config.sections import ModelSection
 from raylm.config.tree import TrainConfig
 from raylm.data.online_prompts import end_token_ids
+from raylm.data.remote import scheme_of
+from raylm.data.rows import first_rows
+from raylm.data.sources import SourceFile
 from raylm.data.templates.table import end_tokens
 from raylm.models.adapters import base_of
 from raylm.models.folder import as_folder, folder_with, read_json
@@ -30,6 +34,8 @@ _MAX_DISTANCE = 0.1
 `<|im_end|>`, it is 0.014 in SmolLM2-135M, and 0.136 in its Instruct model."""
 _MAX_ROWS = 512
 """Number of rows that are compared with those of the end tokens."""
+_MAX_FILES = 32
+"""Maximum number of files whose first rows are read to find out whether they are plain text."""
 
 
 def declared_end_ids(section: ModelSection, model_config: Any, tokenizer: Any) -> set[int]:
@@ -57,15 +63,20 @@ def learned_end_ids(section: ModelSection, model_config: Any, tokenizer: Any) ->
     return declared.intersection(in_template) or declared
 
 
-def warn_about_untrained_ends(config: TrainConfig, model_config: Any, tokenizer: Any) -> None:
+def warn_about_untrained_ends(
+    config: TrainConfig, model_config: Any, tokenizer: Any, files: Sequence[SourceFile]
+) -> None:
     """Warns if the row of a token that ends answers has near copies in the output layer, and the run does not train it.
 
     Reads only rows of tokens that are not text. Downloads weights only if the model does not declare an end token.
+    files: of `data.train`.
     """
     if config.objective.row.scores or not (config.method.merges or config.training.freeze):
         return
     num_rows = model_config.get_text_config().vocab_size
     end_ids = [token for token in end_token_ids(tokenizer, config.model.path, config.data) if token < num_rows]
+    if end_ids and not config.rollout:
+        end_ids = _trained_ends(end_ids, tokenizer, files, config.data.role_map)
     if not end_ids:
         return
     unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), num_rows)}.difference(end_ids)
@@ -84,6 +95,25 @@ def warn_about_untrained_ends(config: TrainConfig, model_config: Any, tokenizer:
             " and ".join(tokenizer.convert_ids_to_tokens(frozen)),
             _remedy(config, frozen, tokenizer.eos_token_id),
         )
+
+
+def _trained_ends(
+    end_ids: list[int], tokenizer: Any, files: Sequence[SourceFile], role_map: Mapping[str, str]
+) -> list[int]:
+    """Returns the end tokens of templates that the training rows can contain. Plain text ends with the tokenizer's own
+    end token, unless it is a rendered conversation. Sessions, remote files and many files count as conversations."""
+    if not 0 < len(files) <= _MAX_FILES or any(scheme_of(file.path) for file in files):
+        return end_ids
+    used_ids = {tokenizer.eos_token_id}
+    tokens = dict(zip(end_ids, tokenizer.convert_ids_to_tokens(end_ids), strict=True))
+    for row in (file_row.row for file in files for file_row in first_rows(file, role_map) if file_row.row):
+        if row.kind == "tokens":
+            used_ids.update(row.value[0])
+        elif row.kind in ("text", "text2text"):
+            used_ids.update(token_id for token_id, token in tokens.items() if token in str(row.value))
+        else:
+            return end_ids
+    return [token_id for token_id in end_ids if token_id in used_ids]
 
 
 def _has_copy(rows: Tensor, place: int) -> bool:

@@ -1,10 +1,12 @@
 """Checks the models of a run before it starts: the policy, the teacher and reward models, and how they fit together."""
 
 import logging
+from collections.abc import Sequence
 from typing import Any
 
 from raylm.config.tree import TrainConfig
 from raylm.data.online_prompts import end_token_ids
+from raylm.data.sources import SourceFile
 from raylm.errors import ModelError
 from raylm.models.heads import check_heads
 from raylm.models.load import structure_of
@@ -33,14 +35,14 @@ def check_models(config: TrainConfig) -> Any:
     return model_config
 
 
-def check_tokenizers(config: TrainConfig, model_config: Any, tokenizer: Any) -> None:
+def check_tokenizers(config: TrainConfig, model_config: Any, tokenizer: Any, files: Sequence[SourceFile]) -> None:
     """Raises ModelError if the teacher does not fit the run. Warns about end tokens that will not be learned.
 
-    model_config, tokenizer: of the policy; the tokenizer has the model's own chat template.
+    model_config, tokenizer: of the policy; the tokenizer has the model's own chat template. files: of `data.train`.
     """
     if config.objective.teacher:
         _check_teacher(config, model_config, tokenizer)
-    warn_about_untrained_ends(config, model_config, tokenizer)
+    warn_about_untrained_ends(config, model_config, tokenizer, files)
 
 
 def check_embedding(config: TrainConfig, tokenizer: Any, model_config: Any, name: str) -> None:

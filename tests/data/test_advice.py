@@ -42,7 +42,7 @@ HISTORY = [user(EARLIER), bot(REPLIED)]
 METADATA = {
     "id": "a-17",
     "prompt_id": "9f86d081",
-    "source": "Annual report of the harbor office, second edition.",
+    "source": "Annual report of the harbor office, 2nd edition, 2019.",
     "title": "How the tides of the North Sea come and go",
     "category": "questions about the sea and its tides",
     "dept": "Customer Service and Returns",

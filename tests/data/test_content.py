@@ -55,8 +55,7 @@ def use_of(folder: Path, function: str, environment: str = "") -> PromptUse:
     file.write_text(CODE)
     settings = {"rewards": f"{file}:{function}", "environment": f"{file}:{environment}" if environment else None}
     section = RolloutSection.model_validate(settings)
-    check_rewards(section)
-    return prompt_use(section)
+    return prompt_use(section, program_ignores_columns=check_rewards(section).ignores_columns)
 
 
 @pytest.mark.parametrize(
@@ -136,7 +135,7 @@ def test_metadata_can_have_the_name_of_content(row: Row, tokenizer: Any, tmp_pat
 @pytest.mark.parametrize("column", [{"image_path": "a.jpg"}, {"img": "b/a.PNG"}, {"photos": ["a.jpg"]}], ids=name_of)
 def test_images_under_another_name_are_content(column: Row, tokenizer: Any, tmp_path: Path) -> None:
     advice = advice_for(write(tmp_path / "a.jsonl", [{**PAIR, **column}]), tokenizer)
-    assert advice.endswith(f"columns: {{images: {name_of(column)}}}}}")
+    assert advice.endswith(f"response: answer, images: {name_of(column)}}}}}")
     assert not parse_row({**PAIR, **column, "image": "a.jpg"}, "auto", {}, {}).content_columns
 
 

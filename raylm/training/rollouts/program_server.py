@@ -209,7 +209,8 @@ def _try_import(section: RolloutSection) -> LoadedProgram | ConfigError:
     try:
         program = _load(section)
         if section.environment:
-            loaded = LoadedProgram(tuple(program.schemas), program.lacks_reward)
+            ignores_columns = not hasattr(program.source, "reset")
+            loaded = LoadedProgram(tuple(program.schemas), program.lacks_reward, ignores_columns=ignores_columns)
     except ConfigError as error:
         return error
     except _ModelWasCalled:

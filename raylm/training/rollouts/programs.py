@@ -79,6 +79,8 @@ class LoadedProgram:
     """Whether it is an environment class without `get_reward`."""
     libraries: tuple[str, ...] = ()
     """Modules that the fork server can import in advance."""
+    ignores_columns: bool = False
+    """Whether it is an environment without `reset`, the only method that gets the columns of a row."""
 
 
 def load_program(section: RolloutSection) -> LoadedProgram:

@@ -134,13 +134,17 @@ def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str,
                 logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
 
 
-def prompt_use(section: RolloutSection) -> PromptUse:
-    """Returns which columns of the dataset the reward functions, the environment or the agent get."""
+def prompt_use(section: RolloutSection, *, program_ignores_columns: bool = False) -> PromptUse:
+    """Returns which columns of the dataset the reward functions, the environment or the agent get.
+
+    program_ignores_columns: see `LoadedProgram.ignores_columns`.
+    """
+    if section.converses and not program_ignores_columns:
+        return PromptUse(None)
     functions = [load_function(source.path) for source in section.rewards if source.is_function]
     parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]
-    if section.converses or any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):
-        return PromptUse(None)
-    return PromptUse(frozenset(parameter.name for parameter in parameters))
+    names = frozenset(parameter.name for parameter in parameters if parameter.kind != parameter.VAR_KEYWORD)
+    return PromptUse(names, has_kwargs=any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters))
 
 
 class FunctionScorer:
