@@ -102,8 +102,8 @@ def write_texts(
         found = client.chat.completions.create(model=name, messages=messages, **more, **options).choices[0]
         reasoning = getattr(found.message, "reasoning", None) or getattr(found.message, "reasoning_content", None)
         content = found.message.content or ""
-        fields = answer_fields(content, completion_of_server(content, reasoning))
-        return {"id": row["id"], **fields, "finish_reason": found.finish_reason}
+        completion = completion_of_server(content, reasoning, is_truncated=found.finish_reason == "length")
+        return {"id": row["id"], **answer_fields(content, completion), "finish_reason": found.finish_reason}
 
     identity = {"settings": {"model": name, "url": url, **options}, "input": {"questions": repr(rows)}}
     with ResultLog(output, identity, overwrite=overwrite) as answers:

@@ -45,8 +45,8 @@ from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import as_folder, exported_model
 from raylm.ray_session import is_local, ray_session, uses_local_ray
-from raylm.runs.checkpoint import sha256_of
 from raylm.runs.run_dir import CONFIG_FILE
+from raylm.training.code_digests import digest_rewards
 from raylm.words import counted, join_names
 
 logger = logging.getLogger(__name__)
@@ -214,9 +214,8 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
         identity["input"] = {"questions": digest}
     if job.task:
         identity["settings"] |= job.task.model_dump(mode="json", exclude={"data"}, exclude_defaults=True)
-        files = [Path(source.path.rpartition(":")[0]) for source in job.task.rewards]
-        if digests := [sha256_of(file) for file in files if file.is_file()]:
-            identity["input"]["the reward functions"] = digests
+        if job.task.rewards:
+            identity["input"]["a reward function or reward model"] = digest_rewards(job.task.rewards)
     output = str(folder / f"{job.name}.jsonl")
     try:
         results = ResultLog(output, identity)

@@ -54,11 +54,14 @@ def write_answers(
         for question in questions
     ]
     written = folder / f"{name}.jsonl"
+    # An engine would also stop within the thinking.
+    engine_task = task.model_copy(update={"stop": ()}) if task.chat else task
     try:
-        _write(config, model, task, rows, written, overwrite=False)
+        _write(config, model, engine_task, rows, written, overwrite=False)
     except RunDirError:  # texts of another version of the model or the task
-        _write(config, model, task, rows, written, overwrite=True)
-    texts = {row["id"]: row for raw in read_rows(str(written)) if (row := json.loads(raw.text or "{}"))}
+        _write(config, model, engine_task, rows, written, overwrite=True)
+    stored = [json.loads(raw.text) for raw in read_rows(str(written)) if raw.text]
+    texts = {row["id"]: _cut_answer(row, task.stop) for row in stored}
     if task.rewards:
         markers = _markers_of(config, model, task)
         return rate(config, task, questions, [texts[question.id] for question in questions], markers)
@@ -109,6 +112,17 @@ def _write(
         overwrite=overwrite,
     )
     run_generation(settings)
+
+
+def _cut_answer(row: Line, stop: Sequence[str]) -> Line:
+    """Returns a text whose answer ends before its first stop string. The thinking is unchanged."""
+    answer = final_answer_of(row) or ""
+    ends = [answer.index(string) for string in stop if string in answer]
+    if not ends:
+        return row
+    kept = answer[: min(ends)]
+    thinking = _full_answer(row).rpartition(answer)[0]
+    return {**row, "final_answer": kept, "full_answer": thinking + kept, "finish_reason": "stop"}
 
 
 def _markers_of(config: EvaluateConfig, model: str, task: TaskSection) -> tuple[Markers, ...]:

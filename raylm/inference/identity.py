@@ -15,6 +15,10 @@ from raylm.data.remote import shown
 from raylm.data.sources import SourceFile, version_of_rows
 from raylm.models.folder import model_content
 
+RULES_VERSION = 2
+"""Part of the identity of all stored answers and scores. Increase it if the same settings give other results, for
+example with other prompts or another way to score. raylm 0.1.0 stored no version."""
+
 _MAY_CHANGE = {
     "prompts",  # they and the data are in `input`
     "data",
@@ -61,6 +65,8 @@ def describe(
 
 def differences(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:
     """Returns the differences between two identities, as short clauses."""
+    if previous.get("rules") != run.get("rules"):
+        return ["they come from another version of raylm, which had other rules for answers and scores"]
     before, now = previous["settings"], run["settings"]
     changed = [
         f"{key} was {_short(before.get(key))} and is {_short(now.get(key))}"

@@ -17,7 +17,7 @@ from typing import IO, Any
 
 from raylm.errors import DataError, RunDirError
 from raylm.files import write_whole
-from raylm.inference.identity import differences
+from raylm.inference.identity import RULES_VERSION, differences
 from raylm.inference.output import check_output, write_answers
 from raylm.locks import lock_file
 from raylm.words import counted
@@ -47,7 +47,7 @@ class ResultLog:
         check_output(output)
         self._path = Path(output).expanduser().absolute()
         self.work = self._path.with_name(f".{self._path.name}.raylm")
-        self._run = run
+        self._run = {**run, "rules": RULES_VERSION}
         self.totals, self.is_finished = Totals(), False
         self._log: IO[bytes] | None = None
         self._places: dict[int, dict[int, tuple[int, int]]] = defaultdict(dict)  # file -> first row -> end, offset

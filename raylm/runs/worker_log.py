@@ -1,4 +1,4 @@
-"""Brings the log of training workers to events.jsonl and to the console of the driver.
+"""Brings the log of training workers and their actors to events.jsonl and to the console of the driver.
 
 Ray can forward the whole output of its processes, but most of it is noise, and it would be in no file of the run. So a
 worker appends its log records to events.jsonl, which the driver reads anyway (runs/progress.py).
@@ -43,13 +43,20 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
             log.removeHandler(handler)
 
 
+def log_actor_to_events(run_dir: Path, actor: str) -> None:
+    """Appends the warnings of raylm to events.jsonl until this process ends. actor: its name in messages."""
+    handler = _EventsHandler(run_dir, 0, actor)
+    handler.setLevel(logging.WARNING)
+    logging.getLogger("raylm").addHandler(handler)
+
+
 class WorkerLog:
-    """Logs the records of workers on the driver. A warning that all ranks write appears once."""
+    """Logs the records of workers on the driver. A warning that all ranks or several actors write appears once."""
 
     def __init__(self, prefix: str = "") -> None:
         """prefix: text before each message, such as `trial 3: `."""
         self._prefix = prefix
-        self._first_rank: dict[str, int] = {}
+        self._first_writer: dict[str, int | str] = {}
 
     def show(self, event: Mapping[str, Any]) -> None:
         """Logs a line of events.jsonl if it has a message of another process."""
@@ -58,15 +65,18 @@ class WorkerLog:
         if "info" in event:
             logger.info("%s%s", self._prefix, event["info"])
         rank = event.get("rank", 0)
-        if "warning" in event and self._first_rank.setdefault(event["warning"], rank) == rank:
-            logger.warning("%s%s%s", self._prefix, f"rank {rank}: " if rank else "", event["warning"])
+        writer = event["process"] if "actor" in event else rank
+        if "warning" in event and self._first_writer.setdefault(event["warning"], writer) == writer:
+            name = f"rank {rank}" if rank else event.get("actor")
+            logger.warning("%s%s%s", self._prefix, f"{name}: " if name else "", event["warning"])
 
 
 class _EventsHandler(logging.Handler):
-    def __init__(self, run_dir: Path, rank: int) -> None:
+    def __init__(self, run_dir: Path, rank: int, actor: str = "") -> None:
         super().__init__(logging.INFO)
         self._events = EventsWriter(run_dir)
         self._rank = rank
+        self._actor = {"actor": actor} if actor else {}
 
     def emit(self, record: logging.LogRecord) -> None:
         is_warning = record.levelno >= logging.WARNING
@@ -75,7 +85,7 @@ class _EventsHandler(logging.Handler):
             return
         with suppress(OSError, TypeError, ValueError):  # a full disk, or arguments that do not fit the message
             message = {"warning" if is_warning else "info": self.format(record)}
-            self._events.write_message(**message, rank=self._rank, process=_process_name())
+            self._events.write_message(**message, **self._actor, rank=self._rank, process=_process_name())
 
 
 def _log_warning(message: Warning | str, category: type[Warning], *_: Any, **__: Any) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from raylm.addresses import hide_arguments, hide_secrets
+from raylm.config.rollout import RewardSection
 from raylm.config.tree import TrainConfig
 from raylm.models.folder import exported_model, model_content
 from raylm.training.user_code import is_user_file
@@ -25,13 +26,19 @@ def digest_code(config: TrainConfig) -> dict[str, str]:
     """Returns a digest for each setting that names code or a reward model. It does not depend on the folder of the
     files, so they may move."""
     digests = {setting: _digest(names) for setting, names in _names_by_setting(config).items()}
-    sources = config.rollout.rewards if config.rollout else ()
+    if config.rollout and config.rollout.rewards:
+        digests["rollout.rewards"] = digest_rewards(config.rollout.rewards)
+    return digests
+
+
+def digest_rewards(sources: Sequence[RewardSection]) -> str:
+    """Returns a digest of the code of reward functions and the content of reward models."""
+    functions = [source.path for source in sources if source.is_function]
+    code = _digest(functions) if functions else ""
     models = [
         model_content(exported_model(source.path), source.revision) for source in sources if not source.is_function
     ]
-    if models:
-        digests["rollout.rewards"] = _digest([digests.get("rollout.rewards", ""), *models])
-    return digests
+    return _digest([code, *models]) if models else code
 
 
 def list_code_files(config: TrainConfig) -> list[Path]:

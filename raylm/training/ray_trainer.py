@@ -290,7 +290,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
     import ray
 
     if data.session:
-        return WorkerData(session=_session_calls(data, *data.session, rank=rank))
+        return WorkerData(session=_session_calls(data, *data.session, rank=rank, run_dir=job.run.path))
     from raylm.data.stream import missing_batches, planned_batches
     from raylm.training.batch_reader import BatchReader
 
@@ -305,7 +305,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
         table, plan = ray.get(data.rows)
         needs_engines = prompts is not None or not config.rollout.replay
         use_gpu, share = data.resources.use_gpu, data.resources.engine_gpu_share
-        engines = start_engines(config, use_gpu=use_gpu, gpu_share=share) if needs_engines else ()
+        engines = start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=job.run.path) if needs_engines else ()
         return RoundMaker(config, job.run.rounds, table, plan, engines, prompts, attempt=job.attempt_number)
 
     rollouts = make_rounds if config.rollout and rank == 0 else None
@@ -338,7 +338,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
     return WorkerData(train, evaluate if evaluation else None, reference, rollouts)
 
 
-def _session_calls(data: TrainData, channel: Any, config: TrainConfig, *, rank: int) -> SessionCalls:
+def _session_calls(data: TrainData, channel: Any, config: TrainConfig, *, rank: int, run_dir: Path) -> SessionCalls:
     """Returns the connection of a worker to a session. config: with section `rollout`."""
     import ray
 
@@ -352,7 +352,7 @@ def _session_calls(data: TrainData, channel: Any, config: TrainConfig, *, rank: 
         from raylm.training.rollouts.engine import Engines, start_engines
 
         use_gpu, share = data.resources.use_gpu, data.resources.engine_gpu_share
-        return Engines(start_engines(config, use_gpu=use_gpu, gpu_share=share))
+        return Engines(start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=run_dir))
 
     return SessionCalls(
         receive, lambda result: ray.get(channel.reply.remote(rank, result)), start if not rank else None

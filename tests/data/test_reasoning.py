@@ -151,6 +151,22 @@ def test_usual_markers_need_no_template(text: str, answer: str) -> None:
     assert split_reasoning(text).answer == answer
 
 
+@pytest.mark.parametrize("start", ["", "Sure.\n"])
+def test_a_sentence_alone_is_no_marker(start: str) -> None:
+    text = f"{start}Here are my reasoning steps:\n1. Two pairs.\nThe answer is 4."
+    assert split_reasoning(text) == Completion(text, None, text)
+    assert split_reasoning(f"{text}\n[BEGIN FINAL RESPONSE]4[END FINAL RESPONSE]").answer == "4"
+    tokenizer = tokenizer_of(FAMILIES["tags"])
+    assert read(tokenizer, text).answer == text
+    assert read(tokenizer, "4", "Q: {input_text}\nHere are my reasoning steps:\n").answer == "4"
+
+
+def test_a_template_that_asks_for_a_final_response_makes_the_sentence_a_marker() -> None:
+    tokenizer = tokenizer_of(FAMILIES["not in the template"])
+    tokenizer.chat_template = f"Write [BEGIN FINAL RESPONSE] before the answer.{tokenizer.chat_template}"
+    assert read(tokenizer, "Here are my reasoning steps:\n5, or").answer == ""
+
+
 def test_thinking_can_be_closed_for_an_answer_that_follows_at_once() -> None:
     markers = [Markers("<|muse|>", "<|.|>", separator="<|.|><|say|>")]
     assert close_reasoning("bot<|muse|>", markers) == "bot<|muse|><|.|><|say|>"

@@ -12,7 +12,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.config.evaluation import EvaluateConfig, TaskSection
-from raylm.errors import ConfigError, ServingError
+from raylm.errors import ConfigError, RunDirError, ServingError
 from raylm.evaluation.endpoint import write_texts
 from tests.tiny import build_tiny_model
 
@@ -27,6 +27,7 @@ class Server(BaseHTTPRequestHandler):
     owner = "anyone"
     message: dict[str, Any] = {}
     """Replaces keys of the answer."""
+    finish_reason = "stop"
 
     def do_GET(self) -> None:
         """Lists the models."""
@@ -43,7 +44,9 @@ class Server(BaseHTTPRequestHandler):
         self.requests.append({**body, "key": self.headers["Authorization"]})
         text = body["messages"][-1]["content"] * (3 if body["model"] == "shout" else 1)
         message = {"role": "assistant", "content": text, **self.message}
-        self._send({"choices": [{"index": 0, "message": message, "finish_reason": "stop"}]})
+        for stop in body.get("stop", ()):
+            message["content"] = message["content"].partition(stop)[0]
+        self._send({"choices": [{"index": 0, "message": message, "finish_reason": self.finish_reason}]})
 
     def _send(self, value: Any) -> None:
         content = json.dumps(value).encode()
@@ -177,6 +180,73 @@ def test_the_thinking_in_a_response_is_split_from_the_answer(
     assert line.get("final_answer", line["answer"]) == "4"
     assert line.get("full_answer", line["answer"]) == full_answer
     assert ("skip_special_tokens" in Server.requests[0]) == (owner == "vllm")
+
+
+def test_thinking_that_was_cut_off_stays_open(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Server, "message", {"content": None, "reasoning": "5, or"})
+    monkeypatch.setattr(Server, "finish_reason", "length")
+    config = EvaluateConfig(model="m", tasks=("t",))
+    task = TaskSection(data="d", prompt="p", chat=True)
+    write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
+    line = json.loads((tmp_path / "a.jsonl").read_text())
+    assert (line["full_answer"], line["answer"]) == ("<think>\n5, or", "")
+
+
+def sums(url: str, folder: Path, **task: Any) -> dict[str, Any]:
+    """Returns the settings for a task with one question, whose answer is 4."""
+    (folder / "sums.jsonl").write_text('{"q": "2 + 2?", "a": "4"}\n')
+    task |= {"data": f"{folder}/sums.jsonl", "prompt": "{{ q }}", "answer": "a", "pattern": r"\d", "chat": True}
+    (folder / "sums.yaml").write_text(json.dumps({"tasks": {"sums": task}}))
+    return {"model": f"{url}#echo", "tasks": f"{folder}/sums.yaml", "output": f"{folder}/evals"}
+
+
+@pytest.mark.parametrize("thinking", ["<think>5?\n\nQ: or 3?</think>\n\n", ""])
+def test_stop_strings_end_the_answer_and_not_the_thinking(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, thinking: str
+) -> None:
+    monkeypatch.setattr(Server, "message", {"content": f"{thinking}4 Q: 1\n\n7"})
+    monkeypatch.setattr(Server, "finish_reason", "length")
+    raylm.evaluate(sums(url, tmp_path, stop=["\n\n", " Q:"]))
+    line = json.loads((tmp_path / "evals/echo/sums.jsonl").read_text())
+    assert (line["text"], line["correct"]) == (f"{thinking}4", True)
+
+
+def test_results_and_texts_of_earlier_rules_are_not_reused(url: str, tmp_path: Path) -> None:
+    config = sums(url, tmp_path)
+    raylm.evaluate(config)
+    for file in (tmp_path / "evals").rglob("run.json"):
+        state = json.loads(file.read_text())
+        state["run"] = {key: state["run"][key] for key in ("settings", "input")}
+        file.write_text(json.dumps(state))
+    with pytest.raises(RunDirError, match="another version of raylm"):
+        raylm.evaluate(config)
+    raylm.evaluate(config, {"overwrite": True})
+    assert len(Server.requests) == 2
+
+
+@pytest.mark.parametrize("source", ["{folder}/outer_reward.py:short", "outer_reward:short", "{folder}/model"])
+def test_results_of_a_changed_reward_are_not_reused(
+    url: str, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    """The change is in a file that the function's file imports, or in the folder of a reward model."""
+    line = {"id": 0, "question": "q", "expected": "", "answer": "a", "reward": 1.0, "notes": []}
+    monkeypatch.setattr("raylm.evaluation.run.write_answers", lambda *_: [line])
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "outer_reward.py").write_text("from inner_reward import short\n")
+    (tmp_path / "inner_reward.py").write_text(SCORE)
+    config_file = build_tiny_model(tmp_path / "model") / "config.json"
+    config = json.loads(config_file.read_text()) | {
+        "architectures": ["LlamaForSequenceClassification"],
+        "num_labels": 1,
+    }
+    config_file.write_text(json.dumps(config))
+    settings |= {"model": f"{url}#echo", "rewards": source.format(folder=tmp_path)}
+    for _ in range(2):
+        raylm.evaluate(settings)
+    (tmp_path / "inner_reward.py").write_text(SCORE.replace("<=", ">"))
+    config_file.write_text(json.dumps(config | {"rms_norm_eps": 0.1}))
+    with pytest.raises(RunDirError, match="a reward function or reward model has changed"):
+        raylm.evaluate(settings)
 
 
 def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ class Engine:
         for number, part in enumerate(parts, 1):
             log_probs = [{token: Logprob(-float(token))} for token in part]
             versions = [WeightVersionSpan("3", 0, 2), WeightVersionSpan("4", 2, len(ids))]
-            reason = "length" if params.max_tokens == 1 else "stop"
+            reason = "length" if params.max_tokens in (1, len(ids)) else "stop"
             finish = reason if number == len(parts) else None
             output = CompletionOutput(0, text, part, None, log_probs, finish_reason=finish, weight_versions=versions)
             yield SimpleNamespace(outputs=[output])
@@ -43,13 +43,13 @@ def ask(tokenizer: Any) -> Any:
     """A conversation, and a function that asks for the answer to messages. It returns the prompt of the engine."""
     engine, conversation = (
         Engine(tokenizer),
-        Conversation(tokenizer, lambda params, number: params, CompletionReader(tokenizer)),
+        Conversation(tokenizer, lambda params, number: params, CompletionReader(tokenizer), max_tokens=8),
     )
 
-    def call(texts: list[str], answer: str, params: SamplingParams = SamplingParams()) -> str:  # noqa: B008
+    def call(texts: list[str], answer: str, params: SamplingParams = SamplingParams(), **body: int) -> str:  # noqa: B008
         roles = ("user", "assistant") * len(texts)
         messages = [{"role": role, "content": text} for role, text in zip(roles, texts, strict=False)]
-        conversation.read({"messages": messages})
+        conversation.read({"messages": messages, **body})
         ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
 
         async def run() -> None:
@@ -104,6 +104,23 @@ def test_a_conversation_is_truncated_if_any_answer_was_cut(ask: Any) -> None:
     ask.call(["who are you?", "a model", "which?"], "the", SamplingParams(max_tokens=1))
     ask.call(["who are you?", "a model", "which?", "the", "really?"], "yes")
     assert ask.conversation.is_truncated
+
+
+@pytest.mark.parametrize(
+    ("body", "num_tokens", "is_truncated"),
+    [
+        ({"max_tokens": 2}, 2, False),
+        ({"max_completion_tokens": 2}, 2, False),
+        ({"max_output_tokens": 2}, 2, False),
+        ({"max_tokens": 4}, 2, True),  # the context is full
+        ({"max_tokens": 8}, 8, True),  # also the limit of the run
+    ],
+)
+def test_a_lower_limit_of_the_program_does_not_truncate_a_conversation(
+    ask: Any, body: dict[str, int], num_tokens: int, is_truncated: bool
+) -> None:
+    ask.call(["which route?"], "a" * (num_tokens - 1), SamplingParams(max_tokens=num_tokens), **body)
+    assert ask.conversation.is_truncated == is_truncated
 
 
 def test_turns_are_full_completions_although_the_program_sends_only_answers_back(ask: Any) -> None:

@@ -111,7 +111,7 @@ def fail(row):
     raise KeyError("no such product")
 
 def praise(row):
-    return "good"
+    return row["text"].encode() if row["as_bytes"] else row["text"]
 """
 
 
@@ -119,12 +119,43 @@ def test_an_agent_gets_its_row_and_the_address_of_the_model(address: str, tmp_pa
     (tmp_path / "agents.py").write_text(AGENTS)
     rows = [{"bonus": 1}, {"bonus": 2}]
     assert run(address, rows, agent=f"{tmp_path}/agents.py:solve") == [Outcome(6.0), Outcome(7.0)]
-    (wrong,) = run(address, rows[:1], agent=f"{tmp_path}/agents.py:praise")
-    assert wrong == Outcome(None, "returned 'good' instead of a number", has_failed=True)
     (failed,) = run(address, rows[:1], agent=f"{tmp_path}/agents.py:fail")
     assert failed.has_failed
     assert failed.problem.startswith("raised KeyError: 'no such product'")
     assert f"{tmp_path}/agents.py, line 15" in failed.problem
+
+
+def test_a_text_is_no_reward(address: str, tmp_path: Path) -> None:
+    (tmp_path / "agents.py").write_text(AGENTS)
+    rows = [{"text": text, "as_bytes": as_bytes} for text, as_bytes in (("good", False), ("1250", False), ("7", True))]
+    assert run(address, rows, agent=f"{tmp_path}/agents.py:praise") == [
+        Outcome(None, f"returned {value} instead of a number", has_failed=True)
+        for value in ("'good'", "'1250'", "b'7'")
+    ]
+
+
+BROWSER = """
+import asyncio
+
+class Browser:
+    "Leaves its own event loop marked as running between calls, as the synchronous API of Playwright does."
+
+    def reset(self, prompt):
+        self.loop = asyncio.new_event_loop()
+        asyncio._set_running_loop(self.loop)
+
+    def step(self, answer):
+        assert asyncio.get_running_loop() is self.loop
+
+    async def get_reward(self):
+        await asyncio.sleep(0)
+        return 1
+"""
+
+
+def test_an_environment_can_keep_its_own_event_loop_running(address: str, tmp_path: Path) -> None:
+    (tmp_path / "browser.py").write_text(BROWSER)
+    assert run(address, [{}], environment=f"{tmp_path}/browser.py:Browser") == [Outcome(1.0)]
 
 
 def test_an_agent_that_never_ends_is_stopped_with_all_its_processes(address: str, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +22,7 @@ from raylm.errors import ConfigError
 from raylm.runs.checkpoint import newest_checkpoint
 from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
+from raylm.runs.worker_log import WorkerLog, log_actor_to_events
 from raylm.training.datasets import plan_order
 from raylm.training.job import WorkerData, WorkerJob
 from raylm.training.rollouts.endpoint import Endpoint, Tokens
@@ -44,7 +46,7 @@ NAN = np.nan
 ROW = json.dumps({"prompt": "a", "columns": {}})
 
 FUNCTIONS = """
-import os, pathlib, re, signal, time
+import logging, os, pathlib, re, signal, time
 
 HERE = pathlib.Path(__file__).parent
 calls = 0
@@ -82,6 +84,10 @@ def judge(completions):
     if state == "failed":
         raise ConnectionError("the judge is down")
     return [{"diverged": float("inf"), "no_opinion": None}.get(state, len(text)) for text in completions]
+
+def warns(completions):
+    logging.getLogger("raylm.models").warning("a weight is unused")
+    return [1.0]
 
 def by_tokens(completions, completion_ids, trainer_state):
     return [sum(ids) + trainer_state.global_step / trainer_state.max_steps for ids in completion_ids]
@@ -124,6 +130,57 @@ def test_a_failed_call_costs_only_its_answers(functions: Path, caplog: pytest.Lo
     for problem in ("crashed its process", "did not return within 2 s", "raised ValueError: no such key"):
         assert f"judges.py:faulty {problem}" in caplog.text
     assert sorted(progress) == [f"rewards {number} of 8" for number in range(1, 9)]
+
+
+UNLOADABLE = """
+import os, pathlib, time
+
+HERE = pathlib.Path(__file__).parent
+with open(HERE / "loads", "a") as file:
+    file.write(".")
+fault = (HERE / "fault").read_text()
+if fault == "exit":
+    os._exit(3)
+if fault == "import" or (fault == "second" and (HERE / "loads").read_text() != "."):
+    import only_on_the_driver
+
+def rate(completions):
+    while fault == "second" and (HERE / "loads").read_text() == ".":
+        time.sleep(0.05)
+    return [1.0]
+"""
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [("import", "No module named 'only_on_the_driver'"), ("exit", "crashed its process while it was")],
+)
+def test_a_source_that_cannot_be_loaded_is_tried_once_per_round(tmp_path: Path, fault: str, cause: str) -> None:
+    (tmp_path / "unloadable.py").write_text(UNLOADABLE)
+    (tmp_path / "fault").write_text(fault)
+    groups = [Group(ROW, ["a"])] * 3
+    with closing(Rewards(RolloutSection(rewards=f"{tmp_path}/unloadable.py:rate"))) as rewards:
+        for (rating,) in rewards.score(groups):
+            assert cause in rating.score.problem
+        assert (tmp_path / "loads").read_text() == "."
+        (tmp_path / "fault").write_text("")
+        assert [rating.score.reward for (rating,) in rewards.score(groups)] == [1, 1, 1]
+
+
+def test_a_further_process_that_cannot_be_loaded_costs_no_answers(tmp_path: Path) -> None:
+    (tmp_path / "unloadable.py").write_text(UNLOADABLE)
+    (tmp_path / "fault").write_text("second")
+    assert score(f"{tmp_path}/unloadable.py:rate", *"abc") == [1, 1, 1]
+
+
+def test_warnings_of_a_source_reach_the_driver(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with closing(Rewards(RolloutSection(rewards=f"{functions}:warns"), run_dir=functions.parent)) as rewards:
+        rewards.score([Group(ROW, ["a"])])
+    event = json.loads(functions.with_name("events.jsonl").read_text())
+    log = WorkerLog()
+    log.show(event)
+    log.show({**event, "process": "another one"})
+    assert caplog.messages == [f"{functions}:warns: a weight is unused"]
 
 
 def test_the_reward_of_a_program_is_another_source(functions: Path) -> None:
@@ -357,12 +414,17 @@ def test_a_conversation_without_an_answer_says_why(tokenizer: Any) -> None:
 
 
 def test_a_lost_engine_is_replaced(
-    tiny_model_dir: Path, functions: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tiny_model_dir: Path,
+    functions: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """tests/integration/test_online.py loses one of vLLM."""
 
     class Engine(RolloutEngine):
-        def __init__(self, config: TrainConfig, *, gpu_share: float | None) -> None:
+        def __init__(self, config: TrainConfig, *, gpu_share: float | None, run_dir: Path) -> None:
+            log_actor_to_events(run_dir, "engine")
             self._engine, self._programs = SimpleNamespace(errored=True), None
 
         async def load(self, weights: Weights) -> None:
@@ -374,9 +436,13 @@ def test_a_lost_engine_is_replaced(
                 raise RuntimeError("the process of the engine has ended")
             return [Answer([], str(request.key), False)]
 
+    monkeypatch.delattr(RolloutEngine, "_reader")  # the class is pickled by value, and a cached property has a lock
     monkeypatch.setattr("raylm.training.rollouts.engine.RolloutEngine", Engine)
     config = online_config(tiny_model_dir, tmp_path, functions)
-    engines = Engines(start_engines(config, use_gpu=False, gpu_share=1.0))
+    engines = Engines(start_engines(config, use_gpu=False, gpu_share=1.0, run_dir=tmp_path))
     requests = [Request(Prompt("", [], ""), key, 1) for key in ("a", "b")]
     assert sorted(answer.text for _, (answer,) in engines.answer(Weights(0, tmp_path), requests)) == ["a", "b"]
     engines.close()
+    WorkerLog().show(json.loads((tmp_path / "events.jsonl").read_text().splitlines()[0]))
+    assert "engine: the engine is lost" in caplog.text
+    assert "the process of the engine has ended" in caplog.text

@@ -49,7 +49,6 @@ _USUAL_MARKERS = (
     Markers("[THINK]", "[/THINK]"),  # Mistral
     Markers("◁think▷", "◁/think▷"),  # Kimi VL
     Markers("<|channel>thought", "<channel|>"),  # Gemma 4
-    Markers("Here are my reasoning steps:", "[BEGIN FINAL RESPONSE]", answer_end="[END FINAL RESPONSE]"),  # Apriel
     *(  # Command
         Markers(
             "<|START_THINKING|>", "<|END_THINKING|>", answer_start=f"<|START_{name}|>", answer_end=f"<|END_{name}|>"
@@ -69,6 +68,8 @@ _USUAL_MARKERS = (
         answer_end="<|close|>response<|sep|><|close|>message<|sep|>",
     ),
 )
+APRIEL_MARKERS = Markers("Here are my reasoning steps:", "[BEGIN FINAL RESPONSE]", answer_end="[END FINAL RESPONSE]")
+"""Any model can write this opening. So they apply only if the completion or the template has the closing marker."""
 _PROMPT_END_TOKENS = 64
 """Number of tokens at the end of a prompt that are searched for an opening marker."""
 
@@ -95,12 +96,15 @@ def split_reasoning(text: str, markers: Sequence[Markers] = ()) -> Completion:
     return Completion(text, thinking.strip().removeprefix(used.opening).strip(), answer)
 
 
-def completion_of_server(content: str, reasoning: str | None) -> Completion:
+def completion_of_server(content: str, reasoning: str | None, *, is_truncated: bool) -> Completion:
     """Returns the completion in a response of a server, whose prompt and template are unknown.
 
     reasoning: the thinking, if the server has separated it. It is enclosed in <think> tags. Thinking in `content`
-    without an opening marker gets one, because the prompt has probably ended with it.
+    without an opening marker gets one, because the prompt has probably ended with it. is_truncated: whether
+    the completion has reached its maximum length. If it has no content then, its thinking has not ended.
     """
+    if reasoning and is_truncated and not content:
+        return Completion(f"<think>\n{reasoning.strip()}", reasoning, "")
     if reasoning:
         return Completion(f"<think>\n{reasoning.strip()}\n</think>\n\n{content.lstrip()}", reasoning, content.lstrip())
     completion = split_reasoning(content)
@@ -183,6 +187,8 @@ class CompletionReader:
 def _candidates(text: str, markers: Sequence[Markers]) -> Iterator[Markers]:
     yield from markers
     yield from _USUAL_MARKERS
+    if APRIEL_MARKERS.closing in text:
+        yield APRIEL_MARKERS
     for name in dict.fromkeys(_THINK_TAG.findall(text)):
         yield Markers(f"<{name}>", f"</{name}>")
 

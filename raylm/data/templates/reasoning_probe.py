@@ -12,7 +12,7 @@ from typing import Any
 from raylm.data.schema import RowProblem
 from raylm.data.templates.answers import TOOL, prefix_length
 from raylm.data.templates.jinja import Renderer
-from raylm.data.templates.reasoning import Markers
+from raylm.data.templates.reasoning import APRIEL_MARKERS, Markers
 
 _QUESTION = "Vx0q5xV"
 _THINKING = "Vx1r5xV"
@@ -94,7 +94,11 @@ class _Probe:
         )
 
     def read_prompt(self) -> Markers | None:
-        """Returns the markers of a template that drops thinking, but opens a tag for it in the prompt: DeepSeek R1."""
+        """Returns the markers of a template that drops thinking, but opens a tag for it in the prompt (DeepSeek R1), or
+        asks for them in its system prompt (Apriel 1.5)."""
+        question: list[Any] = [{"role": "user", "content": _QUESTION}]
+        if APRIEL_MARKERS.closing in self.render(question, None, self.options, answer_follows=True):
+            return APRIEL_MARKERS
         tag = re.search(r"<(\w[\w:|]*)>\s*\Z", self._after_question([], None))
         if tag is None:
             return None

@@ -23,6 +23,8 @@ from raylm.training.rollouts.programs import CONTEXT_IS_FULL
 from raylm.training.rollouts.reasoning_parser import register_parser
 
 _MODEL = "policy"
+_LIMIT_KEYS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+"""Keys with which a request limits the length of its answer."""
 
 
 class Tokens(NamedTuple):
@@ -67,8 +69,14 @@ class Conversation:
     on exactly the prompts that it gets from a server.
     """
 
-    def __init__(self, tokenizer: Any, sampling: Callable[[Any, int], Any], reader: CompletionReader) -> None:
-        """sampling: returns the SamplingParams for those of a request, and its number in the conversation."""
+    def __init__(
+        self, tokenizer: Any, sampling: Callable[[Any, int], Any], reader: CompletionReader, *, max_tokens: int
+    ) -> None:
+        """sampling: returns the SamplingParams for those of a request, and its number in the conversation.
+        max_tokens: `rollout.max_tokens`."""
+        self._max_tokens = max_tokens
+        self._program_limits: list[int] = []
+        """Limits below `max_tokens` that the program has set. An answer of such a length is as long as it wants."""
         self._tokenizer, self._sampling = tokenizer, sampling
         self.is_full = False
         """Whether the last prompt was refused as too long."""
@@ -101,7 +109,9 @@ class Conversation:
         return self.messages[self._num_given :]
 
     def read(self, content: dict[str, Any]) -> None:
-        """Remembers the messages of a request."""
+        """Remembers the messages of a request, and its limit for the answer."""
+        limits = [content.get(key) for key in _LIMIT_KEYS]
+        self._program_limits += [limit for limit in limits if isinstance(limit, int) and limit < self._max_tokens]
         messages = content.get("messages") or content.get("input")
         self._messages = messages if isinstance(messages, list) else []
         self._num_given = self._num_given or len(self._messages)
@@ -133,7 +143,8 @@ class Conversation:
                 self._answered_messages = self._messages
                 self._end(before, tokens.answered(answer))
                 self.text = completion.text
-                self.is_truncated |= answer.finish_reason == "length"
+                if answer.finish_reason == "length" and len(answer.token_ids) not in self._program_limits:
+                    self.is_truncated = True
                 self.is_full = False
             yield output
 

@@ -17,6 +17,7 @@ from raylm.data.online_prompts import end_token_ids, markers_of_prompts
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.engines.offline import engine_environment, load_engine, model_options, row_seed
 from raylm.ray_session import results_of
+from raylm.runs.worker_log import log_actor_to_events
 from raylm.training.rollouts.endpoint import Conversation, Endpoint, Tokens, start_endpoint
 from raylm.training.rollouts.programs import LIMIT_REACHED, SEED_BITS, Outcome, Programs, Seeds
 
@@ -86,10 +87,11 @@ class Request(NamedTuple):
     max_tokens: int | None = None
 
 
-def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_share: float) -> list[Any]:
+def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_share: float, run_dir: Path) -> list[Any]:
     """Starts the engines of a run as Ray actors. They end with this process.
 
-    gpu_share: fraction of a GPU for each engine; below 1 if it shares the GPU with a worker.
+    gpu_share: fraction of a GPU for each engine; below 1 if it shares the GPU with a worker. run_dir: gets their
+    warnings.
     """
     import ray
 
@@ -108,7 +110,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_share: float) -> li
         runtime_env={"env_vars": environment},
     )(RolloutEngine)
     share = gpu_share if use_gpu else None
-    return [actor.remote(config, gpu_share=share) for _ in range(config.rollout.num_engines)]
+    return [actor.remote(config, gpu_share=share, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
 
 
 class Engines:
@@ -155,10 +157,11 @@ class Engines:
 class RolloutEngine:
     """Loads an engine with the weights of the base model. Runs in a Ray actor."""
 
-    def __init__(self, config: TrainConfig, *, gpu_share: float | None) -> None:
-        """gpu_share: see `start_engines`. None without a GPU."""
+    def __init__(self, config: TrainConfig, *, gpu_share: float | None, run_dir: Path) -> None:
+        """gpu_share, run_dir: see `start_engines`. gpu_share is None without a GPU."""
         from raylm.training.loading import tokenizer_source
 
+        log_actor_to_events(run_dir, "engine")
         assert config.rollout is not None
         self._config, self._section, data = config, config.rollout, config.data
         source = tokenizer_source(config.model)
@@ -257,7 +260,10 @@ class RolloutEngine:
             self._endpoint = self._endpoint or await start_endpoint(self._engine, self._tokenizer, self._config.data)
         key, sampling = request.key, self._sampling
         conversation = Conversation(
-            self._tokenizer, lambda given, call: sampling(given, key and f"{key}:{call}"), self._reader
+            self._tokenizer,
+            lambda given, call: sampling(given, key and f"{key}:{call}"),
+            self._reader,
+            max_tokens=self._section.max_tokens,
         )
         with self._endpoint.serving(conversation) as address:
             outcome = await programs.run(request.prompt.row, address, seeds_of(request, self._config))

@@ -27,6 +27,7 @@ from urllib.request import getproxies
 from raylm.config.rollout import RolloutSection
 from raylm.errors import ConfigError
 from raylm.training.rollouts.programs import Assignment, LoadedProgram, Outcome, Seeds
+from raylm.training.rollouts.scores import Status, read_score
 from raylm.training.rollouts.supervisor import Context, ProgramFailure, supervise
 from raylm.training.user_code import is_user_file, load_function
 
@@ -92,10 +93,10 @@ def _supervise_conversation(program: _Program, section: RolloutSection, caller: 
     def converse(context: Context) -> float | None:
         _set_variables(section, assignment.address, assignment.seeds)
         reward: Any = program(assignment, context)
-        try:
-            return None if reward is None else float(reward)
-        except (TypeError, ValueError):
-            raise ProgramFailure(f"returned {reward!r:.80} instead of a number") from None
+        score = read_score(reward)
+        if score.status == Status.FAILED:
+            raise ProgramFailure(score.problem)
+        return None if reward is None else float(reward)
 
     report = supervise(converse, section, caller)
     problem = "; ".join(filter(None, [report.failure, *report.problems]))

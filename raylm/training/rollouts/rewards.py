@@ -13,6 +13,7 @@ import inspect
 import itertools
 import json
 import logging
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -30,7 +31,8 @@ from raylm.data.schema import RowProblem
 from raylm.data.sources import SourceFile
 from raylm.data.store import row_tokenizer
 from raylm.data.templates.reasoning import Markers, split_reasoning
-from raylm.errors import ConfigError, first_line
+from raylm.errors import ConfigError, RaylmError, first_line
+from raylm.runs.worker_log import log_actor_to_events
 from raylm.training.rollouts.programs import LoadedProgram, Outcome, load_program
 from raylm.training.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.training.user_code import describe_error, load_function
@@ -239,28 +241,66 @@ class ModelScorer:
         ]
 
 
-class Scorers:
-    """The processes of a reward source."""
+class _ScorerActor:
+    """A scorer in a Ray actor. It is not loaded in `__init__`, because Ray keeps only the text of an error there."""
 
-    def __init__(self, source: RewardSection, timeout_s: float, markers: Sequence[Markers]) -> None:
-        self._markers = markers
-        self._source, self._timeout_s = source, timeout_s
-        self._free, self.actors = SimpleQueue[Any](), list[Any]()
-        self._start()
+    _scorer: FunctionScorer | ModelScorer
 
-    def _start(self) -> None:
+    def load(self, source: RewardSection, markers: Sequence[Markers], run_dir: Path | None) -> str:
+        """Returns why the source cannot be loaded, or an empty text."""
+        if run_dir:
+            log_actor_to_events(run_dir, source.path)
+        try:
+            if source.is_function:
+                self._scorer = FunctionScorer(source.path, markers)
+            else:
+                self._scorer = ModelScorer(source, markers, use_gpu=source.num_gpus > 0)
+        except RaylmError as error:
+            return f"failed in its process: {error.problem.rstrip('.')}"
+        except BaseException as error:  # the user's code may raise anything
+            return f"{describe_error(error)} while it was loaded"
+        return ""
+
+    def score(self, group: Group, state: TrainerState | None) -> list[Score]:
+        """See FunctionScorer."""
+        return self._scorer.score(group, state)
+
+
+@dataclass(eq=False, slots=True)
+class _Process:
+    """actor: of _ScorerActor. loaded: reference to the result of its `load`. load_problem: set once it has failed."""
+
+    actor: Any
+    loaded: Any
+    load_problem: str = ""
+
+    def wait_until_loaded(self) -> None:
+        """Sets `load_problem` and ends the actor if the source cannot be loaded."""
         import ray
 
-        path, num_gpus = self._source.path, self._source.num_gpus
-        if self._source.is_function:
-            actor = ray.remote(num_cpus=0)(FunctionScorer).remote(path, self._markers)
-        else:
-            actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(ModelScorer).remote(
-                self._source, self._markers, use_gpu=num_gpus > 0
-            )
-        self.actors.append(actor)
-        self._free.put(actor)
-        self._loaded = actor.__ray_ready__.remote()
+        try:
+            self.load_problem = self.load_problem or ray.get(self.loaded)
+        except ray.exceptions.RayError:
+            self.load_problem = "crashed its process while it was loaded, possibly for lack of memory"
+        if self.load_problem:
+            ray.kill(self.actor)
+
+
+class Scorers:
+    """The processes of a reward source. If it cannot be loaded, the next call of `score` tries again."""
+
+    def __init__(
+        self, source: RewardSection, timeout_s: float, markers: Sequence[Markers], run_dir: Path | None
+    ) -> None:
+        self._source = source
+        self._timeout_s = timeout_s
+        self._markers = markers
+        self._run_dir = run_dir
+        self._processes: list[_Process] = []
+        self._free = SimpleQueue[_Process]()
+        self._lock = threading.Lock()
+        self._has_failed_to_load = False
+        self._start()
 
     def score(
         self, groups: Sequence[Group], state: TrainerState | None, on_call: Callable[[], None]
@@ -268,6 +308,10 @@ class Scorers:
         """Returns the result of FunctionScorer.score for each group. on_call: called after each group."""
         import ray
 
+        with self._lock:
+            self._has_failed_to_load = False
+            if all(process.load_problem for process in self._processes):
+                self._start()
         limit = _MAX_PROCESSES if self._source.is_function else 1
         ray.wait([self._loaded])
         with ThreadPoolExecutor(limit) as pool:
@@ -275,9 +319,41 @@ class Scorers:
             for call in calls:
                 call.add_done_callback(lambda _: on_call())
             while waiting := wait(calls, _PATIENCE_S).not_done:
-                if len(self.actors) < min(len(waiting), limit) and ray.wait([self._loaded], timeout=0)[0]:
-                    self._start()
+                with self._lock:
+                    num_wanted = 1 if self._has_failed_to_load else min(len(waiting), limit)
+                    if len(self._processes) < num_wanted and ray.wait([self._loaded], timeout=0)[0]:
+                        self._start()
         return [[_name_source(score, self._source.path) for score in call.result()] for call in calls]
+
+    def close(self) -> None:
+        """Ends the processes, even if a function hangs."""
+        import ray
+
+        for process in list(self._processes):
+            ray.kill(process.actor)
+
+    def _start(self) -> None:
+        import ray
+
+        num_gpus = 0 if self._source.is_function else self._source.num_gpus
+        actor: Any = ray.remote(num_cpus=0, num_gpus=num_gpus)(_ScorerActor).remote()
+        self._loaded = actor.load.remote(self._source, self._markers, self._run_dir)
+        process = _Process(actor, self._loaded)
+        self._processes.append(process)
+        self._free.put(process)
+
+    def _take_process(self) -> _Process:
+        """Waits for a free process. It has a `load_problem` only if there is no other one."""
+        while True:
+            process = self._free.get()
+            process.wait_until_loaded()  # the time limit does not include loading
+            if not process.load_problem:
+                return process
+            with self._lock:
+                self._has_failed_to_load = True
+                if len(self._processes) == 1:
+                    return process
+                self._processes.remove(process)
 
     def _rate(self, group: Group, state: TrainerState | None) -> list[Score]:
         """Makes a call in a free process. If it crashes or takes too long, its answers have failed."""
@@ -285,31 +361,36 @@ class Scorers:
 
         if not group.answers:
             return []
-        actor = self._free.get()
+        process = self._take_process()
+        problem = process.load_problem
         try:
-            ray.get(actor.__ray_ready__.remote())  # the time limit does not include loading
-            scores: list[Score] = ray.get(actor.score.remote(group, state), timeout=self._timeout_s)
-            return scores
+            if not problem:
+                scores: list[Score] = ray.get(process.actor.score.remote(group, state), timeout=self._timeout_s)
+                return scores
         except ray.exceptions.RayTaskError as error:  # of a reward model, such as a lack of memory
             problem = f"raised {type(error.cause).__name__}: {first_line(error.cause)}"
         except ray.exceptions.RayError as error:
-            self.actors.remove(actor)
-            ray.kill(actor)
+            with self._lock:
+                self._processes.remove(process)
+            ray.kill(process.actor)
             is_late = isinstance(error, ray.exceptions.GetTimeoutError)
             problem = f"did not return within {self._timeout_s:g} s" if is_late else "crashed its process"
         finally:
-            if actor in self.actors:
-                self._free.put(actor)
+            if process in self._processes:
+                self._free.put(process)
         return [Score(Status.FAILED, problem=problem)] * len(group.answers)
 
 
 class Rewards:
     """The weighted sum of all reward sources."""
 
-    def __init__(self, section: RolloutSection, markers: Sequence[Markers] = ()) -> None:
-        """markers: of the thinking of the model that has answered (data/templates/reasoning.py)."""
+    def __init__(
+        self, section: RolloutSection, markers: Sequence[Markers] = (), *, run_dir: Path | None = None
+    ) -> None:
+        """markers: of the thinking of the model that has answered (data/templates/reasoning.py). run_dir: gets the
+        warnings of the sources' processes."""
         self._section = section
-        self._scorers = [Scorers(source, section.reward_timeout_s, markers) for source in section.rewards]
+        self._scorers = [Scorers(source, section.reward_timeout_s, markers, run_dir) for source in section.rewards]
         self._program = "rollout.agent" if section.agent else "rollout.environment"
 
     def score(
@@ -341,10 +422,8 @@ class Rewards:
 
     def close(self) -> None:
         """Ends the processes of all sources, even if a function hangs."""
-        import ray
-
-        for actor in [actor for scorers in self._scorers for actor in scorers.actors]:
-            ray.kill(actor)
+        for scorers in self._scorers:
+            scorers.close()
 
     def _combine(self, group: Group, by_source: Sequence[Sequence[Score]], problems: Counter[str]) -> list[Rating]:
         """Returns the ratings of a group. by_source: for each source, the scores of the answers that have not failed.

@@ -120,7 +120,8 @@ class RoundMaker:
         if engines:
             tokenizer = tokenizer_source(config.model).load()
             self._engines = Engines(engines)
-            self._rewards = Rewards(config.rollout, markers_of_prompts(tokenizer, config.model.path, config.data))
+            markers = markers_of_prompts(tokenizer, config.model.path, config.data)
+            self._rewards = Rewards(config.rollout, markers, run_dir=folder.parent)
         max_share = config.rollout.max_unscored_share
         self._limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)
         self._evaluation_limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)

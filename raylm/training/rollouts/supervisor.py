@@ -21,8 +21,8 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, Pipe, wait
 from typing import IO, Any, Generic, NoReturn, TypeVar
@@ -117,11 +117,12 @@ class Context:
             self._loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self._loop)  # asyncio.run in the program removes it
         task = asyncio.ensure_future(value, loop=self._loop)
-        try:
-            return self._loop.run_until_complete(task)
-        finally:
-            if task.cancel():  # it was interrupted, and its `finally` blocks have not run
-                self._loop.run_until_complete(asyncio.wait([task]))
+        with _hide_running_loop():
+            try:
+                return self._loop.run_until_complete(task)
+            finally:
+                if task.cancel():  # it was interrupted, and its `finally` blocks have not run
+                    self._loop.run_until_complete(asyncio.wait([task]))
 
     def call(self, name: str, function: Callable[[], Any]) -> Any:
         """Returns the result of a function, which can be asynchronous. Raises TimeoutError after
@@ -201,6 +202,18 @@ class Context:
     def _interrupt_program(self, *_: object) -> None:
         if self._is_working:
             raise Interrupted
+
+
+@contextmanager
+def _hide_running_loop() -> Iterator[None]:
+    """Lets another event loop run in this thread. Between its calls, the synchronous API of Playwright leaves its own
+    loop marked as running, although it is suspended."""
+    suspended = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(suspended)
 
 
 def _kill_awaited_children() -> None:
