@@ -188,11 +188,12 @@ def _run(
 
 def _prepare(candidates: Candidates, built: Sequence[TrainConfig]) -> dict[str, Any]:
     """Tokenizes each dataset of the trials once. Returns prepared data by key."""
+    from raylm.training.before_start import check_before_start
     from raylm.training.datasets import prepare_data
 
     data: dict[str, Any] = {}
     for config in list({data_key(config): config for config in built}.values())[:_MAX_DATASETS]:
-        resolved = candidates.resolve(config)
+        resolved = check_before_start(candidates.resolve(config))
         key = data_key(resolved.config)
         folder = candidates.sweep_dir / "data" / key
         folder.mkdir(parents=True, exist_ok=True)

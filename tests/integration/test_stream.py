@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from raylm.data import store as store_module
-from raylm.data.store import TokenizerSource
 from raylm.data.stream import MicroBatch, missing_batches, planned_batches
 from raylm.data.table import gather
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import PreparedData, plan_order, prepare_data, reference_caches
 from raylm.training.job import WorkerJob
 from raylm.training.ray_trainer import TrainData, _worker_data
+from raylm.training.resolve import resolve
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model
 from tests.training.support import make_config
@@ -40,7 +40,7 @@ def test_global_batches_do_not_depend_on_the_number_of_workers(
     rows: list[Any] = [*PAIRS, {"messages": []}, ("too long", "yes " * 200)]
     settings = [f"data.train={write_dataset(rows)}", "training.global_batch_size=8", "training.micro_batch_size=2"]
     config = make_config(tiny_model_dir, tmp_path, *settings, "data.cache=false", "data.on_bad_row=quarantine")
-    data = prepare_data(config, TokenizerSource(str(tiny_model_dir), "tiny"), tmp_path)
+    data = prepare_data(resolve(config), tmp_path)
     assert data.report.rejected_by_reason == {"malformed": 1, "too_long": 1}
     assert (data.report.rows, data.report.used) == (42, 40)
     plan = plan_order(config, data.store.lengths, data.store.weights)
@@ -79,7 +79,7 @@ def test_evaluation_data_are_kept_by_set(
 ) -> None:
     sets = [str(write_dataset(PAIRS[:9], "a.json")), str(write_dataset(PAIRS[9:12], "b.json"))]
     config = make_config(tiny_model_dir, tmp_path, f"data.eval={json.dumps(sets)}", f"data.train={sets[0]}")
-    data = prepare_data(config, TokenizerSource(str(tiny_model_dir), "tiny"), tmp_path)
+    data = prepare_data(resolve(config), tmp_path)
     rows = _evaluated(data)
     trained = {tuple(ids.tolist()) for ids in gather(data.store, np.arange(9)).input_ids}
     assert {sequence for _, epoch, sequences in rows if epoch == 0 for sequence in sequences} == trained
@@ -96,17 +96,16 @@ def test_copies_of_labeled_answers_in_the_evaluation_data_are_found(
         (tmp_path / f"{name}.jsonl").write_text("\n".join(chosen))
     paths = [f"data.{name}={tmp_path / name}.jsonl" for name in ("train", "eval")]
     config = make_config(tiny_model_dir, tmp_path, "objective.name=kto", *paths)
-    prepare_data(config, TokenizerSource(str(tiny_model_dir), "tiny"), tmp_path)
+    prepare_data(resolve(config), tmp_path)
     assert "3 of 3 prompts of data.eval are also in data.train" in caplog.text
 
 
 def test_evaluation_data_from_the_training_files_are_not_trained_on(
     ray_cluster: Any, tiny_model_dir: Path, write_dataset: Any, tmp_path: Path
 ) -> None:
-    source = TokenizerSource(str(tiny_model_dir), "tiny")
     settings = [f"data.train={write_dataset(PAIRS[:9])}", "data.eval_share=0.3", "data.packing=false"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
-    first, again = (prepare_data(config, source, tmp_path) for _ in range(2))
+    first, again = (prepare_data(resolve(config), tmp_path) for _ in range(2))
     evaluated, repeated = ([sequences for _, _, sequences in _evaluated(data)] for data in (first, again))
     trained = {tuple(ids.tolist()) for ids in gather(first.store, np.arange(len(first.store.lengths))).input_ids}
     assert evaluated == repeated
@@ -126,7 +125,7 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     ]
     settings = [f"data.train=[{{path: {write_dataset(pairs)}, format: preference}}]", "objective.name=dpo"]
     config = make_config(tiny_model_dir, tmp_path, *settings, "training.max_steps=2")
-    store = prepare_data(config, TokenizerSource(str(tiny_model_dir), "tiny"), tmp_path).store
+    store = prepare_data(resolve(config), tmp_path).store
     plan = plan_order(config, store.lengths, store.weights)
     found: dict[int, float] = {}
     for batch in planned_batches(store, plan, 2):
