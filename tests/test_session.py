@@ -1,6 +1,7 @@
 """`raylm.Session`: your own loop gives the numbers of a run with every strategy, and survives errors."""
 
 import importlib
+import json
 import os
 import signal
 import sys
@@ -20,7 +21,7 @@ from raylm.errors import ConfigError, DataError, TrainingError
 from raylm.runs.checkpoint import list_checkpoints
 from raylm.runs.metrics import read_metrics
 from raylm.session import Session
-from tests.conftest import command_line, is_running
+from tests.conftest import is_running
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
@@ -227,11 +228,13 @@ def test_two_ranks_give_the_numbers_of_one(model: Path, tmp_path: Path, strategy
     with open_session(model, tmp_path / "two", **settings) as session:
         assert two_steps(session) == pytest.approx(expected, rel=1e-3)
         saved = session.save()
-        children = psutil.Process().children(recursive=True)
-        worker = next(one for one in children if "RayTrainWorker" in command_line(one))
-        os.kill(worker.pid, signal.SIGKILL)
+        os.kill(json.loads((tmp_path / "two/ranks/00001.json").read_text())["pid"], signal.SIGKILL)
         with pytest.raises(TrainingError, match=rf"the workers have ended: .* training.resume={saved}"):
             two_steps(session)
+    if strategy == "fsdp":  # follows the advice
+        with open_session(model, tmp_path / "two", training__resume=str(saved)) as session:
+            two_steps(session)
+            assert session.save().name == "step-00000004"
 
 
 @pytest.mark.parametrize("strategy", ["ddp", pytest.param("fsdp", marks=pytest.mark.slow)])

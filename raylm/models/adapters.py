@@ -59,11 +59,10 @@ def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool 
         ),
     )
     # Initialize again: PEFT has rounded the values to the data type of the base, which depends on the strategy.
-    devices = sorted({parameter.device.index for parameter in adapted.parameters() if parameter.is_cuda})
-    with torch.random.fork_rng(devices):  # checks and exports call this in the process of the user
+    with torch.random.fork_rng(devices=[]):  # checks and exports call this on the CPU, in the process of the user
         torch.default_generator.manual_seed(seed)
-        for index in devices:
-            torch.cuda.default_generators[index].manual_seed(seed)
+        if any(parameter.is_cuda for parameter in adapted.parameters()):
+            torch.cuda.manual_seed_all(seed)
         for layer in adapted.modules():
             if isinstance(layer, LoraLayer):
                 layer.reset_lora_parameters(adapted.active_adapter, True)

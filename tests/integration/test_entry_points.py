@@ -97,13 +97,13 @@ ENTRY_POINTS = ("train", "resume", "replay", "explain", "session", "train_sessio
 EVERY_COMMIT = {
     ("sft", 1): ENTRY_POINTS,
     ("sft", 2): ("train", "resume", "replay", "explain"),
-    ("lisa", 1): ("train", "resume", "replay", "explain", "train_session_train"),
+    ("lisa", 1): ("train", "resume", "replay", "explain"),
     ("dpo", 1): ("train", "resume", "replay", "explain", "train_session_train"),
     ("kto", 1): ENTRY_POINTS,
     ("grpo", 1): ENTRY_POINTS,
     ("agent", 1): ("train", "replay", "explain", "session", "train_session_train"),
     ("distill", 1): ENTRY_POINTS,
-    ("images", 1): ("train", "resume", "replay", "explain", "session"),
+    ("images", 1): ("train", "resume", "replay", "explain"),
 }
 """(configuration, workers) -> the entry points in `make test-integration`."""
 

@@ -142,6 +142,7 @@ def solve(row):
 """
 
 
+@pytest.mark.slow
 def test_a_run_continues_with_a_repaired_agent(
     settings: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
