@@ -65,8 +65,8 @@ def hide_arguments(command: str) -> str:
     for previous, word in pairwise(["", *words]):
         if _SECRET_OPTION.fullmatch(previous) and not word.startswith("--"):
             hidden.append(_HIDDEN)
-        elif " " in word and not _SECRET_VALUE.search(word):  # a command within the command, as after `sh -c`
-            hidden.append(hide_arguments(word))
+        elif " " in word:  # a command after `sh -c`, or a header such as `Authorization: Bearer abc`
+            hidden.append(_SECRET_VALUE.sub(rf"\g<1>{_HIDDEN}", hide_arguments(word)))
         else:
             hidden.append(_hide_in_word(word))
     return command if hidden == words else shlex.join(hidden)

@@ -74,6 +74,9 @@ def test_a_configuration_read_back_asks_for_the_full_address(tmp_path: Path) -> 
         ("sh -c 'python a.py --token abc'", "sh -c 'python a.py --token REMOVED'"),
         ("sh -c 'env API_KEY=abc ./a https://host'", "sh -c 'env API_KEY=REMOVED'"),
         ('agent --json \'{"api_key": "abc"}\'', "agent --json '{\"api_key\": REMOVED'"),
+        ("sh -c 'a --url https://host --api-key=abc'", "sh -c 'a --url https://host --api-key=REMOVED'"),
+        ("sh -c 'API_KEY=abc run agent.py:solve'", "sh -c API_KEY=REMOVED"),
+        ("sh -c 'a --token abc --db-password=x'", "sh -c 'a --token REMOVED --db-password=REMOVED'"),
         ("tools.auth:solve", "tools.auth:solve"),
     ],
 )

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 import raylm
-from raylm.errors import ConfigError, DataError, TrainingError
+from raylm.errors import ConfigError, DataError, RunDirError, TrainingError
 from raylm.runs.checkpoint import list_checkpoints
 from raylm.runs.metrics import read_metrics
 from raylm.session import Session
@@ -208,6 +208,8 @@ def test_a_saved_state_continues_with_the_same_losses(model: Path, tmp_path: Pat
     assert list((tmp_path / "other/tensorboard").iterdir())
     assert [path.name for path in list_checkpoints(tmp_path / "run/checkpoints")] == ["step-00000003"]
     assert raylm.export(tmp_path / "run").step == 3
+    with pytest.raises(RunDirError, match="the rows of a session come from your program"):
+        raylm.explain(tmp_path / "run")
     assert (tmp_path / "run/adapter/adapter_model.safetensors").is_file()
 
 

@@ -42,7 +42,7 @@ _LIKELY_WORDS = {
     REJECTED: "loser losing worse worst bad wrong incorrect negative",
     CHOSEN: "winner winning better best good right correct accepted positive",
     SYSTEM: "sys persona preamble",
-    CONTEXT: "document documents article background evidence schema table info page file",
+    CONTEXT: "document documents article background evidence schema table info page file paragraph story excerpt",
     QUESTION: "q request inquiry message customer user human task source src",
     REASONING: "reasoning thinking thought thoughts cot rationale explanation",
     ANSWER: "a target tgt label result expected reference gold truth resolution agent assistant bot gpt",
@@ -148,7 +148,8 @@ class PromptUse:
         meaning = read_name(column)
         if self.uses(column, has_content=True) or meaning.part in ANSWER_PARTS:
             return True
-        is_for_prompt = meaning.is_clear and meaning.stem[0] != "test"  # `test_inputs` check a program
+        is_test = meaning.stem[0] == "test"  # `test_inputs` check a program
+        is_for_prompt = (meaning.is_clear or meaning.part == CONTEXT) and not is_test
         return self.has_kwargs and not is_for_prompt and _MEDIA_WORDS.isdisjoint(meaning.stem)
 
 

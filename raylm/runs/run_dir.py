@@ -142,7 +142,10 @@ def delete_run(path: Path, *, keep: Iterable[str] = ()) -> None:
     for name in (name for name in _NAMES if name not in keep):
         inner = path / name
         if name in _CHECKPOINT_FOLDERS:
-            _delete([*checkpoint_folders(inner), *inner.glob(".step-*")])
+            folders = checkpoint_folders(inner)
+            # A name of `Session.save` would otherwise mean a checkpoint of the next run.
+            links = [link for link in inner.glob("*") if link.is_symlink() and inner / link.readlink() in folders]
+            _delete([*links, *folders, *inner.glob(".step-*")])
         elif name in _MODEL_FOLDERS and inner.is_dir():
             _delete(model_files(inner))
         else:

@@ -41,6 +41,9 @@ def run_loop(
         for callback in callbacks:
             _call(callback.start, run)
             started_callbacks.callback(_call, callback.close, run)
+        if run.is_over and run.strategy.sum_numbers([run.save_requested]).item():  # a repeated last evaluation
+            for callback in callbacks:
+                _call(callback.save, run)
         base_rates = [group["lr"] for group in strategy.optimizer.param_groups]
         strategy.module.train()
         first_step = run.step

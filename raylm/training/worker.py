@@ -10,6 +10,7 @@ import torch
 
 from raylm.config.deepspeed import deepspeed_config
 from raylm.config.tree import TrainConfig
+from raylm.errors import UnscoredError
 from raylm.files import write_whole
 from raylm.models.load import head_dim
 from raylm.optim.build import build_optimizer
@@ -154,7 +155,12 @@ def run_worker(
 
         run_session(run, callbacks, data.session)
         return Outcome(run.step, None, None)
-    run_loop(run, steps, callbacks)
+    try:
+        run_loop(run, steps, callbacks)
+    except UnscoredError:
+        # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
+        strategy.sum_numbers([0]).tolist()
+        raise
     exported_step = None
     if events and run.stopped:
         write_whole(job.run.stopped, run.stopped)

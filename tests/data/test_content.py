@@ -59,7 +59,14 @@ def use_of(folder: Path, function: str, environment: str = "") -> PromptUse:
 
 
 @pytest.mark.parametrize(
-    "column", [{"context": CONTEXT}, {"choices": [HINT]}, {"system_prompt": SYSTEM}, {"history": HISTORY}], ids=name_of
+    "column",
+    [
+        *({name: CONTEXT} for name in ("context", "document", "paragraph")),
+        {"choices": [HINT]},
+        {"system_prompt": SYSTEM},
+        {"history": HISTORY},
+    ],
+    ids=name_of,
 )
 def test_kwargs_of_a_reward_do_not_hide_a_part_of_the_prompt(column: Row, tokenizer: Any, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{**PAIR, **column, "rubric": THOUGHT}])

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import os
 import re
 import signal
 import subprocess
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 
 from raylm.cli import main
+from raylm.errors import RaylmError
 from raylm.tuning.results import SweepResult
 
 ROOT = Path(__file__).parents[2]
@@ -96,6 +98,17 @@ def test_a_users_fault_is_one_line_and_exit_code_2(config: Path) -> None:
     absent = raylm("train", str(config), "data.train=absent.json")
     assert absent.returncode == 2
     assert absent.stderr.splitlines()[-1].startswith("error: absent.json: there is no such file or folder.")
+
+
+def test_the_worker_in_the_driver_has_the_variables_of_other_workers(
+    config: Path, run_here: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def report(*_: object, **__: object) -> None:
+        raise RaylmError("OMP_WAIT_POLICY", os.environ["OMP_WAIT_POLICY"])
+
+    monkeypatch.delenv("OMP_WAIT_POLICY")
+    monkeypatch.setattr("raylm.training.run.run_training", report)
+    assert run_here("train", str(config)).stderr == "error: OMP_WAIT_POLICY: PASSIVE\n"
 
 
 def test_a_full_disk_is_no_bug(config: Path, run_here: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -76,6 +76,16 @@ def test_a_run_that_has_diverged(config: TrainConfig, interval: int) -> None:
     follow(caught.value, config)
 
 
+def test_a_run_that_starts_from_the_diverged_checkpoint_of_another(config: TrainConfig, tmp_path: Path) -> None:
+    """The checkpoint is not this run's, so the advice must not be to delete it."""
+    with pytest.raises(TrainingError):
+        train(config, ["optimizer.learning_rate=1e30", "checkpoint.interval_steps=1"])
+    branch = [f"training.resume={tmp_path}/run/checkpoints/step-00000001", f"run.dir={tmp_path}/branch"]
+    with pytest.raises(TrainingError, match=r"start in a new run\.dir, with an older checkpoint .* or without one"):
+        train(config, branch)
+    assert train(config, [f"run.dir={tmp_path}/new"]).steps == NUM_STEPS
+
+
 @pytest.mark.parametrize("step", [1, 3])
 def test_a_full_disk(config: TrainConfig, step: int) -> None:
     with pytest.raises(RunDirError, match="Free space") as caught:

@@ -129,6 +129,9 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
         assert np.isnan(row["reward"]) == (json.loads(row["prompt"])["columns"]["bonus"] == 1)
         assert row["status"] == ("failed" if np.isnan(row["reward"]) else "scored")
     assert list(runs.values()) == [3] * 8
+    failed, scored = raylm.explain(tmp_path / "run")
+    assert (failed.row, failed.reward) == ("prompts.json:2", None)
+    assert scored.reward > 7
 
 
 SANDBOX_AGENT = """

@@ -1,5 +1,6 @@
 """Training on recorded rounds: the same steps with every strategy, and after a kill."""
 
+import time
 from pathlib import Path
 from typing import Any
 
@@ -10,13 +11,14 @@ import torch
 from pyarrow import feather
 
 from raylm.config.tree import TrainConfig
-from raylm.errors import CheckpointError
+from raylm.errors import CheckpointError, UnscoredError
 from raylm.runs.checkpoint import newest_checkpoint
 from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import StepResult
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.load import pickle_callbacks
+from raylm.training.checkpoint_writer import CheckpointWriter
 from raylm.training.job import WorkerData, WorkerJob
 from raylm.training.rollouts.rounds import ROUND_SCHEMA, RoundMaker
 from raylm.training.worker import run_worker
@@ -153,6 +155,33 @@ def test_ranks_take_the_steps_of_one_process(
     settings = [*options(objective), f"training.strategy={strategy}", "cluster.num_workers=2"]
     pool.run(2, train_online, online_config(tiny_model_dir, tmp_path, recorded, *settings))
     assert_same(tmp_path, alone(objective))
+
+
+class FailsInTheThirdStep(Callback):
+    def before_step(self, run: Run) -> None:
+        if run.step == 2:
+            raise UnscoredError("rollout", "no answer has a reward.")
+
+
+def train_until_rewards_fail(rank: int, world_size: int, config: TrainConfig) -> None:
+    """Rank 0 completes the checkpoint late, as with a large model."""
+    complete = CheckpointWriter._complete
+
+    def complete_late(writer: CheckpointWriter, *arguments: Any) -> None:
+        time.sleep(0.5)
+        complete(writer, *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CheckpointWriter, "_complete", complete_late)
+        with pytest.raises(UnscoredError):
+            train_online(rank, world_size, config, callbacks=(FailsInTheThirdStep(),))
+    assert Path(config.run.dir, "checkpoints/step-00000002").is_dir(), "Ray Train now ends all workers"
+
+
+def test_no_rank_reports_failed_rewards_before_the_checkpoint_is_complete(
+    pool: Ranks, recorded: Path, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    pool.run(2, train_until_rewards_fail, online_config(tiny_model_dir, tmp_path, recorded, "cluster.num_workers=2"))
 
 
 def test_the_kl_term_has_a_value_after_the_first_step(alone: Any) -> None:

@@ -19,7 +19,7 @@ from raylm.config.tree import TrainConfig
 from raylm.data.online_prompts import read_prompts
 from raylm.data.store import TokenizerSource
 from raylm.errors import ConfigError
-from raylm.runs.checkpoint import newest_checkpoint
+from raylm.runs.checkpoint import newest_checkpoint, read_meta
 from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_actor_to_events
@@ -362,6 +362,7 @@ def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
     maker, keys = make_conversations(config, lambda key: Outcome(2.0))
     assert values_of(train(config, maker), "eval/reward") == [2]
     assert keys == ["None"] * 8
+    assert read_meta(tmp_path / "run/checkpoints/step-00000002").score == -2
 
 
 def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor
 
+from raylm.runs.checkpoint import read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.training.batch import Batch, empty_batch
 from raylm.training.callbacks.averages import averaged_weights
@@ -30,9 +31,12 @@ class Evaluation(Callback):
             per_epoch=section.evals_per_epoch,
             minutes=section.eval_interval_minutes,
         )
-        is_before_training = section.eval_on_start and run.planned_step == 0
-        if is_before_training or (run.is_over and run.strategy.broadcast(not _has_evaluated(run))):
+        if section.eval_on_start and run.planned_step == 0:
             self._evaluate(run)
+        elif run.is_over and run.strategy.broadcast(not _has_evaluated(run)):
+            self._evaluate(run)
+            if run.job.start_from and read_meta(run.job.start_from).score is None:
+                run.save()  # with its score, so that it can be the best checkpoint
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """See Callback."""
@@ -51,8 +55,9 @@ class Evaluation(Callback):
     def _evaluate(self, run: Run) -> None:
         run.show("evaluating")
         with averaged_weights(run.strategy, run.config):
-            for measure in self._measures:
-                run.log(measure(run))
+            results = [measure(run) for measure in self._measures]
+        for metrics in results:  # after all measures, so that a failed evaluation has no metrics
+            run.log(metrics)
 
 
 def _has_evaluated(run: Run) -> bool:
