@@ -113,6 +113,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
             "max_unscored_share": 1,
         },
         "data.eval": [],
+        "data.shuffle": False,
         "data.max_seq_len": 256,
         "training.max_steps": 1,
         "run.dir": str(tmp_path / "run"),
