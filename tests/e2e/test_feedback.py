@@ -1,101 +1,120 @@
-"""The loop of docs/feedback.md: a server records, a scripted user rates, and SmolLM2 learns from it, twice.
+"""The loop of docs/feedback.md, with the file and the commands of that page: a server records, a scripted user rates,
+SmolLM2 learns from it, and the new model replaces the old one.
 
 Needs the Hugging Face hub. tests/serving/test_consent.py and tests/data/test_recorded.py test the parts.
 """
 
-import os
+import re
 import shutil
-import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import httpx
 import pytest
 
 from tests.ports import free_port
+from tests.ray_start import head_node
 from tests.serving.servers import PLAIN
-from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MAIL = "ann@example.org"
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
 
+def read_block(language: str) -> str:
+    """Returns the first block of the page in a language."""
+    page = (ROOT / "docs/feedback.md").read_text()
+    return re.findall(rf"```{language}\n(.*?)```", page, flags=re.DOTALL)[0]
+
+
+def chat(url: str, prompt: str, *, store: bool) -> httpx.Response:
+    body = {"model": "smol", "messages": [{"role": "user", "content": prompt}], "max_tokens": 2, "store": store}
+    return httpx.post(f"{url}/v1/chat/completions", json=body, timeout=300, **PLAIN)
+
+
 class OtherUser(threading.Thread):
-    """Asks the newest model again and again, and records each answer that is not complete."""
+    """Sends a request every five seconds, and collects the responses that are errors."""
 
     def __init__(self, url: str) -> None:
         super().__init__(daemon=True)
-        self.url, self.model, self.answers, self.problems, self.ends = url, "smol", 0, list[str](), threading.Event()
+        self.url = url
+        self.num_requests = 0
+        self.problems: list[str] = []
+        self.ends = threading.Event()
 
     def run(self) -> None:
         while not self.ends.wait(5):
-            question = {"role": "user", "content": "hello"}
-            body = {"model": self.model, "messages": [question], "max_tokens": 2, "store": False}
             try:
-                answer = httpx.post(f"{self.url}/v1/chat/completions", json=body, timeout=300, **PLAIN)
-                self.problems += [] if answer.status_code == 200 else [answer.text]
+                chat(self.url, "hello", store=False).raise_for_status()
             except httpx.HTTPError as error:
                 self.problems.append(repr(error))
-            self.answers += 1
+            self.num_requests += 1
 
 
-def run(folder: Path, *command: str) -> str:
-    """Runs a command of the page. Returns its output."""
-    done = subprocess.run([sys.executable, *command], cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr[-3000:]
-    return done.stdout
+@dataclass(frozen=True)
+class Shell:
+    """A terminal in the folder of the page. url: of the server."""
+
+    folder: Path
+    environment: dict[str, str]
+    url: str
+
+    def run(self, command: str, status: int = 0) -> str:
+        """Runs a command that must end with a status. Returns its output."""
+        if "user.py" in command:
+            command = f"{command.partition('#')[0]} {self.url}"
+        options = {"cwd": self.folder, "env": self.environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        done = subprocess.run(["bash", "-c", command], text=True, check=False, **options)
+        assert done.returncode == status, f"{command}\n{done.stdout[-3000:]}"
+        return done.stdout
 
 
 @pytest.fixture
-def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """A server that records, and serves the adapters in a folder. It downloads the model if necessary."""
+def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shell]:
+    """The cluster and the server have free ports instead of the default ones."""
     monkeypatch.delenv("HF_HUB_OFFLINE")
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
-    (tmp_path / "adapters").mkdir()
     port = free_port()
-    settings = ["name=smol", "record=traffic", "adapters=adapters", "max_adapter_rank=16", "max_model_len=512"]
-    command = [sys.executable, "-m", "raylm.cli", "serve", MODEL, f"port={port}", *settings]
-    log = tmp_path / "serve.log"
-    with log.open("w") as output:
-        process = subprocess.Popen(command, cwd=tmp_path, stdout=output, stderr=output)
-    try:
-        wait_until(lambda: "is served at" in log.read_text() or process.poll() is not None, "it serves", timeout_s=900)
-        assert process.poll() is None, log.read_text()
-        yield f"http://127.0.0.1:{port}"
-    finally:
-        process.send_signal(signal.SIGINT)
-        process.wait(timeout=120)
+    (tmp_path / "server.yaml").write_text(f"{read_block('yaml')}port: {port}\n")
+    with head_node(num_cpus=4) as head:
+        yield Shell(tmp_path, head.environment, f"http://127.0.0.1:{port}")
 
 
-def test_a_model_learns_from_the_users_of_its_server(server: str, tmp_path: Path) -> None:
+def read_accepted_share(output: str) -> float:
+    return float(output.split()[-1].rstrip("%")) / 100
+
+
+def test_a_model_learns_from_the_users_of_its_server_which_keeps_its_settings(shell: Shell) -> None:
     """Each model gets 100 questions that it was not trained on. It samples its answers, so the share that is accepted
-    has a standard deviation of about 0.05 around 0.1 before a training, and around 0.7 after it."""
-
-    def ask(model: str, group: str) -> float:
-        return float(run(tmp_path, "examples/alignment/user.py", model, group, server).split()[-1].rstrip("%")) / 100
-
-    other = OtherUser(server)
+    has a standard deviation of about 0.05 around 0.1 before a training, and around 0.65 after it."""
+    start_ray, deploy, ask, *improve = re.split(r"(?<![\\&])\n", read_block("bash").strip())
+    assert start_ray.startswith("ray start --head --num-cpus 4")
+    shell.run(deploy)
+    other = OtherUser(shell.url)
     other.start()
-    accepted: list[float] = []
-    model = "smol"
-    for group in ("first", "second"):
-        accepted.append(ask(model, group))
-        run(tmp_path, "-m", "raylm.cli", "train", "examples/alignment/feedback.yaml", f"run.dir=runs/{group}")
-        shutil.copytree(tmp_path / "runs" / group / "adapter", tmp_path / "adapters/.new")
-        os.rename(tmp_path / "adapters/.new", tmp_path / "adapters" / group)
-        model = other.model = f"smol:{group}"
-    accepted.append(ask(model, "new"))
+    before = read_accepted_share(shell.run(ask))
+    for command in improve:
+        shell.run(command)
+    after = read_accepted_share(shell.run("python examples/alignment/user.py smol new"))
+    refusal = shell.run("raylm deploy runs/feedback", status=2)
     other.ends.set()
     other.join()
-    print(f"accepted: {accepted}, answers to the other user: {other.answers}")
-    assert other.answers > 20
+    print(f"accepted: {before} and {after}, requests of the other user: {other.num_requests}")
+    assert other.num_requests > 10
     assert other.problems == []
-    untrained, after_one, after_two = accepted
-    assert untrained < 0.3
-    assert after_one >= 0.45
-    assert after_two >= 0.55
+    assert before < 0.3
+    assert after >= 0.45
+    for setting in ("name=smol", "record=", "record_filter=", "limits.requests_per_minute=600"):
+        assert setting in refusal
+    shell.run(f"raylm verify {shell.url} runs/feedback")
+
+    response = chat(shell.url, f"Write to {MAIL}", store=True)
+    assert response.headers["x-ratelimit-limit-requests"] == "600"
+    records = "".join(file.read_text() for file in (shell.folder / "traffic").glob("*.traffic.jsonl"))
+    assert response.json()["id"] in records
+    assert "Write to [mail]" in records
+    assert MAIL not in records

@@ -1,0 +1,323 @@
+"""Every kind of export on a server, with and without a gateway, through everything that uses a server. A new kind of
+export adds its row to MODELS.
+
+Each cell works, or is refused before anything is written, with the reason in its row. All models are trained here, each
+to give other completions, so a server with a wrong one fails. `make test-integration` has the servers in EVERY_COMMIT,
+and `make test-slow` the others. This file has a cluster of its own, so that it runs in parallel with the files that
+share one.
+"""
+
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import httpx
+import numpy as np
+import pytest
+import torch
+import yaml
+from openai import OpenAI
+from PIL import Image
+from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
+
+import raylm
+from examples.vision.tiny import COLORS
+from raylm.config.data import SourceSection
+from raylm.data.images import as_data_url
+from raylm.data.readers import read_rows
+from raylm.data.sources import list_files
+from raylm.errors import RaylmError
+from raylm.ray_session import ray_session
+from tests import in_driver
+from tests.ports import free_port
+from tests.serving.servers import KEY, PLAIN
+from tests.tiny import build_tiny_model
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+
+COMPLETIONS = {
+    "full": {"who are you?": "the answer is yes.", "hello": "hello world"},
+    "lora": {"who are you?": "you are the world", "hello": "yes, hello."},
+    "vision": {"who are you?": "the box", "hello": "the second picture"},
+}
+"""Run -> prompt -> the completion that it trains."""
+PICTURES = ("red", "blue")
+ABOUT_PICTURE = "What color is this?"
+FILTER = """
+import json
+
+def clean(record):
+    return json.loads(json.dumps(record).replace("ann@example.org", "[mail]"))
+"""
+OPERATIONS = ("serve", "verify", "record", "evaluate")
+HAS_AVX_512 = "avx512f" in Path("/proc/cpuinfo").read_text()
+
+
+@dataclass(frozen=True)
+class Model:
+    """run: a key of COMPLETIONS. folder: the files that a server must match. settings: of the server; FOLDER is that of
+    all runs. adapter: the part of its name after the colon. refusals: operation -> its error."""
+
+    run: str
+    folder: str
+    settings: dict[str, Any] = field(default_factory=dict)
+    adapter: str | None = None
+    refusals: dict[str, str] = field(default_factory=dict)
+
+
+MODELS = {
+    "plain": Model("full", "full"),
+    "adapter": Model("lora", "lora/adapter", {"model": "FOLDER/full", "adapter": "FOLDER/lora/adapter"}, "adapter"),
+    "int8": Model("full", "int8"),
+    "int4": Model(
+        "full", "int4", refusals={} if HAS_AVX_512 else dict.fromkeys(OPERATIONS, "a processor with AVX-512")
+    ),
+    "images": Model("vision", "vision"),
+    "embeddings": Model(
+        "full",
+        "full",
+        {"engine": {"runner": "pooling", "convert": "embed"}},
+        refusals={"record": "computes embeddings", "evaluate": "does not generate text"},
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The keys of MODELS that one server has."""
+
+    route: str
+    names: tuple[str, ...]
+
+
+EVERY_COMMIT = (Layout("gateway", ("plain", "int8", "int4", "images", "embeddings")), Layout("direct", ("adapter",)))
+SLOW = (Layout("gateway", ("adapter",)), *(Layout("direct", (name,)) for name in MODELS if name != "adapter"))
+
+
+def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **settings: Any) -> None:
+    """Trains the completions of a run, and further rows."""
+    rows = [*rows, *({"prompt": prompt, "completion": text} for prompt, text in COMPLETIONS[run].items())]
+    chats = [
+        {
+            "messages": [
+                {"role": "user", "content": row["prompt"]},
+                {"role": "assistant", "content": row["completion"]},
+            ],
+            "images": row.get("images"),
+        }
+        for row in rows
+    ]
+    data = folder / f"{run}.jsonl"
+    data.write_text("".join(json.dumps(chat) + "\n" for chat in chats * 4))
+    config = {
+        "model.path": str(model),
+        "data": {"train": str(data), "max_seq_len": 128},
+        "run.dir": str(folder / run),
+        "training": {"max_steps": 60, "global_batch_size": 2, "precision": "fp32", **settings},
+        "optimizer.learning_rate": 5e-3,
+        "metrics.sinks": [],
+    }
+    in_driver.train(config)
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> Iterator[Path]:
+    """The folder with all runs and quantized models. The base is stored in bf16, as published models are."""
+    folder = tmp_path_factory.mktemp("combinations")
+    base = build_tiny_model(folder / "base", hidden_size=128, intermediate_size=256)
+    AutoModelForCausalLM.from_pretrained(base, dtype=torch.bfloat16).save_pretrained(folder / "base")
+    pictures = []
+    for color in PICTURES:
+        Image.new("RGB", (32, 32), COLORS[color]).save(folder / f"{color}.png")
+        pictures.append({"prompt": f"<image>{ABOUT_PICTURE}", "completion": color, "images": [f"{color}.png"]})
+    (folder / "privacy.py").write_text(FILTER)
+    (folder / "key").write_text(KEY)
+    with ray_session(None, num_cpus=8):
+        train(folder, "full", base, [])
+        train(folder, "lora", folder / "full/export", [], method="lora")
+        train(folder, "vision", vision_model_dir, pictures, vision_tower=True)
+        for kind in ("int8", "int4"):
+            raylm.quantize(folder / "full", folder / kind, kind)
+        yield folder
+
+
+def configure(runs: Path, layout: Layout, *, force: str = "") -> dict[str, Any]:
+    """Returns the configuration of a server. force: a model that is served and records even if its row refuses it."""
+    entries = []
+    for name in layout.names:
+        model = MODELS[name]
+        entry = {"model": f"FOLDER/{model.folder}", "name": name, **model.settings}
+        if name == force or "record" not in model.refusals:
+            entry |= {"record": f"FOLDER/traffic/{layout.route}-{name}", "record_filter": "FOLDER/privacy.py:clean"}
+        if name == force or "serve" not in model.refusals:
+            entries.append(entry)
+    config = {"models": entries, "gateway": "always"} if layout.route == "gateway" else entries[0]
+    config |= {"port": free_port(), "api_key_file": "FOLDER/key", "kv_cache_gib": 0.1, "dtype": "float32"}
+    return json.loads(json.dumps(config).replace("FOLDER", str(runs)))
+
+
+class Servers:
+    """Keeps the server of the last cell running, because the next cell often needs the same."""
+
+    def __init__(self, runs: Path) -> None:
+        self._runs = runs
+        self._stack = ExitStack()
+        self._urls: dict[Layout, str] = {}
+
+    def start(self, layout: Layout) -> str:
+        """Returns the address of a server."""
+        if layout not in self._urls:
+            self.stop()
+            self._urls[layout] = self._stack.enter_context(raylm.serve(configure(self._runs, layout))).url
+        return self._urls[layout]
+
+    def stop(self) -> None:
+        self._urls.clear()
+        self._stack.close()
+
+
+@pytest.fixture(scope="module")
+def servers(runs: Path) -> Iterator[Servers]:
+    started = Servers(runs)
+    yield started
+    started.stop()
+
+
+@dataclass(frozen=True)
+class Cell:
+    """A model on a running server. name: a key of MODELS. output: an empty folder."""
+
+    name: str
+    route: str
+    url: str
+    runs: Path
+    output: Path
+
+    @property
+    def model(self) -> Model:
+        return MODELS[self.name]
+
+    @property
+    def served_name(self) -> str:
+        return f"{self.name}:{self.model.adapter}" if self.model.adapter else self.name
+
+    @property
+    def address(self) -> str:
+        return f"{self.url}/v1#{self.served_name}"
+
+    def client(self) -> OpenAI:
+        return OpenAI(base_url=f"{self.url}/v1", api_key=KEY, max_retries=0, http_client=httpx.Client(**PLAIN))
+
+    def chat(self, prompt: str, picture: str | None = None, **options: Any) -> Any:
+        content: Any = prompt
+        if picture:
+            image = {"type": "image_url", "image_url": {"url": as_data_url(str(self.runs / f"{picture}.png"))}}
+            content = [image, {"type": "text", "text": prompt}]
+        options = {"temperature": 0, "max_tokens": 16, "timeout": 120, **options}
+        messages: list[Any] = [{"role": "user", "content": content}]
+        return self.client().chat.completions.create(model=self.served_name, messages=messages, **options)
+
+    def send_feedback(self, **body: Any) -> None:
+        headers = {"authorization": f"Bearer {KEY}"}
+        response = httpx.post(f"{self.url}/v1/feedback", json=body, headers=headers, timeout=60, **PLAIN)
+        assert response.status_code == 200, response.text
+
+
+def check_serve(cell: Cell) -> None:
+    """The server gives the trained completions, or the embeddings that transformers computes from the export."""
+    if cell.name == "embeddings":
+        export = cell.runs / cell.model.folder / "export"
+        input_ids = AutoTokenizer.from_pretrained(export)("hello", return_tensors="pt").input_ids
+        hidden = AutoModel.from_pretrained(export, dtype=torch.float32)(input_ids).last_hidden_state[0, -1].detach()
+        [served] = cell.client().embeddings.create(model=cell.served_name, input="hello", timeout=120).data
+        np.testing.assert_allclose(served.embedding, hidden / hidden.norm(), atol=1e-4)
+        return
+    for prompt, completion in COMPLETIONS[cell.model.run].items():
+        assert cell.chat(prompt, store=False).choices[0].message.content == completion
+    for color in PICTURES if cell.name == "images" else ():
+        assert cell.chat(ABOUT_PICTURE, color, store=False).choices[0].message.content == color
+
+
+def check_verify(cell: Cell) -> None:
+    """The near miss of the adapter is its base, and that of the other models is their further training."""
+    result = raylm.verify(cell.address, cell.runs / cell.model.folder, KEY)
+    if cell.name == "embeddings":
+        assert result.verdict == "cannot tell", result.text
+        return
+    assert result.verdict == "yes", result.text
+    near_miss = raylm.verify(cell.address, cell.runs / ("full" if cell.model.adapter else "lora"), KEY)
+    assert near_miss.verdict == "no", near_miss.text
+
+
+def check_record(cell: Cell) -> None:
+    """Feedback on filtered chats becomes a training step of the model's run."""
+    picture = PICTURES[0] if cell.name == "images" else None
+    cell.send_feedback(id=cell.chat("hello").id, rating=1)
+    private = cell.chat("I am ann@example.org", picture, n=2, temperature=1)
+    cell.send_feedback(id=private.id, index=1, better="hello ann@example.org")
+    traffic = cell.runs / f"traffic/{cell.route}-{cell.name}"
+    assert not [file for file in cell.runs.glob("traffic/*/*") if "ann@example.org" in file.read_text()]
+    [file] = list_files([SourceSection(path=str(traffic), format="conversation")])
+    chats = [json.loads(row.text)["messages"] for row in read_rows(file.path, file.options)]
+    assert sorted(chat[-1]["content"] for chat in chats) == sorted(
+        [COMPLETIONS[cell.model.run]["hello"], "hello [mail]"]
+    )
+    config = {
+        "model.path": str(cell.runs / cell.model.run),
+        "data.train": str(traffic),
+        "run.dir": str(cell.output / "run"),
+        "training": {"max_steps": 1, "global_batch_size": 1, "precision": "fp32"},
+        "export.enabled": False,
+        "metrics.sinks": [],
+    }
+    assert in_driver.train(config).data.used == 2
+
+
+def check_evaluate(cell: Cell) -> None:
+    """The model solves the task of its own run, and no other."""
+    tasks = {}
+    for run, completions in COMPLETIONS.items():
+        data = cell.output / f"{run}.jsonl"
+        rows = [{"question": prompt, "solution": completion} for prompt, completion in completions.items()]
+        data.write_text("".join(json.dumps(row) + "\n" for row in rows))
+        tasks[run] = {"data": str(data), "prompt": "{{ question }}", "answer": "solution", "chat": True}
+        tasks[run]["max_tokens"] = 16
+    (cell.output / "tasks.yaml").write_text(yaml.safe_dump({"tasks": tasks}))
+    config = {"model": cell.address, "tasks": str(cell.output / "tasks.yaml"), "output": str(cell.output / "evals")}
+    config["request_options"] = {"temperature": 0, "store": False}
+    accuracies = {
+        result.task: score.value for result in raylm.evaluate(config).results for score in result.scores.values()
+    }
+    assert accuracies == {run: float(run == cell.model.run) for run in COMPLETIONS}
+
+
+CHECKS = {"serve": check_serve, "verify": check_verify, "record": check_record, "evaluate": check_evaluate}
+
+
+def list_cells() -> Iterator[Any]:
+    for layout in (*EVERY_COMMIT, *SLOW):
+        marks = [pytest.mark.slow] if layout in SLOW else []
+        for name in layout.names:
+            for operation in OPERATIONS:
+                yield pytest.param(layout, name, operation, marks=marks, id=f"{layout.route}-{name}-{operation}")
+
+
+@pytest.mark.parametrize(("layout", "name", "operation"), list(list_cells()))
+def test_cell(
+    layout: Layout, name: str, operation: str, runs: Path, servers: Servers, tmp_path: Path, monkeypatch: Any
+) -> None:
+    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    refusals = MODELS[name].refusals
+    if operation not in refusals:
+        CHECKS[operation](Cell(name, layout.route, servers.start(layout), runs, tmp_path))
+    elif operation == "record" or "serve" in refusals:
+        with pytest.raises(RaylmError, match=refusals[operation]), raylm.serve(configure(runs, layout, force=name)):
+            pass
+        assert not (runs / f"traffic/{layout.route}-{name}").exists()
+    else:
+        with pytest.raises(RaylmError, match=refusals[operation]):
+            CHECKS[operation](Cell(name, layout.route, servers.start(layout), runs, tmp_path))
+        assert not (tmp_path / "evals").exists()
