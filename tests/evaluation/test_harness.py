@@ -180,6 +180,23 @@ def test_a_question_is_never_among_its_examples(harness: Any, tmp_path: Path) ->
         assert text.count(f"Text {question.id}.") == 1
 
 
+@pytest.mark.parametrize("limit", [None, 3])
+def test_a_question_with_shuffled_choices_is_never_among_its_examples(
+    harness: Any, tmp_path: Path, limit: int | None
+) -> None:
+    """GPQA shuffles the choices whenever its only split is read."""
+    name = "lm_eval:gpqa_main_n_shot"
+    (tmp_path / "gpqa_main_n_shot").mkdir()
+    choices = {"Correct Answer": "w", **{f"Incorrect Answer {number}": str(number) for number in (1, 2, 3)}}
+    rows = [{"Question": f"Text {number}.", **choices} for number in range(6)]
+    (tmp_path / "gpqa_main_n_shot/train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    task = load_tasks([name])[name].model_copy(update={"num_examples": 5})
+    for question in read_task(name, task, str(tmp_path), limit)[2]:
+        assert [str(question.prompts[0]).count(row["Question"]) for row in rows] == [1] * 6
+    with pytest.raises(ConfigError, match="has only 5 rows for examples"):
+        questions_of(name, tmp_path, num_examples=6)
+
+
 def test_texts_are_scored_by_lm_eval(harness: Any, tmp_path: Path) -> None:
     (tmp_path / "ifeval").mkdir()
     rules = {"instruction_id_list": ["punctuation:no_comma"], "kwargs": [{"num_words": None}]}

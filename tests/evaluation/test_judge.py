@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import raylm
+from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
 
 
@@ -48,7 +49,7 @@ class Endpoint(BaseHTTPRequestHandler):
 def url() -> Iterator[str]:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Endpoint)
     Endpoint.requests, Endpoint.fails_after = [], 1000
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     yield f"http://127.0.0.1:{server.server_port}/v1"
     server.shutdown()
     server.server_close()
@@ -65,16 +66,15 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
     new = _answers(tmp_path / "new.jsonl", ["much longer"] * 20 + ["ok", "short", "yes", "yes"])
     config = {"old": old, "new": new, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")}
     Endpoint.fails_after = 40
-    with pytest.raises(
-        ServingError, match=r"127.0.0.1:\d+/v1/?: does not answer: .* run the same command again to resume"
-    ):
+    with pytest.raises(ServingError, match=r"127.0.0.1:\d+/v1/?: refuses the request .* run the same command again"):
         raylm.judge(config)
     Endpoint.requests, Endpoint.fails_after = [], 1000
     result = raylm.judge(config)
     assert len(Endpoint.requests) == 2 * (24 - 16 - 1)  # without the first batch, and the pair without an answer
     assert (result.wins, result.ties, result.losses, result.failed) == (20, 1, 1, 2)
     assert "better in 20 pairs, equal in 1 and worse in 1\nresult: better (p = 2.1e-05)" in str(result)
-    assert "2 pairs without a verdict" in str(result)
+    assert "1 pair not used, no answer (id 22)" in str(result)
+    assert "1 pair not used, no verdict (id 23)" in str(result)
     assert len((tmp_path / "verdicts.jsonl").read_text().splitlines()) == 24
 
 
@@ -89,6 +89,14 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
         ("<think>B?</think>A", "<think>A?</think>B", 1.0),
         ("<think>The candidates:\nA", "B", None),
         ("B is worse.", "B", None),
+        ("Winner: A. Loser: B", "B", None),
+        ("Better: A, worse: B", "B", None),
+        ("Worse answer: B", "B", None),
+        ("The worse answer:\nB", "B", None),
+        ("A > B", "B", None),
+        ("A vs. B", "B", None),
+        ("Verdict: A\nOr maybe:\n\nVerdict: B", "B", None),
+        ("**Answer B**\nIt is wrong. Final verdict:\nA", "Answer A is wrong. Verdict: B", 1.0),
     ],
 )
 def test_a_sentence_is_understood_or_no_verdict(
@@ -137,3 +145,23 @@ def test_answers_to_other_questions_are_refused(url: str, tmp_path: Path) -> Non
         raylm.judge({"old": old, "new": new, "url": url, "model": "judge"})
     with pytest.raises(ConfigError, match=r"output='folder' is not valid"):
         raylm.judge({"old": old, "new": new, "model": "judge", "output": "folder"})
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "code", "text"),
+    [
+        (["no"] * 10, ["no"] * 10, 0, "passes"),
+        (["no"] * 9, ["no"] * 9, 4, "9 pairs are too few"),
+        (["yes"] * 6, ["no"] * 6, 3, "fails"),
+        (["no"] * 11, ["yes"] * 10 + ["?"], 4, "1 pair has no verdict"),
+        (["no"] * 10, ["ok"] * 10, 4, "by their order"),  # the judge always prefers the first
+    ],
+)
+def test_fail_if_has_three_results(
+    url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], old: list[Any], new: list[Any], code: int, text: str
+) -> None:
+    files = [_answers(tmp_path / "old.jsonl", old), _answers(tmp_path / "new.jsonl", new)]
+    settings = [f"url={url.replace('//', '//jo:CANARY@')}", "model=judge", f"output={tmp_path}/verdicts.jsonl"]
+    assert main(["judge", *files, *settings, "--fail-if", "worse"]) == code
+    assert text in capsys.readouterr().out
+    assert not any(b"CANARY" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())

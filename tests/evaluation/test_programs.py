@@ -1,5 +1,6 @@
 """Programs that a model has written run in a process with limits."""
 
+import functools
 import json
 import socket
 from pathlib import Path
@@ -8,7 +9,7 @@ import pytest
 
 import raylm
 from raylm.data.sources import list_files
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, DataError
 from raylm.evaluation import programs
 from raylm.evaluation.programs import runs
 from raylm.evaluation.tasks import load_tasks, read_questions
@@ -21,23 +22,88 @@ def test_a_program_without_an_error_runs(tmp_path: Path) -> None:
     assert not runs("import sys; sys.exit(1)")
 
 
+WRITE_EVERYTHING = """
+import gc, os, sys
+frame, values = sys._getframe(), [sys.stdin.buffer.read(), open("/proc/self/cmdline", "rb").read()]
+while frame:
+    values += [*frame.f_locals.values(), *frame.f_globals.values(), *frame.f_code.co_consts, *gc.get_referents(frame)]
+    frame = frame.f_back
+for value in values:
+    for descriptor in range(1, 64):
+        try:
+            os.write(descriptor, value.encode() if isinstance(value, str) else value)
+        except (OSError, TypeError):
+            pass
+os._exit(0)
+"""
+"""Prints every text that it finds to every open file."""
+
+
+@pytest.mark.parametrize(
+    "trick",
+    [
+        "exit()",
+        "raise SystemExit",
+        "import os; os._exit(0)",
+        "import unittest; unittest.main()",
+        "import atexit, os; atexit.register(os._exit, 0)",
+        "import os, sys; sys.excepthook = lambda *_: os._exit(0)",
+        "import os; os.execv('/bin/true', ['true'])",
+        "import os\nif os.fork(): os.wait(); os._exit(0)\nos.getpid = os.getppid; is_right = True",
+        pytest.param(WRITE_EVERYTHING, id="print"),
+    ],
+)
+def test_a_program_cannot_skip_its_tests(trick: str) -> None:
+    assert not runs(f"is_right = False\n{trick}\nassert is_right")
+
+
+def test_a_program_can_print_and_use_files_and_processes() -> None:
+    assert runs(
+        "import multiprocessing, tempfile\n"
+        "def double(x): return 2 * x\n"
+        "print('x' * 10**6); open('file', 'w').write('x'); tempfile.TemporaryFile()\n"
+        "assert multiprocessing.get_context('fork').Pool(1).map(double, [1]) == [2]"
+    )
+
+
+def test_unittest_finds_the_tests_of_a_program() -> None:
+    tests = "import unittest\nclass Tests(unittest.TestCase):\n    def test(self): assert {}\n"
+    tests += "assert unittest.main(exit=False).result.wasSuccessful()"
+    assert [runs(tests.format(value)) for value in (True, False)] == [True, False]
+
+
 def test_a_program_has_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(programs, "TIMEOUT_S", 1)
-        assert not runs("while True: pass")
-        assert not runs("import time; time.sleep(60)")
     monkeypatch.setenv("SECRET", "42")
     assert not runs("bytearray(8 * 2**30)")
     assert runs("import os; assert 'SECRET' not in os.environ and os.listdir() == []")
+    monkeypatch.setattr(programs, "TIMEOUT_S", 1)
+    assert not runs("while True: pass")
+    assert not runs("import time; time.sleep(60)")
 
 
-def test_a_program_has_no_network_where_the_system_allows_it() -> None:
-    if not programs._without_network():
-        pytest.skip("this system does not let users create network namespaces")
+def test_a_program_is_isolated_where_the_system_allows_it(tmp_path: Path) -> None:
+    if programs.select_isolation() != programs.ISOLATIONS[0]:
+        pytest.skip("this system does not let users create namespaces")
     with socket.create_server(("127.0.0.1", 0)) as server:
-        connect = f"import socket\nsocket.create_connection({server.getsockname()}, 2)"
+        connect = f"import socket\nsocket.create_connection({server.getsockname()}, 2).close()"
         exec(connect)
         assert not runs(connect)
+    assert runs("import os; assert [name for name in os.listdir('/proc') if name.isdigit()] == ['1']")
+    file = tmp_path / "results"
+    file.touch()
+    make_writable = "ctypes.CDLL(None).syscall(442, -100, b'/', 0x8000, (ctypes.c_uint64 * 4)(0, 1), 32)"
+    assert not runs(f"import ctypes, os; {make_writable}; os.remove({str(file)!r})")
+    assert file.exists()
+
+
+def test_missing_isolation_is_reported_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(programs, "select_isolation", functools.cache(programs.select_isolation.__wrapped__))
+    assert runs("pass")
+    assert not runs("exit()")
+    (record,) = caplog.records
+    assert record.levelname == "WARNING"
+    assert "not isolated" in record.message
 
 
 ROW = {
@@ -58,6 +124,18 @@ def test_humaneval_runs_the_solution_of_the_model(tmp_path: Path) -> None:
     assert question.is_correct("    return 2 * x")
     assert not question.is_correct("    return 3 * x")
     assert not question.is_correct("    return double(x)")
+    assert not question.is_correct("    exit()")
+    assert not question.is_correct("    return 3 * x\n\nimport sys\nsys.exit(0)")
+
+
+@pytest.mark.parametrize("end", ["unittest.main()", "if True:\n    sys.exit(not is_right)"])
+def test_a_task_whose_tests_exit_is_refused(tmp_path: Path, end: str) -> None:
+    """No answer could be correct."""
+    (tmp_path / "humaneval.jsonl").write_text(json.dumps({**ROW, "test": end}) + "\n")
+    task = load_tasks(["humaneval"], folder=str(tmp_path))["humaneval"]
+    task = task.model_copy(update={"program": "{{ text }}\n{{ test }}\n"})
+    with pytest.raises(DataError, match="exits in its last line"):
+        read_questions("mine", task, list_files([task.data]), None)
 
 
 def test_programs_run_only_if_the_user_allows_it(tiny_model_dir: Path, tmp_path: Path) -> None:

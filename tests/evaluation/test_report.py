@@ -30,7 +30,7 @@ def test_the_new_model_is_better_worse_or_the_difference_is_noise() -> None:
 
 def test_results_with_other_rows_say_so(tmp_path: Path) -> None:
     results = summarize({"old": {"a": _choices(30)}, "new": {"a": _choices(30)[:20]}})
-    assert text_of(results).splitlines()[-1] == "a: 10 rows are only in one result"
+    assert text_of(results).splitlines()[-1].startswith("a, new: 10 rows not used, missing (id 20, 21,")
     (tmp_path / "a.jsonl").write_text('{"id": 0, "correct": true}\n{"id": 1, "cor')
     with pytest.raises(DataError, match="its last line is incomplete"):
         read_results(tmp_path)
@@ -42,7 +42,10 @@ def test_rows_that_one_model_could_not_score_are_left_out_and_counted() -> None:
     new[1]["notes"] = ["truncated"]
     (result,) = summarize({"old": {"a": old}, "new": {"a": new}})
     assert (result.rows, result.skipped) == (29, 1)
-    assert text_of([result]).splitlines()[2:] == ["a, old: 1 too_long", "a, new: 1 truncated"]
+    assert text_of([result]).splitlines()[2:] == [
+        "a, new: 1 truncated",
+        "a, old: 1 row not used, too_long (id 0): has 9 tokens",
+    ]
     with pytest.raises(DataError, match="task a: no row could be scored: has 9 tokens"):
         summarize({"old": {"a": old[:1]}})
 

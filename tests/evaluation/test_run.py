@@ -10,8 +10,9 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.errors import ConfigError, DataError, RunDirError
+from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.inference.result_log import ResultLog
+from raylm.models.folder import read_json
 from tests.conftest import WriteDataset
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, run_in_process
@@ -163,3 +164,26 @@ def test_results_of_another_task_are_replaced_only_on_request(tiny_model_dir: Pa
     assert output.read_text() == before
     raylm.evaluate(config, {"overwrite": True})
     assert "question 0, who? why?" in output.read_text()
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.parametrize(
+    ("file", "content", "problem"),
+    [
+        ("adapter_config.json", {}, "is an adapter.*raylm adapter merge"),
+        ("modules.json", {}, "is an embedding model"),
+        ("config.json", {"architectures": ["LlamaModel"]}, "is an embedding model"),
+        ("config.json", {"architectures": ["LlamaForSequenceClassification"]}, "is a reward model"),
+    ],
+)
+def test_folders_without_a_language_model_are_refused_before_anything_is_written(
+    tiny_model_dir: Path, task: Path, tmp_path: Path, file: str, content: dict[str, Any], problem: str, is_written: bool
+) -> None:
+    folder = shutil.copytree(tiny_model_dir, tmp_path / "other")
+    (folder / file).write_text(json.dumps(read_json(folder / file) | content))
+    if is_written:
+        task.write_text(task.read_text().replace("choices: c,", ""))
+    config = {"model": str(folder), "against": str(tiny_model_dir), "tasks": str(task), "limit": 1}
+    with pytest.raises(ModelError, match=problem):
+        raylm.evaluate(config, {"output": str(tmp_path / "evals")})
+    assert not (tmp_path / "evals").exists()

@@ -7,6 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from safetensors.torch import save_file
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from raylm.config.inference import GenerateConfig
 from raylm.config.sections import ModelSection
@@ -16,6 +19,7 @@ from raylm.inference.generate import run_generation
 from raylm.models.adapter_files import check_folder
 from raylm.models.saved_adapters import load_adapted
 from raylm.serving.adapters.survey import resolve_adapters
+from tests.models.test_families import SMALL
 from tests.serving.adapter_support import build_adapter, edit_config, only_pickle
 from tests.tiny import build_tiny_model
 
@@ -162,3 +166,40 @@ def test_an_adapter_of_a_smaller_model_is_a_warning(tmp_path: Path, caplog: pyte
     check_folder(str(adapter), str(large))
     load_adapted(ModelSection(path=str(large)), adapter, num_tokens=0)
     assert caplog.text.count("Was it trained on a smaller model?") == 2
+
+
+def _adapter_of(folder: Path, module: str, rows: int, columns: int) -> str:
+    """Writes an adapter of rank 1 for one module."""
+    folder.mkdir(exist_ok=True)
+    (folder / "adapter_config.json").write_text(json.dumps({"peft_type": "LORA", "r": 1}))
+    tensors = {f"{module}.lora_A.weight": torch.ones(1, columns), f"{module}.lora_B.weight": torch.ones(rows, 1)}
+    save_file(tensors, folder / "adapter_model.safetensors")
+    return str(folder)
+
+
+@pytest.mark.parametrize(
+    ("family", "name"), [("qwen3_moe", "mlp.experts.{}.up_proj"), ("mixtral", "block_sparse_moe.experts.{}.w1")]
+)
+def test_the_names_and_shapes_of_experts_are_checked(
+    tiny_model_dir: Path, tmp_path: Path, family: str, name: str
+) -> None:
+    config = AutoConfig.for_model(family, **SMALL, num_experts=2, num_experts_per_tok=1, moe_intermediate_size=48)
+    AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "base")
+    base, adapter = str(tmp_path / "base"), tmp_path / "adapter"
+    module = f"model.layers.0.{name}"
+    assert check_folder(_adapter_of(adapter, module.format(1), 48, 32), base) == 1
+    with pytest.raises(ModelError, match="is not a linear module of the base"):
+        check_folder(str(adapter), str(tiny_model_dir))
+    with pytest.raises(ModelError, match="is not a linear module of the base"):
+        check_folder(_adapter_of(adapter, module.format(2), 48, 32), base)
+    with pytest.raises(ModelError, match="but the base has 48 x 32"):
+        check_folder(_adapter_of(adapter, module.format(1), 40, 32), base)
+
+
+def test_an_adapter_that_cannot_be_checked_is_a_warning(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    base = shutil.copytree(tiny_model_dir, tmp_path / "base")
+    (base / "config.json").write_text(json.dumps({"model_type": "mine", "auto_map": {"AutoConfig": "mine.Config"}}))
+    check_folder(_adapter_of(tmp_path / "adapter", "invented", 8, 8), str(base))
+    assert "its names and shapes are not checked" in caplog.text
