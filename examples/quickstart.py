@@ -36,7 +36,7 @@ def main() -> None:
         }
     )
     print_answers(comparison.answers)
-    print(f"\nIs the model better, and did it forget anything?\n{text_of(comparison.results)}")
+    print(f"\nIs the model better, and did it forget anything?\n{text_of(comparison.results, comparison.unused)}")
     print(f"\nreports       {result.report}, {comparison.report}")
     print(f"talk to it    .venv/bin/raylm chat {result.run_dir}")
     print(f"serve it      .venv/bin/raylm serve {result.run_dir}")

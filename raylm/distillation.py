@@ -161,7 +161,7 @@ def _write_untrained(section: ModelSection, layers: Sequence[int], target: Path)
     """Writes the draft before training. Returns the numbers of parameters of the draft and the target."""
     model = load_as_stored(section)
     draft = keep_layers(model, layers)
-    with complete_folder(target) as scratch:
+    with complete_folder(target, draft.config) as scratch:
         draft.save_pretrained(scratch)
         save_tokenizer(load_tokenizer(as_folder(section.path)), model, scratch)
     return draft.num_parameters(), model.num_parameters()

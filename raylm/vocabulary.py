@@ -73,7 +73,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     logger.info("%s: added %d tokens, and %d learned from the corpus", config.model, num_given, num_learned)
     model = load_as_stored(config.model_section)
     extend_rows(model, {token.id: token.parts for token in extension.added}, num_rows=rows)
-    with complete_folder(output) as scratch:
+    with complete_folder(output, model.config) as scratch:
         model.save_pretrained(scratch)
         extension.save(scratch)
         copy_processor(folder, config.revision, scratch)

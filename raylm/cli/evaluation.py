@@ -4,11 +4,16 @@ import contextlib
 import dataclasses
 import json
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import raylm
 from raylm.cli.arguments import add_command, add_overrides
 from raylm.errors import ConfigError
+
+if TYPE_CHECKING:
+    from raylm.evaluation.verdicts import Check
+
+_FAIL_IF_HELP = "exit code 3 if the new model is worse, and 4 if the comparison cannot tell"
 
 
 def add(commands: Any) -> None:
@@ -19,13 +24,12 @@ def add(commands: Any) -> None:
     evaluate.add_argument("model", nargs="?", help="run directory, hub id, folder or GGUF file")
     evaluate.add_argument("--against", metavar="MODEL", help="model to compare with, such as the one before training")
     evaluate.add_argument("--compare", nargs=2, metavar=("OLD", "NEW"), help="compare two folders with results")
-    evaluate.add_argument(
-        "--fail-if", choices=["worse"], help="exit with status 3 if a result is worse than `--against`"
-    )
+    evaluate.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
     add_overrides(evaluate, "evaluation.EvaluateConfig")
     judge = add_command(commands, "judge", _judge, "let a language model judge the answers of two models")
     judge.add_argument("old", help="answers of the old model, written by raylm generate")
     judge.add_argument("new", help="answers of the new model to the same data")
+    judge.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
     add_overrides(judge, "evaluation.JudgeConfig")
 
 
@@ -43,11 +47,21 @@ def _evaluate(options: Any) -> int:
         else:
             raise ConfigError("raylm evaluate", "has no model.", "Name a model, or use --compare OLD NEW.")
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)
-    is_worse = options.fail_if and any(one.verdict == options.fail_if for one in result.results)
-    return 3 if is_worse or any(one.skipped for one in result.results) else 0
+    if options.fail_if:
+        return _report_check(result.check, options)
+    return 3 if any(one.skipped for one in result.results) else 0
 
 
 def _judge(options: Any) -> int:
     result = raylm.judge({"old": options.old, "new": options.new}, options.overrides)
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)
+    if options.fail_if:
+        return _report_check(result.check, options)
     return 3 if result.failed else 0
+
+
+def _report_check(check: "Check", options: Any) -> int:
+    """Prints the result of `--fail-if`, which the JSON already has. Returns the exit code."""
+    if not options.json:
+        print(f"--fail-if {options.fail_if}: {check}")
+    return {"passes": 0, "fails": 3, "cannot tell": 4}[check.outcome]

@@ -7,6 +7,8 @@ from typing import Annotated, Any, get_args, get_origin
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo, field_validator
 
+from raylm.addresses import hide_secrets
+
 
 class Plain(str):
     """A number or boolean that is not quoted in YAML, as it was written."""
@@ -26,6 +28,8 @@ def _expand(path: str) -> str:
     if os.path.expanduser(path).startswith("~"):
         raise ValueError(f"there is no user {path.partition('/')[0]}")
     if unknown := re.search(r"\$([A-Za-z_]\w*|\{\w+\})", path):
+        if unknown[0] not in hide_secrets(path):
+            raise ValueError("the password or query names an environment variable that is not set. Write $ as %24")
         raise ValueError(f"the environment variable {unknown[0]} is not set. Set it, or write the path")
     return path
 

@@ -49,7 +49,7 @@ class TaskSection(Section):
     """Reward functions or reward models that rate the text that the model writes, in place of `answer`."""
     program: str = ""
     """Template of a Python program, in which {{ text }} is what the model has written. The answer is correct if the
-    program ends without an error. Needs `allow_code=true`."""
+    last line of the program runs without an error; a program that exits is wrong. Needs `allow_code=true`."""
     num_examples: int | None = Field(None, ge=0)
     """Number of examples in the prompt, for a task of lm-evaluation-harness. Default: that of the task."""
 
@@ -120,7 +120,7 @@ class EvaluateConfig(Section):
     template: str = "auto"
     """Conversation template, as `data.template`."""
     template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the template, such as {enable_thinking: false}."""
+    """Variables of the template, such as {enable_thinking: false}. A server gets them as `chat_template_kwargs`."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
@@ -134,7 +134,7 @@ class EvaluateConfig(Section):
     api_key_env: str = "OPENAI_API_KEY"
     """Environment variable with the API key, if the model is the address of a server."""
     request_options: dict[str, Any] = {"temperature": 0}
-    """Parameters of the requests to a server. Set {} if it does not support a temperature."""
+    """Parameters of the requests to a server. null omits one, as in {temperature: null}."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
 

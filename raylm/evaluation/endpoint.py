@@ -1,126 +1,135 @@
-"""Requests to a server with OpenAI's API: a judge, or a model to evaluate."""
+"""Evaluates a model behind a server with OpenAI's API: checks the settings, and writes the answers."""
 
+import json
 import logging
-import os
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from raylm.config.evaluation import EvaluateConfig, TaskSection
 from raylm.data.templates.reasoning import answer_fields, completion_of_server
-from raylm.errors import ConfigError, ServingError, first_line
+from raylm.errors import ConfigError
+from raylm.evaluation.client import BATCH_ROWS, Client, Line, RowRefused, check_options, is_address, without_secrets
 from raylm.inference.result_log import ResultLog
 from raylm.words import counted, join_names
 
 logger = logging.getLogger(__name__)
 
-Line = dict[str, Any]
-
-_BATCH_ROWS = 16
-"""Rows that are sent and stored at once."""
-_NUM_REQUESTS = 8
+_LOCAL_SETTINGS = ("template", "max_seq_len", "precision", "num_replicas")
+"""Settings that a server decides itself."""
 
 
-def connect(url: str, api_key_env: str) -> Any:
-    """Returns a client of a server. api_key_env: environment variable with the API key."""
-    import openai
-
-    return openai.OpenAI(base_url=url, api_key=os.environ.get(api_key_env, "none"), max_retries=5)
-
-
-def ask_all(
-    client: Any,
-    rows: Sequence[Any],
-    ask: Callable[[Any], Line],
-    answers: ResultLog,
-    *,
-    api_key_env: str,
-    num_requests: int = _NUM_REQUESTS,
-) -> None:
-    """Calls `ask` for each row without a result, and stores the results. Raises ServingError if the server refuses."""
-    import openai
-
-    with ThreadPoolExecutor(num_requests) as pool:
-        for start in answers.missing(len(rows), _BATCH_ROWS):
-            try:
-                lines = list(pool.map(ask, rows[start : start + _BATCH_ROWS]))
-            except openai.APIError as error:
-                problem = f"does not answer: {first_line(error).rstrip('.')}."
-                remedy = f"Check the address, the model and {api_key_env}, and run the same command again to resume."
-                raise ServingError(str(client.base_url), problem, remedy) from None
-            answers.add_lines(start, lines, len(rows))
-
-
-def is_address(model: str) -> bool:
-    """Whether a model is the address of a server."""
-    return model.startswith(("http://", "https://"))
+def check_settings(config: EvaluateConfig, tasks: Sequence[TaskSection]) -> None:
+    """Raises ConfigError for a setting that none of the models can use. Warns if only one of two models uses it."""
+    is_server = [is_address(model) for model in (config.model, config.against) if model]
+    changed = list(config.model_dump(include={*_LOCAL_SETTINGS, "request_options"}, exclude_defaults=True))
+    if not any(is_server):
+        if "request_options" in changed:
+            raise ConfigError("request_options", "applies only to the address of a server.", "Remove it.")
+        return
+    check_options(config.request_options, "request_options")
+    if any(source.template not in (None, "auto") for source in [*config.data, *(task.data for task in tasks)]):
+        changed.append("template")
+    for name in _LOCAL_SETTINGS:
+        if name in changed and all(is_server):
+            raise ConfigError(name, "does not apply to a server, which has its own settings.", "Remove it.")
+        if name in changed:
+            logger.warning("%s applies only to the local model. The server has its own settings.", name)
 
 
 def with_name(model: str, api_key_env: str) -> str:
     """Adds the name of the model to the address of a server that has only one. Returns other models and addresses
     unchanged. Raises ConfigError if the server has several models, and ServingError if it does not answer."""
-    import openai
-
-    if not is_address(model) or "#" in model:
+    if not is_address(model) or "#" in without_secrets(model):
         return model
-    try:
-        names = [found.id for found in connect(model, api_key_env).with_options(max_retries=0).models.list()]
-    except openai.APIError as error:
-        problem = f"does not answer: {first_line(error).rstrip('.')}."
-        raise ServingError(model, problem, f"Check the address and {api_key_env}.") from None
+    client = Client(model, api_key_env)
+    names = client.list_models()
     if len(names) != 1:
-        raise ConfigError(
-            model, f"has {counted(len(names), 'model')}: {join_names(names)}.", f"Add a name: {model}#NAME"
-        )
-    return f"{model}#{names[0]}"
+        problem = f"has {counted(len(names), 'model')}: {join_names(names)}."
+        raise ConfigError(client.url, problem, f"Add a name: {client.url}#NAME")
+    return f"{model.removesuffix('#')}#{names[0]}"
+
+
+def check_server(config: EvaluateConfig, address: str, task: TaskSection, rows: Sequence[Line]) -> None:
+    """Asks the first question of a task, and further ones if the server refuses it. rows: see `write_texts`. Raises
+    ServingError if the server cannot answer the task."""
+    client = Client(address, config.api_key_env)
+    lines = []
+    for row in rows[:BATCH_ROWS]:
+        lines.append(_ask(client, address.partition("#")[2], config, task, row))
+        if lines[-1].get("error_kind") != "refused":
+            return
+    client.check_refusals(lines)
 
 
 def write_texts(
     config: EvaluateConfig, address: str, task: TaskSection, rows: Sequence[Line], output: str, *, overwrite: bool
 ) -> None:
-    """Writes answers in the form of `raylm generate`. rows: `id`, and `messages` or a `prompt`. output: a JSON Lines
-    file.
+    """Writes answers in the form of `raylm generate`. rows: `id`, `messages` or a `prompt`, and optionally `tools` and
+    `chat_template_kwargs`. output: a JSON Lines file.
 
-    Raises RunDirError if the output has other answers, unless `overwrite` is set.
+    Raises RunDirError if the output has other answers, unless `overwrite` is set, and ServingError.
     """
-    url, _, name = address.partition("#")
-    client = connect(url, config.api_key_env)
+    client = Client(address, config.api_key_env)
+    name = address.partition("#")[2]
     options = {
-        "max_tokens": task.max_tokens,
-        **({"stop": list(task.stop)} if task.stop else {}),
-        **config.request_options,
+        key: value for key, value in _options(config, task).items() if key not in ("extra_headers", "extra_query")
     }
-    if "max_completion_tokens" in options:  # which newer models of OpenAI need
-        del options["max_tokens"]
-
-    def ask(row: Line) -> Line:
-        if not task.chat:
-            found = client.completions.create(model=name, prompt=row["prompt"], **options).choices[0]
-            return {"id": row["id"], "answer": found.text, "finish_reason": found.finish_reason}
-        messages = row.get("messages") or [{"role": "user", "content": row["prompt"]}]
-        more = {"tools": row["tools"]} if row.get("tools") else {}
-        found = client.chat.completions.create(model=name, messages=messages, **more, **options).choices[0]
-        reasoning = getattr(found.message, "reasoning", None) or getattr(found.message, "reasoning_content", None)
-        content = found.message.content or ""
-        completion = completion_of_server(content, reasoning, is_truncated=found.finish_reason == "length")
-        return {"id": row["id"], **answer_fields(content, completion), "finish_reason": found.finish_reason}
-
-    identity = {"settings": {"model": name, "url": url, **options}, "input": {"questions": repr(rows)}}
+    settings = {"model": name, "url": client.url, "template_kwargs": config.template_kwargs, **options}
+    identity = {"settings": settings, "input": {"questions": repr(rows)}}
     with ResultLog(output, identity, overwrite=overwrite) as answers:
         if not answers.is_finished:
-            logger.info("asking %s at %s", name, url)
-            if task.chat and _is_vllm(client):  # it would remove markers of thinking that are control tokens
-                options["extra_body"] = {"skip_special_tokens": False, **options.get("extra_body", {})}
-            ask_all(client, rows, ask, answers, api_key_env=config.api_key_env)
+            logger.info("asking %s at %s", name, client.url)
+            client.ask_all(rows, partial(_ask, client, name, config, task), answers)
             answers.finish([0])
 
 
-def _is_vllm(client: Any) -> bool:
-    """Whether a server says that it is vLLM. Other servers may refuse vLLM's parameters."""
-    import openai
+def _options(config: EvaluateConfig, task: TaskSection) -> dict[str, Any]:
+    """Returns the parameters that all requests of a task have."""
+    options = {"max_tokens": task.max_tokens, "stop": list(task.stop) or None, **config.request_options}
+    if "max_completion_tokens" in options:  # which newer models of OpenAI need
+        del options["max_tokens"]
+    return options
 
+
+def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskSection, row: Line) -> Line:
+    """Returns the answer to a row, or why the server refuses it."""
     try:
-        models = client.with_options(max_retries=0).models.list()
-        return any(getattr(model, "owned_by", None) == "vllm" for model in models)
-    except openai.APIError:
-        return False
+        if task.chat:
+            return {"id": row["id"], **_ask_in_chat(client, name, config, task, row)}
+        choice = client.complete(name, row["prompt"], _options(config, task))
+        return {"id": row["id"], "answer": choice.text, "finish_reason": choice.finish_reason}
+    except RowRefused as refusal:
+        return {"id": row["id"], "answer": None, **refusal.result}
+
+
+def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskSection, row: Line) -> Line:
+    from raylm.training.rollouts.environments import in_openai_format
+
+    variables = config.template_kwargs | row.get("chat_template_kwargs", {})
+    variables.pop("strftime_now", None)  # the date of a run, for a function that the server provides itself
+    options = {
+        "tools": row.get("tools"),
+        "chat_template_kwargs": variables or None,
+        # vLLM would remove markers of thinking that are control tokens.
+        "skip_special_tokens": False if client.is_vllm else None,
+        **_options(config, task),
+    }
+    messages = in_openai_format(row.get("messages") or [{"role": "user", "content": row["prompt"]}])
+    choice = client.complete(name, messages, options)
+    message = choice.message
+    reasoning = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)
+    parts = [message.content, message.refusal, *map(_text_of_call, message.tool_calls or ())]
+    content = "\n".join(filter(None, parts))
+    completion = completion_of_server(content, reasoning, is_truncated=choice.finish_reason == "length")
+    return {**answer_fields(content, completion), "finish_reason": choice.finish_reason}
+
+
+def _text_of_call(call: Any) -> str:
+    """Returns a tool call as Qwen and Hermes write it. The server has removed the text of the model."""
+    arguments = call.function.arguments
+    with suppress(ValueError, TypeError):  # a truncated call stays text
+        arguments = json.loads(arguments)
+    text = json.dumps({"name": call.function.name, "arguments": arguments}, ensure_ascii=False)
+    return f"<tool_call>\n{text}\n</tool_call>"

@@ -40,7 +40,8 @@ def read_task(
     for one, places in _spread(members, limit):
         one.set_config("num_fewshot", one.config.num_fewshot or 0 if task.num_examples is None else task.num_examples)
         one.set_fewshot_seed(1234)  # lm-eval's default
-        _exclude_questions(one)
+        if one.config.num_fewshot:
+            _exclude_questions(name, one)
         one.build_all_requests(
             samples=places, apply_chat_template=task.chat, fewshot_as_multiturn=True, chat_template=_as_messages
         )
@@ -111,16 +112,30 @@ def _spread(members: list[Any], limit: int | None) -> Iterator[tuple[Any, set[in
         start += size
 
 
-def _exclude_questions(task: Any) -> None:
-    """Lets lm-eval remove the question itself from its examples, if both are from the same split.
+def _exclude_questions(name: str, task: Any) -> None:
+    """Removes each question from its own examples by its position, if both are from the same split.
 
-    It does so only if the configuration of the task names this split twice.
+    lm-eval does so only if the configuration of the task names this split twice. And it reads the split twice and
+    compares the rows, which differ if the task shuffles their choices. Raises ConfigError.
     """
     config, examples = task.config, task.fewshot_cfg
     asked = config.test_split or config.validation_split
     split = examples.split or config.training_split or config.validation_split or config.test_split
-    if split == asked and (examples.split or not examples.samples):
-        config.test_split = examples.split = asked
+    if split != asked or (examples.samples and not examples.split):
+        return
+    config.test_split = examples.split = asked
+    questions = list(task.eval_docs)
+    task.test_docs = lambda: questions
+    rows = questions if examples.process_docs is config.process_docs else list(task.fewshot_docs())
+    if len(rows) != len(questions):
+        problem = f"{task.task_name} selects other rows of one split as examples, which could show the answer."
+        raise ConfigError(f"task {name}", problem, "Set num_examples: 0.")
+    if config.num_fewshot >= len(rows):
+        problem = f"{task.task_name} has only {counted(len(rows) - 1, 'row')} for examples."
+        raise ConfigError(f"task {name}", problem, "Lower num_examples.")
+    example_of = {id(question): row for question, row in zip(questions, rows, strict=True)}
+    sample = task.sampler.replace_df(rows).sample
+    task.sampler.sample = lambda n, eval_doc: sample(n, eval_doc=example_of[id(eval_doc)])
 
 
 def _as_messages(messages: list[dict[str, str]], **_: Any) -> list[dict[str, str]]:

@@ -9,18 +9,20 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from raylm.config.base import Section
 from raylm.config.data import SourceSection
-from raylm.config.engine import check_no_secrets
 from raylm.config.evaluation import JudgeConfig
 from raylm.data.sources import list_files
 from raylm.data.templates.reasoning import final_answer_of, split_reasoning
-from raylm.errors import DataError
-from raylm.evaluation.endpoint import ask_all, connect
-from raylm.evaluation.statistics import SIGNIFICANCE, mcnemar
+from raylm.errors import ConfigError, DataError
+from raylm.evaluation.client import Client, RowRefused, check_options, is_address
+from raylm.evaluation.statistics import mcnemar
 from raylm.evaluation.tasks import read_raw
+from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.inference.identity import describe
 from raylm.inference.result_log import ResultLog
 from raylm.words import counted
@@ -42,20 +44,28 @@ Answer B:
 
 Give your reason in one or two sentences. The last line must be only A, B or tie."""
 _POINTS = {"A": 1.0, "TIE": 0.5, "B": 0.0}
-_VERDICT = re.compile(
-    r"(?:.*:)?\W*(?:(?i:the|my|i|prefer|final|better|verdict|winner|answer|response|boxed|it|s|is|a)\W+)*"
-    r"(?:(A|B)(?:\W+is (?:clearly |much |slightly )?better(?: than (?:[Aa]nswer )?[AB])?)?"
-    r"|(?i:(tie)(?: between a and b)?))\W*"
+_LABEL_WORDS = (
+    "the|my|our|i|prefer|preferred|choose|choice|final|overall|so|thus|therefore|better|best|verdict|decision|judge?ment"
+    "|conclusion|result|winner|answer|response|one|which|boxed|it|s|is|as follows"
 )
-"""Last line of a judge: the verdict alone, after a colon, or in one of the usual short sentences. In other sentences,
-such as "B is worse", the letter is not the verdict."""
+_VERDICT = re.compile(
+    rf"\W*(?:(?i:{_LABEL_WORDS})\W+)*"
+    r"(?:(A|B)(?:\W+is (?:clearly |much |slightly )?better(?: than (?:[Aa]nswer )?[AB])?)?"
+    r"|(?i:(?:a )?(tie)(?: between a and b)?))[^\w?]*"
+)
+"""A verdict alone, after a label, or in one of the usual short sentences. After other words, as in "Loser: B" and
+"B is worse", the letter is not the verdict."""
+_HEADING = re.compile(r"\W*(?i:answer|response) [AB]\W*")
+_BEFORE_LABEL = re.compile(r"(?<=[.!])\s+(?=[^.!]*:)")
+"""Matches the space between a sentence and a label, as in "B is wrong. Verdict: A"."""
 
 
 @dataclass(frozen=True, slots=True)
 class JudgeResult:
     """Number of pairs in which the new answer is better, both are equally good, or the old one is better.
 
-    p_value: of a sign test that ignores ties. failed: pairs without an answer or a verdict; the output has the reasons.
+    p_value: of a sign test that ignores ties. failed: number of pairs without an answer or a verdict. unused: these
+    pairs, with the reasons. check: whether the new answers are not worse, as for `--fail-if worse`.
     """
 
     output: str
@@ -64,49 +74,64 @@ class JudgeResult:
     losses: int
     p_value: float
     failed: int
+    verdict: Verdict
+    unused: list[UnusedRows]
+    check: Check
 
     def __str__(self) -> str:
-        is_noise = self.p_value >= SIGNIFICANCE
-        verdict = "within noise" if is_noise else "better" if self.wins > self.losses else "worse"
         counts = f"better in {self.wins} pairs, equal in {self.ties} and worse in {self.losses}"
-        failed = f"\n{counted(self.failed, 'pair')} without a verdict" if self.failed else ""
-        return f"new answers: {counts}\nresult: {verdict} (p = {self.p_value:.2g}){failed}\nverdicts: {self.output}"
+        reasons = f": {'; '.join(self.check.reasons)}" if self.verdict == "cannot tell" else ""
+        lines = [f"new answers: {counts}", f"result: {self.verdict} (p = {self.p_value:.2g}){reasons}"]
+        return "\n".join([*lines, *(pairs.describe("pair") for pairs in self.unused), f"verdicts: {self.output}"])
 
 
 def run_judge(config: JudgeConfig) -> JudgeResult:
     """Judges all pairs, or those that a killed call has left. Raises RaylmError."""
-    check_no_secrets(config.options, "options")
+    check_options(config.options, "options")
+    if not is_address(config.url):
+        raise ConfigError("url", "does not begin with http:// or https://.", "Write http://HOST:PORT/v1.")
+    client = Client(config.url, config.api_key_env, "options")
     files = list_files([SourceSection(path=path) for path in (config.old, config.new)], "the files of answers")
     old, new = ([json.loads(row.raw.text or "{}") for row in read_raw([file], None)] for file in files)
     if [_turns(line, answers=False) for line in old] != [_turns(line, answers=False) for line in new]:
         raise DataError(config.new, f"has other questions than {config.old}.", "Answer the same data with both models.")
-    pairs = list(map(_pair, old, new))
+    pairs = [{"id": place, **_pair(*lines)} for place, lines in enumerate(zip(old, new, strict=True))]
     identity = describe(Section(), [], files)
     identity["settings"] |= config.model_dump(include={"model", "criteria", "options"})
     with ResultLog(config.output, identity, overwrite=config.overwrite) as answers:
         if not answers.is_finished:
-            _judge_all(config, pairs, answers)
+            _judge_all(client, config, pairs, answers)
             answers.finish([0])
-    with open(config.output, encoding="utf-8") as file:
-        points = Counter(json.loads(line).get("points") for line in file)
-    wins, ties, losses = points[1.0], points[0.5], points[0.0]
-    return JudgeResult(config.output, wins, ties, losses, mcnemar(wins, losses), points[None])
+    with open(Path(config.output).expanduser(), encoding="utf-8") as file:
+        return _summarize(config.output, [json.loads(line) for line in file])
 
 
-def _judge_all(config: JudgeConfig, pairs: Sequence[Line], answers: ResultLog) -> None:
-    client = connect(config.url, config.api_key_env)
+def _summarize(output: str, lines: Sequence[Line]) -> JudgeResult:
+    points = Counter(line.get("points") for line in lines)
+    wins = points[1.0]
+    losses = points[0.0]
+    num_failed = points[None]
+    num_judged = len(lines) - num_failed
+    p_value = mcnemar(wins, losses)
+    verdict = decide_verdict(p_value, is_better=wins > losses, num_rows=num_judged)
+    doubts = [f"too few pairs for a verdict ({num_judged})"] if verdict == "cannot tell" else []
+    # Such pairs are ties, so a judge that always answers A would let every model pass.
+    num_by_order = sum(line.get("follows_order", False) and line["old"] != line["new"] for line in lines)
+    if verdict == "within noise" and num_by_order > num_judged / 2:
+        verdict = "cannot tell"
+        doubts.append(f"the judge chose between the answers of {counted(num_by_order, 'pair')} by their order")
+    if num_failed:
+        doubts.append(f"no verdict for {counted(num_failed, 'pair')}")
+    check = decide_check(["the new answers are worse"] if verdict == "worse" else [], doubts)
+    return JudgeResult(output, wins, points[0.5], losses, p_value, num_failed, verdict, group_unused(lines), check)
+
+
+def _judge_all(client: Client, config: JudgeConfig, pairs: Sequence[Line], answers: ResultLog) -> None:
     waiting = [pair for place, pair in enumerate(pairs) if not any(a <= place < b for a, b in answers.done(0))]
     size = sum(len(_prompt(config, pair, "old", "new")) for pair in waiting) // 2  # two orders, 4 characters per token
     requests = counted(2 * len(waiting), "request")
     logger.info("sending %s with about %s to %s", requests, counted(size, "prompt token"), config.model)
-    ask_all(
-        client,
-        pairs,
-        lambda pair: _judge(client, config, pair),
-        answers,
-        api_key_env=config.api_key_env,
-        num_requests=config.num_requests,
-    )
+    client.ask_all(pairs, partial(_judge, client, config), answers, config.num_requests)
 
 
 def _pair(old: Line, new: Line) -> Line:
@@ -124,22 +149,44 @@ def _pair(old: Line, new: Line) -> Line:
     return {"question": question, "old": answers[0], "new": answers[1], "reference": new.get("reference")}
 
 
-def _judge(client: Any, config: JudgeConfig, pair: Line) -> Line:
+def _judge(client: Client, config: JudgeConfig, pair: Line) -> Line:
     """Returns the verdict about a pair. `points` is 1 if the new answer is better, 0.5 for a tie, else 0."""
     if pair["old"] is None or pair["new"] is None:
         return {**pair, "error": "an answer is missing.", "error_kind": "no answer"}
-    texts = []
+    choices = []
     for order in (("new", "old"), ("old", "new")):
         messages = [{"role": "user", "content": _prompt(config, pair, *order)}]
-        answer = client.chat.completions.create(model=config.model, messages=messages, **config.options)
-        texts.append(answer.choices[0].message.content or "")
-    replies = [split_reasoning(text).answer for text in texts]
-    verdicts = [_VERDICT.fullmatch(text.strip("` \n").rpartition("\n")[2]) for text in replies]
-    first, second = (_POINTS[(found[1] or found[2]).upper()] if found else None for found in verdicts)
+        try:
+            choices.append(client.complete(config.model, messages, config.options))
+        except RowRefused as refusal:
+            return {**pair, **refusal.result}
+    texts = [choice.message.content or "" for choice in choices]
+    line = {**pair, "reasons": texts}
+    if any(choice.finish_reason == "length" for choice in choices):
+        return {**line, "error": "the reply of the judge is truncated.", "error_kind": "no verdict"}
+    first, second = (_read_points(split_reasoning(text).answer) for text in texts)
     if first is None or second is None:
-        return {**pair, "reasons": texts, "error": "the last line has no verdict.", "error_kind": "no verdict"}
-    total = first + 1 - second
-    return {**pair, "reasons": texts, "points": 1.0 if total > 1 else 0.5 if total == 1 else 0.0}
+        return {
+            **line,
+            "error": "the reply of the judge does not end with its only verdict.",
+            "error_kind": "no verdict",
+        }
+    if first == second:
+        return {**line, "points": 0.5, "follows_order": first != 0.5}
+    return {**line, "points": float(first > second)}
+
+
+def _read_points(reply: str) -> float | None:
+    """Returns 1 if a reply prefers answer A, 0 for B and 0.5 for a tie. Returns None if it does not end with a verdict,
+    or has different ones."""
+    joined = re.sub(r"([:?][*_ ]*)\n\s*", r"\1 ", reply.strip("` \n"))  # a label belongs to the line after it
+    *earlier, last = (part for line in joined.split("\n") for part in _BEFORE_LABEL.split(line))
+    verdict = _VERDICT.fullmatch(last)
+    if verdict is None:
+        return None
+    matches = [verdict, *(_VERDICT.fullmatch(part) for part in earlier if not _HEADING.fullmatch(part))]
+    points = {_POINTS[(match[1] or match[2]).upper()] for match in matches if match}
+    return points.pop() if len(points) == 1 else None
 
 
 def _prompt(config: JudgeConfig, pair: Line, first: str, second: str) -> str:

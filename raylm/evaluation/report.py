@@ -2,15 +2,16 @@
 
 import itertools
 import json
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Literal
 
 from raylm.errors import DataError
 from raylm.evaluation.statistics import (
     METRICS,
-    SIGNIFICANCE,
     Difference,
     Estimate,
     Line,
@@ -19,11 +20,15 @@ from raylm.evaluation.statistics import (
     correct_p_values,
     estimate,
 )
+from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.runs.page import write_page
-from raylm.words import align_columns, counted, join_names
+from raylm.words import align_columns, join_names
 
 Results = Mapping[str, Sequence[Line]]
 """Task -> the result of each row."""
+
+Unused = dict[str, dict[str, list[UnusedRows]]]
+"""Task -> model -> the rows for which it has no result."""
 
 _SHOWN_ROWS = 100
 """Maximum number of answers to a task on the page."""
@@ -38,7 +43,8 @@ class TaskResult:
     rows: number of rows that all models have scored. skipped: number of other rows. notes: model -> problem -> number
     of rows, such as those that are too long. scores: model -> value, the new model last. chance: accuracy without
     reading the questions. gained, lost: ids of the rows that only the new or only the old model answers correctly.
-    verdict: better, worse or within noise.
+    verdict: better, worse, within noise, or cannot tell; empty for one model. is_comparable: False for a loss per token
+    if the models have different tokens.
     """
 
     task: str
@@ -49,7 +55,8 @@ class TaskResult:
     scores: dict[str, Estimate]
     chance: float | None = None
     difference: Difference | None = None
-    verdict: str = ""
+    verdict: Verdict | Literal[""] = ""
+    is_comparable: bool = True
     gained: list[int] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)
 
@@ -72,8 +79,10 @@ def _read_lines(file: Path) -> list[Line]:
             line = json.loads(text)
             if "error" not in line and not line.keys() & {"correct", "nats", "reward"}:
                 raise ValueError
+            if not all(math.isfinite(line.get(key, 0)) for key in ("nats", "reward")):
+                line = {"id": line["id"], "error": "its score is NaN or infinite.", "error_kind": "not finite"}
             lines.append(line)
-        except (ValueError, AttributeError):
+        except (ValueError, AttributeError, TypeError):
             raise DataError(f"{file}: line {number}", "is not a result of `raylm evaluate`.") from None
     return lines
 
@@ -91,6 +100,39 @@ def summarize(models: Mapping[str, Results], metrics: Sequence[str] = ()) -> lis
     return _with_verdicts(results)
 
 
+def find_unused(models: Mapping[str, Results]) -> Unused:
+    """Returns the rows that a model could not score, or that only the other model has, also of whole tasks."""
+    unused: Unused = {}
+    for task in dict.fromkeys(task for results in models.values() for task in results):
+        ids = dict.fromkeys(line["id"] for results in models.values() for line in results.get(task, ()))
+        for model, results in models.items():
+            lines = {line["id"]: line for line in results.get(task, ())}
+            missing = {"error": "only the other model has a result.", "error_kind": "missing"}
+            if groups := group_unused(lines.get(row, {"id": row, **missing}) for row in ids):
+                unused.setdefault(task, {})[model] = groups
+    return unused
+
+
+def check_results(results: Sequence[TaskResult], unused: Unused) -> Check:
+    """Returns the result of `--fail-if worse`. Rows that were not compared could hide that the new model is worse."""
+    failures = [f"{result.task}: {result.metric} is worse" for result in results if result.verdict == "worse"]
+    doubts = [f"{task}: not all rows were compared" for task in unused]
+    if len(results[0].scores) == 1:
+        doubts = ["there is no model to compare with"]
+    return decide_check(failures, [*_explain_verdicts(results), *doubts])
+
+
+def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
+    """Returns the reasons for the verdicts `cannot tell`."""
+    reasons = []
+    for result in results:
+        if not result.is_comparable:
+            reasons.append(f"{result.task}: {result.metric} of different tokens is not comparable, but nll_per_byte is")
+        elif result.verdict == "cannot tell":
+            reasons.append(f"{result.task}: too few rows for a verdict ({result.rows})")
+    return list(dict.fromkeys(reasons))
+
+
 def _summarize(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequence[str]) -> list[TaskResult]:
     scored = [{line["id"]: line for line in lines if "error" not in line} for lines in models.values()]
     common = [row for row in scored[0] if all(row in lines for lines in scored)]
@@ -102,8 +144,11 @@ def _summarize(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequenc
     old, new = aligned[0], aligned[-1]
     if [line["question"] for line in old] != [line["question"] for line in new]:
         raise DataError(f"task {task}", "has different questions in both results.", "Evaluate both models again.")
+    names = _metrics_of(old, new, metrics)
+    if not names:
+        raise DataError(f"task {task}", "has no metric in common in both results.", "Evaluate both models again.")
     results = []
-    for name in _metrics_of(old, new, metrics):
+    for name in names:
         metric = METRICS[name]
         result = TaskResult(
             task=task,
@@ -115,7 +160,8 @@ def _summarize(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequenc
             chance=chance(new) if metric.is_accuracy else None,
         )
         if len(models) > 1:
-            result = replace(result, difference=compare(metric, old, new))
+            is_comparable = metric.size != "tokens" or _have_same_tokens(old, new)
+            result = replace(result, difference=compare(metric, old, new), is_comparable=is_comparable)
         if len(models) > 1 and metric.is_accuracy:
             pairs = [(row, one["correct"], other["correct"]) for row, one, other in zip(common, old, new, strict=True)]
             result = replace(
@@ -137,13 +183,18 @@ def _metrics_of(old: Sequence[Line], new: Sequence[Line], names: Sequence[str]) 
 
     Losses per token are comparable only if both models have the same tokens.
     """
-    known = [name for name, metric in METRICS.items() if metric.value in new[0]]
+    known = [name for name, metric in METRICS.items() if metric.value in old[0] and metric.value in new[0]]
     if chosen := [name for name in names if name in known]:
         return chosen
     if first := next((name for name in ("accuracy", "reward") if name in known), ""):
         return [first]
-    has_same_tokens = all(one["tokens"] == other["tokens"] for one, other in zip(old, new, strict=True))
-    return ["nll", "perplexity"] if has_same_tokens else ["nll_per_byte"]
+    if not known:
+        return []
+    return ["nll", "perplexity"] if _have_same_tokens(old, new) else ["nll_per_byte"]
+
+
+def _have_same_tokens(old: Sequence[Line], new: Sequence[Line]) -> bool:
+    return all(before["tokens"] == after["tokens"] for before, after in zip(old, new, strict=True))
 
 
 def _with_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
@@ -156,7 +207,9 @@ def _with_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
         p_values = correct_p_values([difference.p_value for difference in differences])
         for place, difference, p_value in zip(places, differences, p_values, strict=True):
             is_better = (difference.value > 0) == METRICS[metric].higher_is_better
-            verdict = "within noise" if p_value >= SIGNIFICANCE else "better" if is_better else "worse"
+            verdict = decide_verdict(p_value, is_better=is_better, num_rows=results[place].rows, num_tests=len(places))
+            if not results[place].is_comparable:
+                verdict = "cannot tell"
             judged[place] = replace(results[place], verdict=verdict, difference=replace(difference, p_value=p_value))
     return judged
 
@@ -187,17 +240,21 @@ def show(metric: str, value: float, *, sign: str = "") -> str:
     return f"{value:{sign}.1%}".replace("%", " %") if METRICS[metric].is_accuracy else f"{value:{sign}.4g}"
 
 
-def text_of(results: Sequence[TaskResult]) -> str:
-    """Returns the table for a terminal, and lines about rows that were not scored."""
-    return "\n".join([*align_columns(table(results)), *_notes(results)])
+def text_of(results: Sequence[TaskResult], unused: Unused) -> str:
+    """Returns the table for a terminal, and lines about rows that were not complete or not used."""
+    return "\n".join([*align_columns(table(results)), *_notes(results, unused)])
 
 
-def _notes(results: Sequence[TaskResult]) -> list[str]:
-    """Returns a line for each task and model with rows that have no score, or whose answer was not complete."""
-    notes = {f"{one.task}, {model}": counts for one in results for model, counts in one.notes.items()}
-    lines = [f"{key}: {join_names([f'{count} {note}' for note, count in notes[key].items()])}" for key in notes]
-    skipped = {one.task: one.skipped for one in results if one.skipped and not one.notes}
-    return lines + [f"{task}: {counted(count, 'row')} are only in one result" for task, count in skipped.items()]
+def _notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
+    lines = []
+    for task, notes in {result.task: result.notes for result in results}.items():
+        for model, counts in notes.items():
+            listed_below = {rows.kind for rows in unused.get(task, {}).get(model, ())}
+            if texts := [f"{count} {note}" for note, count in counts.items() if note not in listed_below]:
+                lines.append(f"{task}, {model}: {join_names(texts)}")
+    for task, models in unused.items():
+        lines += [f"{task}, {model}: {rows.describe('row')}" for model, groups in models.items() for rows in groups]
+    return lines + _explain_verdicts(results)
 
 
 def write_report(folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results]) -> Path:
@@ -209,7 +266,7 @@ def write_report(folder: Path, results: Sequence[TaskResult], models: Mapping[st
         {},
         names=list(models),
         rows=[dict(zip(headings, cells, strict=True)) for cells in rows],
-        notes=_notes(results),
+        notes=_notes(results, find_unused(models)),
         answers=answers_of(models),
     )
 

@@ -12,7 +12,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,18 +21,24 @@ from raylm.config.data import EvalSourceSection
 from raylm.config.evaluation import EvaluateConfig, TaskSection
 from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveSection
+from raylm.config.sections import ModelSection
 from raylm.config.tree import TrainConfig
 from raylm.data.questions import warn_about_unused_content
 from raylm.data.rows import check_first_rows
 from raylm.data.sources import SourceFile, list_files
 from raylm.data.split import HELD_OUT
-from raylm.errors import ConfigError, DataError, RaylmError, RunDirError
-from raylm.evaluation.endpoint import is_address, with_name
+from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
+from raylm.evaluation.client import is_address, without_secrets
+from raylm.evaluation.endpoint import check_settings, with_name
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.likelihood import Line, Scorer
+from raylm.evaluation.programs import select_isolation
 from raylm.evaluation.report import (
     TaskResult,
+    Unused,
     answers_of,
+    check_results,
+    find_unused,
     read_results,
     summarize,
     text_of,
@@ -40,11 +46,19 @@ from raylm.evaluation.report import (
     write_report,
 )
 from raylm.evaluation.tasks import load_tasks, questions_of, read_raw
-from raylm.evaluation.writing import REWARD_ERRORS, check_functions, write_answers
+from raylm.evaluation.verdicts import Check
+from raylm.evaluation.writing import REWARD_ERRORS, check_functions, try_server, write_answers
 from raylm.inference.identity import describe
 from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
-from raylm.models.folder import as_folder, exported_model
+from raylm.models.folder import (
+    as_folder,
+    exported_model,
+    has_score_head,
+    is_adapter,
+    is_embedding_model,
+    read_model_config,
+)
 from raylm.ray_session import is_local, ray_session, uses_local_ray
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.training.code_digests import digest_rewards
@@ -60,15 +74,18 @@ _GENERIC_NAMES = ("runs", "export", "best", "")
 @dataclass(frozen=True, slots=True)
 class EvaluationResult:
     """Results of each task and metric. folders: model -> folder with a file for each task. report: path of the page.
-    answers: task -> answers of the models side by side, the largest changes first."""
+    answers: task -> answers of the models side by side, the largest changes first. unused: task -> model -> rows
+    without a result. check: whether the new model is not worse, as for `--fail-if worse`."""
 
     results: list[TaskResult]
     folders: dict[str, str]
     report: str
-    answers: dict[str, list[dict[str, str]]] = field(default_factory=dict)
+    answers: dict[str, list[dict[str, str]]]
+    unused: Unused
+    check: Check
 
     def __str__(self) -> str:
-        return "\n".join([text_of(self.results), *text_of_answers(self.answers), f"report: {self.report}"])
+        return "\n".join([text_of(self.results, self.unused), *text_of_answers(self.answers), f"report: {self.report}"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,18 +112,20 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     loaded."""
     config = _with_data(config)
     jobs = _read_jobs(config)
+    check_settings(config, [job.task for job in jobs if job.task])
     models = [with_name(model, config.api_key_env) for model in (config.against, config.model) if model]
     names = {model_name(model): model for model in models}
-    for address in filter(is_address, models):
-        if job := next((job for job in jobs if not job.is_written), None):
-            problem = f"a server cannot measure {job.name}, because it returns no log-probabilities of given answers."
-            raise ConfigError(address, problem, "Use tasks in which the model writes, such as gsm8k, or set rewards.")
     if config.against and len(names) == 1:
         raise ConfigError(
             "against",
-            f"{config.against} and {config.model} would write to the same folder, {next(iter(names))}.",
+            f"{without_secrets(config.against)} and {without_secrets(config.model)} would write to the same folder, {next(iter(names))}.",
             "Evaluate them with different values of output, then compare the folders with --compare.",
         )
+    for model in models:
+        if is_address(model):
+            _check_server(config, model, jobs)
+        else:
+            _check_local_model(config, exported_model(model), jobs)
     folders = {name: Path(config.output).expanduser() / name for name in names}
     with ExitStack() as stack:
         work: list[Work] = []
@@ -139,7 +158,8 @@ def compare_folders(
     results = summarize(models, metrics)
     report = write_report(list(folders.values())[-1], results, models)
     paths = {name: str(folder) for name, folder in folders.items()}
-    return EvaluationResult(results, paths, str(report), answers_of(models))
+    unused = find_unused(models)
+    return EvaluationResult(results, paths, str(report), answers_of(models), unused, check_results(results, unused))
 
 
 def model_name(model: str) -> str:
@@ -175,6 +195,8 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
         if task.program and not config.allow_code:
             problem = f"{name} runs programs that the model has written."
             raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
+        if task.program:
+            select_isolation()
         task, files, questions = read_task(name, task, config.task_data, config.limit)
         jobs.append(_Job(name, files, questions, task))
     for source in config.data:
@@ -206,9 +228,38 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
     return jobs
 
 
+def _check_server(config: EvaluateConfig, address: str, jobs: Sequence[_Job]) -> None:
+    """Raises ConfigError for tasks that need log-probabilities, and ServingError if a trial request fails."""
+    for job in jobs:
+        if not job.is_written:
+            problem = f"a server cannot measure {job.name}, because it returns no log-probabilities of given answers."
+            remedy = "Use tasks in which the model writes, such as gsm8k, or set rewards."
+            raise ConfigError(without_secrets(address), problem, remedy)
+    for job in jobs:
+        assert job.task is not None
+        try_server(config, address, job.task, job.rows)
+
+
+def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job]) -> None:
+    """Raises ModelError if a folder or hub model is not a language model that can be loaded. Reads no weights."""
+    folder = as_folder(model)
+    if is_adapter(folder):
+        remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL), or serve it and evaluate the server's address."
+        raise ModelError(model, "is an adapter, not a model.", remedy)
+    if has_score_head(read_model_config(folder).get("architectures")):
+        raise ModelError(model, "is a reward model, which has no output layer.", "Use it with raylm score.")
+    if is_embedding_model(folder):
+        raise ModelError(model, "is an embedding model, which predicts no tokens.", "Use a language model.")
+    if not all(job.is_written for job in jobs):
+        from raylm.training.loading import check_config
+        from raylm.training.roles import command_model_of
+
+        check_config(command_model_of(ModelSection(path=folder), config.max_seq_len, scores=False))
+
+
 def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
     """Opens the results of a task. Raises RunDirError if they belong to another version of the model or the task."""
-    identity = describe(Section(), [model], job.files)
+    identity = describe(Section(), [without_secrets(model)], job.files)
     used = {"limit", "template", "template_kwargs", "role_map", "max_seq_len", "precision", "system", "sample_answers"}
     # Without defaults, so that results stay valid if a later version has more settings.
     identity["settings"] |= config.model_dump(mode="json", include=used, exclude_defaults=True)

@@ -4,6 +4,7 @@ Both models answer the same questions, so the difference is measured for each qu
 would ignore that most questions are easy or difficult for both models, and would miss small improvements.
 """
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ Z = 1.959964
 SIGNIFICANCE = 0.05
 """Differences with a smaller p-value are better or worse, others are within noise."""
 MIN_ROWS = 10
-"""Minimum number of rows to compare metrics other than accuracy, whose test is exact for any number."""
+"""Minimum number of rows for the verdict `within noise`. Fewer rows get an exact test."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +85,7 @@ def compare(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Differe
     """Compares two models on the same rows, given in the same order.
 
     Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: normal
-    approximation of the paired difference, which needs about 30 rows.
+    approximation of the paired difference, which needs about 30 rows; below MIN_ROWS, an exact permutation test.
     """
     (before, old_influence), (after, new_influence) = _ratio(metric, old), _ratio(metric, new)
     change = after - before
@@ -97,7 +98,8 @@ def compare(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Differe
         return Difference(change, max(-1.0, center - margin), min(1.0, center + margin), mcnemar(gained, lost))
     error = _standard_error(new_influence - old_influence)
     p_value = math.erfc(abs(change) / error / math.sqrt(2)) if error else float(change == 0)
-    p_value = p_value if len(new) >= MIN_ROWS else 1.0
+    if len(new) < MIN_ROWS:
+        p_value = _permutation_test(metric, old, new)
     return Difference(change, change - Z * error, change + Z * error, p_value)
 
 
@@ -129,6 +131,19 @@ def chance(lines: Sequence[Line]) -> float | None:
     if counts.max() == len(lines) or any(line["choices"] != lines[0]["choices"] for line in lines):
         return random
     return max(random, float(counts.max() / len(lines)))
+
+
+def _permutation_test(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> float:
+    """Returns the share of all ways to swap the results of rows between the models that give a difference at least as
+    large as the observed one."""
+    differences = []
+    for pairs in itertools.product(
+        *([(before, after), (after, before)] for before, after in zip(old, new, strict=True))
+    ):
+        first, second = zip(*pairs, strict=True)
+        differences.append(abs(_ratio(metric, second)[0] - _ratio(metric, first)[0]))
+    observed = differences[0]
+    return sum(size >= observed or math.isclose(size, observed) for size in differences) / len(differences)
 
 
 def _ratio(metric: Metric, lines: Sequence[Line]) -> tuple[float, np.ndarray]:

@@ -23,7 +23,7 @@ from raylm.data.remote import scheme_of, shown
 from raylm.data.schema import RowProblem, as_row_problem, load_json
 from raylm.data.sources import SourceFile
 from raylm.errors import ConfigError, DataError, first_line, nearest
-from raylm.evaluation.programs import runs
+from raylm.evaluation.programs import check_program, runs
 from raylm.words import join_names
 
 logger = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ def _with_local_file(name: str, task: TaskSection, folder: str | None) -> TaskSe
 def _with_path(task: TaskSection, path: Path) -> TaskSection:
     if (scheme_of(task.data.path) or task.data.path.startswith(HARNESS)) and not path.is_file():
         return task
-    return task.model_copy(update={"data": SourceSection(path=str(path))})
+    return task.model_copy(update={"data": SourceSection(path=str(path), template=task.data.template)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,18 +166,24 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
     for row in rows:
         file = files[row.file]
         template = file.template or config.template
-        reader = QuestionReader(file.format, file.columns, template, config.role_map, config.system, "last", file=file)
+        reader = QuestionReader(
+            file.format, file.columns, template, config.role_map, config.system, "last", accepts_images=True, file=file
+        )
         try:
             if row.raw.text is None:
                 raise RowProblem(row.raw.problem)
             loaded = reader.load(row.raw.text)
             found = reader.question(loaded, row.raw.format)
+            if any(message.get("images") for message in found.messages):
+                remedy = "Remove rewards to measure the loss of a local model, or use raylm generate."
+                raise RowProblem("has images, which an evaluation with rewards does not support.", remedy)
         except Exception as error:
             raise DataError(place_in_file(file.path, row.raw.index, row.raw.line), str(as_row_problem(error))) from None
-        messages = [dict(message) for message in found.messages]
+        messages = [dict(message) for message in found.messages] or [{"role": "user", "content": found.text}]
+        prompt: Prompt = messages if found.text is None else found.text
         options = {"tools": list(found.tools), "chat_template_kwargs": dict(found.template_kwargs)}
         arguments = reward_arguments(loaded, messages, options)
-        question = Question(row.number, (messages,), (), (found.expected,), 0, row=arguments, options=options)
+        question = Question(row.number, (prompt,), (), (found.expected,), 0, row=arguments, options=options)
         questions.append(question)
     return questions
 
@@ -212,6 +218,8 @@ class _Renderer:
         if not self._choices:
             prompt, answer = self._prompt.render(row), str(self._answer(**row)).strip()
             arguments = json.dumps({"prompt": prompt, "columns": row}, ensure_ascii=False)
+            if self._program:
+                check_program(self._program.render(row, text=""))
             is_correct = partial(self._runs, row) if self._program else None
             return Question(index, (prompt,), (), (answer,), 0, is_correct, arguments)
         given = self._choices(**row)

@@ -18,7 +18,8 @@ from raylm.data.templates.reasoning import Markers, final_answer_of
 from raylm.data.templates.table import reasoning_markers
 from raylm.data.tokenizer import load_tokenizer
 from raylm.errors import ConfigError, DataError, RunDirError
-from raylm.evaluation.endpoint import is_address, write_texts
+from raylm.evaluation.client import is_address
+from raylm.evaluation.endpoint import check_server, write_texts
 from raylm.evaluation.tasks import Question
 from raylm.files import write_whole
 from raylm.inference.generate import run_generation
@@ -43,25 +44,20 @@ def write_answers(
 ) -> list[Line]:
     """Returns the result of each question. folder: folder for the texts, which a killed evaluation continues.
 
-    Raises DataError if no text contains an answer, because this is a wrong declaration and not a bad model.
+    Raises DataError if no row was answered, and if no text contains an answer, because this is a wrong declaration and
+    not a bad model.
     """
     folder.mkdir(exist_ok=True)
-    rows = [
-        {
-            "id": question.id,
-            "prompt" if isinstance(question.prompts[0], str) else "messages": question.prompts[0],
-            **{key: value for key, value in question.options.items() if value},
-        }
-        for question in questions
-    ]
+    rows = _rows_of(questions)
     written = folder / f"{name}.jsonl"
-    # An engine would also stop within the thinking.
-    engine_task = task.model_copy(update={"stop": ()}) if task.chat else task
+    engine_task = _for_engine(task)
     try:
         _write(config, model, engine_task, rows, written, overwrite=False)
     except RunDirError:  # texts of another version of the model or the task
         _write(config, model, engine_task, rows, written, overwrite=True)
     stored = [json.loads(raw.text) for raw in read_rows(str(written)) if raw.text]
+    if all(row.get("error") for row in stored):
+        raise DataError(f"task {name}", f"no row could be scored: {stored[0]['error']}")
     texts = {row["id"]: _cut_answer(row, task.stop) for row in stored}
     if task.rewards:
         markers = _markers_of(config, model, task)
@@ -71,6 +67,11 @@ def write_answers(
         problem = f"no answer matches the pattern of the task {name}."
         raise DataError(str(written), problem, "Read the answers, then change pattern, prompt or max_tokens.")
     return lines
+
+
+def try_server(config: EvaluateConfig, address: str, task: TaskSection, questions: Sequence[Question]) -> None:
+    """Sends a trial request. Raises ServingError if the server cannot answer the task."""
+    check_server(config, address, _for_engine(task), _rows_of(questions))
 
 
 def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> PromptUse:
@@ -91,6 +92,23 @@ def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> PromptUs
     except ConfigError as error:
         raise ConfigError("rewards", error.problem, error.remedy) from None
     return prompt_use(section)
+
+
+def _rows_of(questions: Sequence[Question]) -> list[Line]:
+    """Returns questions as rows for `raylm generate`."""
+    return [
+        {
+            "id": question.id,
+            "prompt" if isinstance(question.prompts[0], str) else "messages": question.prompts[0],
+            **{key: value for key, value in question.options.items() if value},
+        }
+        for question in questions
+    ]
+
+
+def _for_engine(task: TaskSection) -> TaskSection:
+    """Removes the stop strings of a chat, because an engine would also stop within the thinking."""
+    return task.model_copy(update={"stop": ()}) if task.chat else task
 
 
 def _write(

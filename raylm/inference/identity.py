@@ -15,7 +15,7 @@ from raylm.data.remote import shown
 from raylm.data.sources import SourceFile, version_of_rows
 from raylm.models.folder import model_content
 
-RULES_VERSION = 2
+RULES_VERSION = 3
 """Part of the identity of all stored answers and scores. Increase it if the same settings give other results, for
 example with other prompts or another way to score. raylm 0.1.0 stored no version."""
 

@@ -188,8 +188,8 @@ def check_servable(
 ) -> int:
     """Checks that vLLM can serve an adapter. Returns its rank. Raises ModelError.
 
-    linear: result of `linear_shapes` for the base. None: names and shapes are not checked. max_rank: limit of the
-    running server, or None.
+    linear: result of `linear_shapes` for the base. None: names and shapes are not checked, with a warning. max_rank:
+    limit of the running server, or None.
     """
     _check_features(config, where)
     found = _pairs(tensors, where)
@@ -197,6 +197,12 @@ def check_servable(
     if len(pairs) < len(found):  # text-only training with PEFT also adds them, and does not change them
         logger.warning("%s: vLLM ignores its part for the vision tower. If it was trained on images, merge it.", where)
     rank = max(_check_module(config, name, pair, where, linear) for name, pair in pairs.items())
+    if linear is None:
+        logger.warning(
+            "%s: its names and shapes are not checked, because the linear modules of the base are unknown, as for a "
+            "model with its own code. vLLM ignores modules that the base lacks, so test the answers of this adapter.",
+            where,
+        )
     warn_about_layers(pairs, linear or (), where)
     if servable_rank(rank) is None:
         raise ModelError(where, f"its rank {rank} is above {SERVABLE_RANKS[-1]}, the maximum of vLLM.", _MERGE)
@@ -241,8 +247,8 @@ def linear_shapes(model: str) -> dict[str, Shape] | None:
     """Returns (out_features, in_features) of the linear modules of a text decoder by name, without the output layer.
 
     model: folder or hub id. Modules whose weights have another name in the files of the model have both names: adapters
-    from older versions of transformers use the second one, and vLLM knows both. Returns None if transformers cannot
-    build the model from the configuration.
+    from older versions of transformers use the second one, and vLLM knows both. Experts are included if the files have
+    a matrix for each. Returns None if transformers cannot build the model from the configuration.
     """
     import torch
     from transformers.core_model_loading import revert_weight_conversion
@@ -263,6 +269,10 @@ def linear_shapes(model: str) -> dict[str, Shape] | None:
     }
     if outside:
         weights |= revert_weight_conversion(built, weights)
+    joined_experts = {name: weight for name, weight in built.named_parameters() if ".experts." in name}
+    for name, weight in revert_weight_conversion(built, joined_experts).items():
+        if name.endswith(".weight") and weight.ndim == 2:
+            weights[name] = weight
     return {name.removesuffix(".weight"): tuple(weight.shape) for name, weight in weights.items()} or None
 
 
@@ -319,7 +329,7 @@ def _check_module(
             f"the matrices of {name} have the ranks {first[0]} and {second[1]}, but {CONFIG_FILE} says {rank}.",
             _COPY,
         )
-    if (linear is None or ".experts." in name) and not name.endswith("lm_head"):
+    if linear is None and not name.endswith("lm_head"):
         return rank
     if linear is None or name not in linear:
         raise ModelError(

@@ -37,7 +37,7 @@ def export_model(
     write_model. Raises ModelError if a weight becomes infinite in `dtype`.
     """
     _set_for_inference(model, tokenizer, end_tokens)
-    with complete_folder(target) as scratch:
+    with complete_folder(target, model.config) as scratch:
         write_model(model, unique_tensors(model) if weights is None else weights, scratch, dtype)
         save_tokenizer(tokenizer, model, scratch)
 

@@ -24,6 +24,7 @@ from typing import Any, Literal
 from raylm.errors import ModelError
 from raylm.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_whole
 from raylm.locks import lock_file, work_folder
+from raylm.models.older_keys import add_config_keys, add_tokenizer_keys
 
 logger = logging.getLogger(__name__)
 
@@ -179,6 +180,16 @@ def has_score_head(architectures: Sequence[str] | None) -> bool:
     return any(name.endswith("ForSequenceClassification") for name in architectures or ())
 
 
+def is_embedding_model(model: str) -> bool:
+    """Returns whether a folder or hub model has the files of sentence-transformers, or a class without an output
+    layer."""
+    from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
+
+    if (Path(folder_with(["modules.json"], model)) / "modules.json").is_file():
+        return True
+    return any(name in MODEL_MAPPING_NAMES.values() for name in read_model_config(model).get("architectures") or ())
+
+
 def model_files(folder: Path) -> list[Path]:
     """Returns the files in a model or adapter folder that an export writes. Other files, such as a license or a
     conversion to another format, belong to the user."""
@@ -292,9 +303,12 @@ def hide_deepspeed() -> Iterator[None]:
 
 
 @contextmanager
-def complete_folder(target: Path) -> Iterator[Path]:
+def complete_folder(target: Path, model_config: Any = None) -> Iterator[Path]:
     """Yields a temporary folder, which replaces `target` when the block ends without an error. Files that the user has
-    added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it."""
+    added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it.
+
+    model_config: the transformers configuration that the block writes. config.json then keeps the keys of its base.
+    """
 
     def keep_files(work: Path) -> None:
         replaced = work / "replaced"
@@ -309,7 +323,7 @@ def complete_folder(target: Path) -> Iterator[Path]:
         with hide_deepspeed():
             yield scratch
         check_weights(scratch)
-        _add_older_keys(scratch)
+        _add_older_keys(scratch, model_config)
         for file in scratch.rglob("*.safetensors"):  # created for their owner only
             file.chmod((scratch / "config.json").stat().st_mode if (scratch / "config.json").is_file() else 0o644)
         if target.exists():
@@ -317,40 +331,18 @@ def complete_folder(target: Path) -> Iterator[Path]:
         scratch.rename(target)
 
 
-def _add_older_keys(folder: Path) -> None:
-    """Adds the keys that transformers 4 reads. It would otherwise use the base 10,000 for the rotary positions of every
-    model, and could not load the tokenizer."""
+def _add_older_keys(folder: Path, model_config: Any) -> None:
+    """Adds the keys that transformers 4 reads (older_keys.py)."""
     config, tokenizer = (read_json(folder / name) for name in ("config.json", "tokenizer_config.json"))
-    _add_rope(config)
-    for key in ("backend", "is_local", "local_files_only"):
-        tokenizer.pop(key, None)
-    if isinstance(tokenizer.get("extra_special_tokens"), list):
-        tokenizer["additional_special_tokens"] = tokenizer.pop("extra_special_tokens")
-    if tokenizer.get("tokenizer_class") == "TokenizersBackend":
-        tokenizer["tokenizer_class"] = "PreTrainedTokenizerFast"
+    base = {}
+    if getattr(model_config, "name_or_path", ""):
+        with contextlib.suppress(ValueError):  # a folder that was deleted is no valid hub id
+            base = read_model_config(model_config.name_or_path)
+    add_config_keys(config, base, model_config)
+    add_tokenizer_keys(tokenizer)
     for name, tree in (("config.json", config), ("tokenizer_config.json", tokenizer)):
         if tree:
             (folder / name).write_text(json.dumps(tree, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
-
-
-def _add_rope(config: dict[str, Any]) -> None:
-    for part in config.values():
-        if isinstance(part, dict):  # such as text_config
-            _add_rope(part)
-    rope = dict(config.get("rope_parameters") or {})
-    if config.get("model_type") in ("gemma3_text", "gemma3n_text", "olmo3"):  # layers with a window have another base
-        config["rope_local_base_freq"] = rope["sliding_attention"]["rope_theta"]
-        rope = dict(rope["full_attention"])
-    if "rope_theta" not in rope:
-        return
-    is_neox = config.get("model_type", "").startswith("gpt_neox")
-    config["rotary_emb_base" if is_neox else "rope_theta"] = rope.pop("rope_theta")
-    if "partial_rotary_factor" in rope:
-        config["rotary_pct" if is_neox else "partial_rotary_factor"] = rope.pop("partial_rotary_factor")
-    if rope.get("rope_type") == "longrope":  # Phi-3 requires this form
-        rope = {"type": rope.pop("rope_type"), **{key: rope[key] for key in rope if key not in config}}
-    if rope != {"rope_type": "default"}:
-        config["rope_scaling"] = rope
 
 
 def user_cache(kind: str = "models") -> Path:

@@ -9,7 +9,7 @@ from typing import Any
 from raylm.config.load import read_yaml
 from raylm.config.serving import ModelArgs
 from raylm.engines.tool_parsers import refuses_chats
-from raylm.models.folder import as_folder, folder_with, has_score_head, read_model_config
+from raylm.models.folder import as_folder, has_score_head, is_embedding_model, read_model_config
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.serving.admission.api_key import KEY_VARIABLE
 
@@ -48,7 +48,7 @@ def _system_message(model: str) -> list[dict[str, str]]:
 
 
 def _embeds(args: ModelArgs) -> bool:
-    """Returns whether the engine's settings or files of sentence-transformers make this an embedding model."""
+    """Returns whether the engine's settings or the model's files make this an embedding model."""
     if "runner" in args.engine:
         return bool(args.engine["runner"] == "pooling")
-    return (Path(folder_with(["modules.json"], args.model)) / "modules.json").is_file()
+    return is_embedding_model(args.model)

@@ -38,10 +38,10 @@ TEN = rewards(*[1.0] * 10)
 MANY_TASKS: Results = {f"t{number}": rows("correct", [True] * 10) for number in range(30)}
 CASES = {
     "ten equal rows": (TEN, TEN, 0, "passes"),
-    "nine equal rows": (rewards(*[1.0] * 9), rewards(*[1.0] * 9), 4, "t: 9 rows are too few"),
+    "nine equal rows": (rewards(*[1.0] * 9), rewards(*[1.0] * 9), 4, "t: too few rows for a verdict (9)"),
     "nine worse rows": (rewards(*[1.0] * 9), rewards(*[0.0] * 9), 3, "t: reward is worse"),
     "six better rows": (rewards(*[0.0] * 6), rewards(*[1.0] * 6), 0, "passes"),
-    "five worse rows": (rewards(*[1.0] * 5), rewards(*[0.0] * 5), 4, "t: 5 rows are too few"),
+    "five worse rows": (rewards(*[1.0] * 5), rewards(*[0.0] * 5), 4, "too few rows"),
     "five wrong answers": ({"t": rows("correct", [True] * 5)}, {"t": rows("correct", [False] * 5)}, 4, "too few"),
     "too few rows for so many tasks": (MANY_TASKS, MANY_TASKS | {"t0": rows("correct", [False] * 10)}, 4, "too few"),
     "a failed reward": (rewards(*[1.0] * 11), rewards(*[1.0] * 10, "failed"), 4, "failed (id 10): a reason."),

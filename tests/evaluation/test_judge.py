@@ -95,7 +95,7 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
         ("The worse answer:\nB", "B", None),
         ("A > B", "B", None),
         ("A vs. B", "B", None),
-        ("Verdict: A\nOr maybe:\n\nVerdict: B", "B", None),
+        ("Verdict: A\nOr maybe not.\n\nVerdict: B", "B", None),
         ("**Answer B**\nIt is wrong. Final verdict:\nA", "Answer A is wrong. Verdict: B", 1.0),
     ],
 )
@@ -151,9 +151,9 @@ def test_answers_to_other_questions_are_refused(url: str, tmp_path: Path) -> Non
     ("old", "new", "code", "text"),
     [
         (["no"] * 10, ["no"] * 10, 0, "passes"),
-        (["no"] * 9, ["no"] * 9, 4, "9 pairs are too few"),
+        (["no"] * 9, ["no"] * 9, 4, "too few pairs"),
         (["yes"] * 6, ["no"] * 6, 3, "fails"),
-        (["no"] * 11, ["yes"] * 10 + ["?"], 4, "1 pair has no verdict"),
+        (["no"] * 11, ["yes"] * 10 + ["?"], 4, "no verdict for 1 pair"),
         (["no"] * 10, ["ok"] * 10, 4, "by their order"),  # the judge always prefers the first
     ],
 )

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raylm.errors import DataError
-from raylm.evaluation.report import read_results, summarize, text_of
+from raylm.evaluation.report import find_unused, read_results, summarize, text_of
 
 Line = dict[str, Any]
 
@@ -29,8 +29,12 @@ def test_the_new_model_is_better_worse_or_the_difference_is_noise() -> None:
 
 
 def test_results_with_other_rows_say_so(tmp_path: Path) -> None:
-    results = summarize({"old": {"a": _choices(30)}, "new": {"a": _choices(30)[:20]}})
-    assert text_of(results).splitlines()[-1].startswith("a, new: 10 rows not used, missing (id 20, 21,")
+    models = {"old": {"a": _choices(30)}, "new": {"a": _choices(30)[:20]}}
+    assert (
+        text_of(summarize(models), find_unused(models))
+        .splitlines()[-1]
+        .startswith("a, new: 10 rows not used, missing (id 20, 21,")
+    )
     (tmp_path / "a.jsonl").write_text('{"id": 0, "correct": true}\n{"id": 1, "cor')
     with pytest.raises(DataError, match="its last line is incomplete"):
         read_results(tmp_path)
@@ -40,9 +44,10 @@ def test_rows_that_one_model_could_not_score_are_left_out_and_counted() -> None:
     old, new = _choices(30), _choices(30)
     old[0] = {"id": 0, "error": "has 9 tokens", "error_kind": "too_long"}
     new[1]["notes"] = ["truncated"]
-    (result,) = summarize({"old": {"a": old}, "new": {"a": new}})
+    models = {"old": {"a": old}, "new": {"a": new}}
+    (result,) = summarize(models)
     assert (result.rows, result.skipped) == (29, 1)
-    assert text_of([result]).splitlines()[2:] == [
+    assert text_of([result], find_unused(models)).splitlines()[2:] == [
         "a, new: 1 truncated",
         "a, old: 1 row not used, too_long (id 0): has 9 tokens",
     ]

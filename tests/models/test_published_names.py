@@ -97,9 +97,10 @@ def _names(adapter: Path) -> list[str]:
 
 def test_vllm_has_a_module_for_each_name(published: dict[str, Path], vllm: VllmPrograms, tmp_path: Path) -> None:
     """Names in new adapters, and all names that `raylm serve` accepts. vLLM ignores others without a warning."""
-    names = {
-        str(folder): [*_names(folder / "adapter"), *(linear_shapes(str(folder)) or ())] for folder in published.values()
-    }
+    names = {}
+    for folder in published.values():  # vLLM has one module for all experts
+        linear = [name for name in linear_shapes(str(folder)) or () if ".experts." not in name]
+        names[str(folder)] = [*_names(folder / "adapter"), *linear]
     (tmp_path / "names.json").write_text(json.dumps(names))
     log = vllm.run(PROGRAM, tmp_path, str(tmp_path / "names.json"))
     [line] = [line for line in log.splitlines() if line.startswith("RESULT")]

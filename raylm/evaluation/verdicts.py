@@ -1,0 +1,63 @@
+"""Verdicts about a difference, the result of `--fail-if worse`, and the rows that a result does not use.
+
+A check passes only if the comparison could have shown that the new model is worse. Otherwise, it cannot tell.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, Line, mcnemar
+from raylm.words import counted, join_names
+
+Verdict = Literal["better", "worse", "within noise", "cannot tell"]
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """Whether the new model is not worse than the old one. reasons: why the check does not pass."""
+
+    outcome: Literal["passes", "fails", "cannot tell"]
+    reasons: list[str]
+
+    def __str__(self) -> str:
+        return f"{self.outcome}: {'; '.join(self.reasons)}" if self.reasons else self.outcome
+
+
+@dataclass(frozen=True, slots=True)
+class UnusedRows:
+    """Rows without a result. kind: of their error. ids: positions in the input, from 0. problem: of the first row."""
+
+    kind: str
+    ids: list[int]
+    problem: str
+
+    def describe(self, noun: str) -> str:
+        """Returns a line for a terminal. noun: the word for a row."""
+        ids = join_names([str(row) for row in self.ids])
+        return f"{counted(len(self.ids), noun)} not used, {self.kind} (id {ids}): {self.problem}"
+
+
+def decide_verdict(p_value: float, *, is_better: bool, num_rows: int, num_tests: int = 1) -> Verdict:
+    """Returns the verdict about a difference. p_value: already corrected for `num_tests` comparisons."""
+    if p_value < SIGNIFICANCE:
+        return "better" if is_better else "worse"
+    smallest_p_value = mcnemar(0, num_rows) * num_tests  # if all rows had become worse
+    return "within noise" if num_rows >= MIN_ROWS and smallest_p_value < SIGNIFICANCE else "cannot tell"
+
+
+def decide_check(failures: Sequence[str], doubts: Sequence[str]) -> Check:
+    """failures: what is significantly worse. doubts: what was not compared."""
+    if failures:
+        return Check("fails", list(failures))
+    return Check("cannot tell" if doubts else "passes", list(doubts))
+
+
+def group_unused(lines: Iterable[Line]) -> list[UnusedRows]:
+    """Groups the results that have an `error` by their `error_kind`."""
+    groups: dict[str, list[Line]] = defaultdict(list)
+    for line in lines:
+        if "error" in line:
+            groups[line["error_kind"]].append(line)
+    return [UnusedRows(kind, [line["id"] for line in group], group[0]["error"]) for kind, group in groups.items()]

@@ -1,0 +1,113 @@
+"""Adds the keys that transformers 4 reads to the configuration files that transformers 5 has written.
+
+transformers 4 would silently use defaults for them, such as the base 10,000 for rotary positions or 128 experts. The
+renamed keys are found by comparing the written file with that of the base model, so no family needs a list of them.
+"""
+
+import copy
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+Tree = dict[str, Any]
+"""Content of a JSON file, or of a part of it."""
+
+
+def add_tokenizer_keys(written: Tree) -> None:
+    """Changes the content of tokenizer_config.json, so that transformers 4 can load the tokenizer."""
+    for key in ("backend", "is_local", "local_files_only"):
+        written.pop(key, None)
+    if isinstance(written.get("extra_special_tokens"), list):
+        written["additional_special_tokens"] = written.pop("extra_special_tokens")
+    if written.get("tokenizer_class") == "TokenizersBackend":
+        written["tokenizer_class"] = "PreTrainedTokenizerFast"
+
+
+def add_config_keys(written: Tree, base: Mapping[str, Any], model_config: Any) -> None:
+    """Adds older keys to the content of config.json, with the values of the written model.
+
+    base: content of config.json of the model that was loaded; may be empty. model_config: the transformers
+    configuration that was written, or None if the file is a copy.
+    """
+    _add_rope(written)
+    if model_config is not None:
+        _add_renamed(written, base, model_config)
+    if "dtype" in written and ("torch_dtype" in base or "torch_dtype" in written):
+        written["torch_dtype"] = written["dtype"]
+
+
+def _add_renamed(written: Tree, base: Mapping[str, Any], model_config: Any) -> None:
+    from transformers import GenerationConfig, PreTrainedConfig
+
+    for key, part in vars(model_config).items():
+        if isinstance(part, PreTrainedConfig) and key in written:
+            _add_renamed(written[key], base.get(key) or {}, part)
+    kind = type(model_config)
+    fields = {field.name for field in dataclasses.fields(kind)}
+    for alias, key in kind.attribute_map.items():
+        if key in written and (alias in base or alias in fields):
+            written.setdefault(alias, written[key])
+    _copy_from_text_config(written, base)
+    loaded = _load(kind, base) if base else None
+    if loaded is None:
+        return
+    # A key such as a pattern of layers does not hold for a model with fewer layers.
+    has_same_layers = getattr(loaded, "num_hidden_layers", None) == getattr(model_config, "num_hidden_layers", None)
+    generation_keys = vars(GenerationConfig())
+    for key, value in base.items():
+        if key.startswith("_") or key in generation_keys or key == "torch_dtype" or hasattr(model_config, f"_{key}"):
+            continue  # not about the architecture
+        if key in written:
+            if isinstance(value, list) and value != written[key]:  # entries that are renamed, as in layer_types
+                _set_if_equivalent(written, key, value, kind)
+        elif isinstance(getattr(kind, key, None), property) and key != "rope_scaling":
+            _set_if_equivalent(written, key, getattr(model_config, key), kind)
+        elif has_same_layers:
+            _set_if_equivalent(written, key, value, kind)
+
+
+def _copy_from_text_config(written: Tree, base: Mapping[str, Any]) -> None:
+    """Restores the keys that transformers 5 moves into `text_config`, and updates copies that the base has of them."""
+    base_text = base.get("text_config") or {}
+    for key, value in (written.get("text_config") or {}).items():
+        if key not in base or key.startswith("_") or key in ("model_type", "dtype"):
+            continue
+        is_copy = key in base_text and written.get(key) == base[key] == base_text[key]
+        if is_copy or key not in written:
+            written[key] = value
+
+
+def _set_if_equivalent(written: Tree, key: str, value: Any, kind: Any) -> None:
+    """Sets a key unless transformers 5 would then load another configuration, which shows that the value is stale."""
+    before = _load(kind, written)
+    after = _load(kind, {**written, key: value})
+    if before is not None and after is not None and before.to_dict() == after.to_dict():
+        written[key] = value
+
+
+def _load(kind: Any, tree: Mapping[str, Any]) -> Any:
+    """Returns the configuration of this class that a file would give, or None if the class refuses it."""
+    try:
+        return kind(**copy.deepcopy(dict(tree)))
+    except Exception:  # each class validates its own keys
+        return None
+
+
+def _add_rope(config: Tree) -> None:
+    for part in config.values():
+        if isinstance(part, dict):  # such as text_config
+            _add_rope(part)
+    rope = dict(config.get("rope_parameters") or {})
+    if config.get("model_type") in ("gemma3_text", "gemma3n_text", "olmo3"):  # layers with a window have another base
+        config["rope_local_base_freq"] = rope["sliding_attention"]["rope_theta"]
+        rope = dict(rope["full_attention"])
+    if "rope_theta" not in rope:
+        return
+    is_neox = config.get("model_type", "").startswith("gpt_neox")
+    config["rotary_emb_base" if is_neox else "rope_theta"] = rope.pop("rope_theta")
+    if "partial_rotary_factor" in rope:
+        config["rotary_pct" if is_neox else "partial_rotary_factor"] = rope.pop("partial_rotary_factor")
+    if rope.get("rope_type") == "longrope":  # Phi-3 requires this form
+        rope = {"type": rope.pop("rope_type"), **{key: rope[key] for key in rope if key not in config}}
+    if rope != {"rope_type": "default"}:
+        config["rope_scaling"] = rope
