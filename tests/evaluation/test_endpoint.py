@@ -14,6 +14,7 @@ from raylm.cli import main
 from raylm.config.evaluation import EvaluateConfig, TaskSection
 from raylm.errors import ConfigError, RunDirError, ServingError
 from raylm.evaluation.endpoint import write_texts
+from raylm.inference.result_log import ResultLog
 from tests.tiny import build_tiny_model
 
 SCORE = "def short(prompts, completions, limit):\n    return [float(len(c) <= n) for c, n in zip(completions, limit)]\n"
@@ -98,7 +99,7 @@ def test_a_function_scores_the_answers_of_two_models(
     assert Server.requests[0]["key"] == "Bearer secret-key"
     assert Server.requests[0]["messages"][0] == {"role": "system", "content": "Be brief."}
     result = raylm.evaluate({"model": f"{url}#shout", "against": f"{url}#echo", "system": "Be brief.", **settings})
-    assert len(Server.requests) == 40, "results are reused"
+    assert len(Server.requests) == 80, "another model may answer at the address now"
     (one,) = result.results
     assert {name: score.value for name, score in one.scores.items()} == {"echo": 0.95, "shout": 0.0}
     assert [row["change"] for row in result.answers["rows"]] == ["reward -1"] * 19 + ["reward +0"]
@@ -135,7 +136,6 @@ def test_a_failed_reward_is_not_a_result(url: str, settings: dict[str, Any], ray
     (tmp_path / "down").unlink()
     (result,) = raylm.evaluate(settings).results
     assert (result.rows, result.notes) == (19, {"echo": {"without a reward": 1}})
-    assert len(Server.requests) == 20
 
 
 @pytest.mark.parametrize(
@@ -209,6 +209,40 @@ def test_stop_strings_end_the_answer_and_not_the_thinking(
     raylm.evaluate(sums(url, tmp_path, stop=["\n\n", " Q:"]))
     line = json.loads((tmp_path / "evals/echo/sums.jsonl").read_text())
     assert (line["text"], line["correct"]) == (f"{thinking}4", True)
+
+
+@pytest.mark.parametrize("overrides", [{}, {"overwrite": True}, {"request_options": {"temperature": 1}}])
+def test_the_results_of_a_server_are_those_of_the_model_that_answers_now(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any]
+) -> None:
+    config = sums(url, tmp_path)
+    monkeypatch.setattr(Server, "message", {"content": "4"})
+    assert raylm.evaluate(config).results[0].scores["echo"].value == 1
+    monkeypatch.setattr(Server, "message", {"content": "5"})
+    assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0
+
+
+@pytest.mark.parametrize(("overrides", "accuracy"), [({}, 0), ({"resume": True}, 0.8)])
+def test_an_interrupted_evaluation_of_a_server_resumes_only_on_request(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any], accuracy: float
+) -> None:
+    """A server that stops answering is often being replaced."""
+    config = sums(url, tmp_path)
+    (tmp_path / "sums.jsonl").write_text('{"q": "2 + 2?", "a": "4"}\n' * 20)
+    add_lines = ResultLog.add_lines
+
+    def interrupt(log: ResultLog, *arguments: Any) -> None:
+        add_lines(log, *arguments)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Server, "message", {"content": "4"})
+        patched.setattr(ResultLog, "add_lines", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            raylm.evaluate(config)
+    monkeypatch.setattr(Server, "message", {"content": "5"})
+    assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == accuracy
+    assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0, "finished results are not reused"
 
 
 def test_results_and_texts_of_earlier_rules_are_not_reused(url: str, tmp_path: Path) -> None:

@@ -76,6 +76,9 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
     assert "better in 20 pairs, equal in 1 and worse in 1\nresult: better (p = 2.1e-05)" in str(result)
     assert "2 pairs without a verdict" in str(result)
     assert len((tmp_path / "verdicts.jsonl").read_text().splitlines()) == 24
+    Endpoint.requests = []
+    raylm.judge(config)
+    assert len(Endpoint.requests) == 2 * (24 - 1), "another judge may answer at the address now"
 
 
 @pytest.mark.parametrize(

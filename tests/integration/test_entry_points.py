@@ -191,9 +191,12 @@ def check_train(case: Case, folder: Path) -> None:
     assert list(norms) == [1, 2, 3, 4]
     assert all(0 < norm < math.inf for norm in norms.values())
     card = (case.run / "export/README.md").read_text()
-    assert f"{case.data}: 12 rows, digest" in card
+    assert f"{Path(case.data).name}: 12 rows, digest" in card
+    for path in model_files(case.run / "export"):  # which --push uploads
+        assert str(Path(case.data).parent).encode() not in path.read_bytes(), path
     (folder / "run.yaml").write_text(card.partition("```yaml\n")[2].partition("```")[0])
-    assert load_config(TrainConfig, folder / "run.yaml") == load_config(TrainConfig, case.run / "config.yaml")
+    settings = hide_folders(read_yaml(case.run / "config.yaml"))
+    assert load_config(TrainConfig, folder / "run.yaml") == load_config(TrainConfig, settings)
 
 
 def check_resume(case: Case, folder: Path) -> None:

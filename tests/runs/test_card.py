@@ -1,5 +1,6 @@
 """The model card of an export."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from raylm.runs.attempts import Attempt, DatasetRecord
 from raylm.runs.card import write_card
 from raylm.runs.checkpoint import CheckpointMeta
 from raylm.runs.run_dir import RunDir, lasting_settings
+from tests.tiny import build_tiny_model
 
 SETTINGS = {
     "model.path": "HuggingFaceTB/SmolLM2-135M-Instruct",
@@ -95,6 +97,39 @@ def test_a_card_has_no_argument_of_an_agent(tmp_path: Path, arguments: str) -> N
     card = card_of(tmp_path, 7, attempt(0, {"objective.name": "grpo", "rollout.agent": f"python agent.py {arguments}"}))
     assert "hunter2" not in card.text
     assert "rollout.agent: python agent.py REMOVED" in card.text
+
+
+def test_a_card_has_no_setting_of_an_agents_environment(tmp_path: Path) -> None:
+    command = "TEAM=hunter2 /opt/alice/bin/python /opt/alice/agent.py"
+    card = card_of(tmp_path, 7, attempt(0, {"objective.name": "grpo", "rollout.agent": command}))
+    assert "rollout.agent: python agent.py REMOVED" in card.text
+
+
+def test_a_card_has_no_folder_of_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Paths in the working directory become relative, and others keep their name."""
+    monkeypatch.chdir(tmp_path)
+    base = build_tiny_model(tmp_path / "base")
+    settings = {
+        "model.path": str(base),
+        "run.dir": "/home/alice/runs/a",
+        "data.train": [f"{tmp_path}/data/rows.js*", "/home/alice/more.jsonl"],
+        "data.system": "/no_think",
+        "training.callbacks": ["/home/alice/hooks.py:Hook"],
+    }
+    first = replace(attempt(0, settings), datasets=[DatasetRecord("/home/alice/more.jsonl", 3, "abc")])
+    later = attempt(3, {**settings, "training.max_steps": 9, "data.eval": "/home/alice/eval.jsonl"})
+    card = card_of(tmp_path, 9, first, later)
+    assert "alice" not in str(card)
+    assert str(tmp_path) not in str(card)
+    recipe = recipe_of(card)
+    assert [source.path for source in recipe.data.train] == ["data/rows.js*", "more.jsonl"]
+    assert (recipe.model.path, recipe.data.system) == ("base", "/no_think")
+
+
+def test_a_card_has_no_digest_of_unknown_data(tmp_path: Path) -> None:
+    datasets = [DatasetRecord(f"https://example.com/{name}.jsonl", None, "") for name in "ab"]
+    text = card_of(tmp_path, 7, replace(attempt(0, {}), datasets=datasets)).text
+    assert text.count(".jsonl: read in windows, version unknown") == 2
 
 
 def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
