@@ -50,7 +50,7 @@ RUNS = {
     "quantized_loss": "DATA/gsm8k_train_alpaca_format.json --rows 100 --rounded int4",
     "generate_overhead": "--rows 200 --rounds 1",
     "serve_overhead": "--quick --models tiny --skip ray_llm",
-    "serve_scale": "--quick --parts routing",
+    "serve_scale": "--quick",
     "serve_soak": "--minutes 4",
     "guard_cost": "",
     "speculation": "--quick --concurrencies 1 16",

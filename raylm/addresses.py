@@ -9,6 +9,7 @@ import re
 import shlex
 from collections.abc import Mapping
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
@@ -20,6 +21,8 @@ _ADDRESS = re.compile(
 )
 _HARMLESS = re.compile(r"\?((endpoint_override|region|scheme|enable_tls|retry_limit_seconds)=[^&]*(&|$))+")
 """Options of object storage that contain no secrets."""
+_ABSOLUTE_PATH = re.compile(r"(file://)?/[^\s/]+[/.].+")
+"""Does not match a command for a model, such as /no_think."""
 _COMMANDS = ("agent", "rollout.agent")
 _SECRET_NAME = r"[\w.-]*(token|key|secret|password|passwd|pass|pwd|auth|authorization|credentials?|cookie)"
 _SECRET_OPTION = re.compile(rf"-{_SECRET_NAME}", re.IGNORECASE)
@@ -50,6 +53,25 @@ def hide_secrets(value: Any) -> Any:
     if query and (on_web or not _HARMLESS.fullmatch(query)):
         query = f"?{_HIDDEN}"
     return f"{match['scheme']}://{f'{user}@' if user else ''}{location}{query}"
+
+
+def hide_folders(value: Any) -> Any:
+    """Shortens the absolute paths in a JSON value that is published, because they name users and projects.
+
+    A path in the working directory becomes relative. Any other keeps its last part: `/home/ann/sft/export` becomes
+    `sft/export`, and `/data/rows.jsonl` becomes `rows.jsonl`.
+    """
+    if isinstance(value, Mapping):
+        return {key: hide_folders(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(hide_folders(inner) for inner in value)
+    if not isinstance(value, str) or not _ABSOLUTE_PATH.fullmatch(value):
+        return value
+    path = Path(value.removeprefix("file://"))
+    working = Path.cwd()
+    if path.is_relative_to(working) and working not in Path.home().parents:
+        return str(path.relative_to(working))
+    return "/".join(path.parts[-2:]).lstrip("/") if path.name in ("export", "adapter") else path.name
 
 
 def hide_arguments(command: str) -> str:

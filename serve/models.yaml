@@ -15,4 +15,3 @@ applications:
         - model: HuggingFaceTB/SmolLM2-360M-Instruct
           name: large
           num_replicas: 2
-          routing: prefix

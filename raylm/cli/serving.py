@@ -85,14 +85,16 @@ def _deploy(options: Any) -> None:
 
     arguments = [item for item in (options.model, *options.overrides) if item is not None]
     if options.status or options.rollback or options.delete:
-        if unknown := [item for item in arguments if not item.startswith("cluster_address=")]:
-            raise ConfigError(unknown[0], "cannot be combined with this option.", "Only cluster_address=… can.")
-        address = arguments[-1].partition("=")[2] if arguments else None
+        addresses = [item for item in arguments if item.startswith("cluster_address=")]
+        settings = [item for item in arguments if item not in addresses]
+        if settings and not options.rollback:
+            raise ConfigError(settings[0], "cannot be combined with this option.", "Only cluster_address=… can.")
+        address = addresses[-1].partition("=")[2] if addresses else None
         if options.delete:
             delete(address)
             _print({"deleted": True}, options)
         else:
-            _print(dataclasses.asdict(roll_back(address) if options.rollback else deployed(address)), options)
+            _print(dataclasses.asdict(roll_back(address, settings) if options.rollback else deployed(address)), options)
         return
     if not arguments or "=" in arguments[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status, --rollback or --delete.")

@@ -117,6 +117,9 @@ class EvaluateConfig(Section):
     """Folder for the results. It has a folder for each model with a JSON Lines file for each task."""
     overwrite: bool = False
     """Replace results of another version of the model, the data or the task. Results that are still valid are kept."""
+    resume: bool = False
+    """Keep the answers that a server gave to an interrupted evaluation. Set it only if the same model still answers at
+    the address. Other models always resume."""
     template: str = "auto"
     """Conversation template, as `data.template`."""
     template_kwargs: dict[str, bool | int | float | str] = {}

@@ -1,8 +1,8 @@
 """The `limits` section of a server: queue, rates, sizes and timeouts of requests."""
 
-from typing import Annotated, Self
+from typing import Annotated, Any, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from raylm.config.base import Section
 
@@ -27,6 +27,11 @@ class LimitsSection(Section):
     tokens_per_minute: Positive | None = None
     """Maximum number of prompt and generated tokens per minute for API keys without their own limit; further requests
     get status 429."""
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def read_none(cls, value: Any) -> Any:
+        return None if value == "none" else value
 
     @model_validator(mode="after")
     def check_queue(self) -> Self:

@@ -46,6 +46,12 @@ def load_config(
         raise ConfigError(where, _describe(error.errors(), kind, tree)) from None
 
 
+def parse_overrides(kind: type[Section], overrides: Overrides) -> dict[str, Any]:
+    """Returns overrides as dotted key -> value, without validating them. Raises ConfigError."""
+    parts = [overrides] if isinstance(overrides, Mapping) else [_parse_override(item, kind) for item in overrides]
+    return {key: value for part in parts for key, value in part.items()}
+
+
 def dump_yaml(config: Section) -> str:
     """Returns the resolved configuration as YAML, from which `load_config` restores it. Secrets in addresses are
     hidden."""
@@ -241,6 +247,7 @@ _PAGE = "Every server has a chat page: open its address in a browser."
 _FILES = "Answers are written to one .jsonl or .jsonl.gz file."
 REMOVED = {
     "chat_page": _PAGE,
+    "routing": "Remove it: the less busy of two replicas gets a request. Routing by prefix gained too little.",
     "shard_format": _FILES,
     "shard_rows": _FILES,
     "speculation": "Set engine.speculative_config.",

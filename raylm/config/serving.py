@@ -5,9 +5,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from raylm.config.base import Location, Section
+from raylm.config.data import as_list
 from raylm.config.limits import LimitsSection
 from raylm.config.load import Overrides, load_config
 from raylm.config.speculation import SpeculationSection
@@ -49,9 +50,6 @@ class ModelArgs(Section):
     """Target number of ongoing requests per replica when `num_replicas` is `[min, max]`."""
     downscale_delay_s: float = Field(600, ge=0)
     """Time in seconds with less load before a replica is removed when `num_replicas` is `[min, max]`."""
-    routing: Literal["balanced", "prefix"] = "balanced"
-    """How a replica is chosen. `balanced`: the less busy of two random replicas. `prefix`: the replica that has
-    processed the beginning of the conversation, so that it can use its prefix cache."""
     drain_timeout_s: float = Field(30, ge=0)
     """Time in seconds that a replica has to finish its requests before it is stopped or replaced."""
     num_cpus: int = Field(1, ge=1)
@@ -82,6 +80,11 @@ class ModelArgs(Section):
     engine: dict[str, Any] = {}
     """Further engine and server arguments under vLLM's own names, with underscores, such as `enforce_eager`."""
 
+    @field_validator("adapter", "adapters", "record", "record_filter", mode="before")
+    @classmethod
+    def read_none(cls, value: Any) -> Any:
+        return None if value == "none" else value
+
     @model_validator(mode="after")
     def check_model(self) -> Self:
         if self.tool_parser != "auto" and "tool_call_parser" in self.engine:
@@ -89,7 +92,7 @@ class ModelArgs(Section):
         if self.adapter is not None and self.adapters is not None:
             raise ValueError("adapter excludes adapters. Move the adapter into that folder, or remove one of them")
         if self.record_filter and not self.record:
-            raise ValueError("record_filter needs record, the folder of the records. Set both")
+            raise ValueError("record_filter needs record, the folder of the records. Set both, or both to none")
         if self.record and "://" in self.record:
             raise ValueError(f"record={self.record} is an address. Set it to a folder, which all nodes share")
         if self.min_replicas > self.max_replicas:
@@ -122,17 +125,23 @@ class ServeArgs(ModelArgs):
     """Several models behind one address, each with its own engine."""
     gateway: Literal["auto", "always"] = "auto"
     """Separate process that receives requests and forwards them to the engines. `auto` starts it if it is needed: with
-    several models, `routing: prefix`, or limits that apply to several replicas together."""
+    several models, or limits that apply to several replicas together."""
     api_key_file: Literal["none"] | Address | None = None
     """File with the API key that clients must send as a bearer token (except for health checks and the chat page), or a
     YAML list of several keys with their limits. Default: the key in the environment variable VLLM_API_KEY, if set.
     `none`: no key, also in an upgrade of a server that had one."""
     limits: LimitsSection = LimitsSection()
-    """Queue, rates, sizes and timeouts of requests."""
+    """Queue, rates, sizes and timeouts of requests. `none`: the defaults, also in an upgrade."""
     access_log: bool = True
     """Write one JSON line per request, without prompts, to a file next to the log of the replica."""
     log_prompts: bool = False
     """Include request bodies in the access log."""
+
+    @field_validator("limits", mode="before")
+    @classmethod
+    def read_no_limits(cls, value: Any) -> Any:
+        """Sets every limit for `limits=none`, so that an upgrade can tell it from a missing section."""
+        return LimitsSection().model_dump() if value == "none" else value
 
     @model_validator(mode="after")
     def check_application(self) -> Self:
@@ -168,6 +177,8 @@ class ServeConfig(ServeArgs):
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
     start_timeout_s: float = Field(600.0, gt=0)
     """Maximum time in seconds until the server answers."""
+    drop_names: Annotated[list[str], BeforeValidator(as_list)] = []
+    """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
 
     @model_validator(mode="after")
     def check_tls(self) -> Self:

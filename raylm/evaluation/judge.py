@@ -81,7 +81,7 @@ def run_judge(config: JudgeConfig) -> JudgeResult:
     if [_turns(line, answers=False) for line in old] != [_turns(line, answers=False) for line in new]:
         raise DataError(config.new, f"has other questions than {config.old}.", "Answer the same data with both models.")
     pairs = list(map(_pair, old, new))
-    identity = describe(Section(), [], files)
+    identity = describe(Section(), [config.url], files)
     identity["settings"] |= config.model_dump(include={"model", "criteria", "options"})
     with ResultLog(config.output, identity, overwrite=config.overwrite) as answers:
         if not answers.is_finished:

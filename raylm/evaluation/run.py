@@ -41,6 +41,7 @@ from raylm.evaluation.report import (
 )
 from raylm.evaluation.tasks import load_tasks, questions_of, read_raw
 from raylm.evaluation.writing import REWARD_ERRORS, check_functions, write_answers
+from raylm.identity import identify_templates
 from raylm.inference.identity import describe
 from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
@@ -212,13 +213,15 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
     used = {"limit", "template", "template_kwargs", "role_map", "max_seq_len", "precision", "system", "sample_answers"}
     # Without defaults, so that results stay valid if a later version has more settings.
     identity["settings"] |= config.model_dump(mode="json", include=used, exclude_defaults=True)
-    if not job.files:
+    if templates := identify_templates([config.template]):
+        identity["settings"]["file of template"] = templates
+    if identity.pop("unknown") or not job.files:  # all rows have been read, so they can stand for their files
         digest = hashlib.sha256(repr(job.rows).encode()).hexdigest()
-        identity["input"] = {"questions": digest}
+        identity["input"]["questions"] = digest
     if job.task:
         identity["settings"] |= job.task.model_dump(mode="json", exclude={"data"}, exclude_defaults=True)
         if job.task.rewards:
-            identity["input"]["a reward function or reward model"] = digest_rewards(job.task.rewards)
+            identity["input"]["a reward function or reward model"] = digest_rewards(job.task.rewards, "all")
     output = str(folder / f"{job.name}.jsonl")
     try:
         results = ResultLog(output, identity)
@@ -226,10 +229,10 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
         if not config.overwrite:
             raise
         return ResultLog(output, identity, overwrite=True)
-    if results.totals.failed.keys().isdisjoint(REWARD_ERRORS):
+    if results.totals.failed.keys().isdisjoint(REWARD_ERRORS) and not is_address(model):
         return results
     results.close()
-    return ResultLog(output, identity, overwrite=True)  # the texts are kept, and rated again
+    return ResultLog(output, identity, overwrite=True)  # the texts have their own log, which decides about reuse
 
 
 def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:

@@ -12,8 +12,8 @@ from typing import Any
 from raylm.addresses import hide_secrets
 from raylm.config.base import Section
 from raylm.data.remote import shown
-from raylm.data.sources import SourceFile, version_of_rows
-from raylm.models.folder import model_content
+from raylm.data.sources import SourceFile
+from raylm.identity import UNKNOWN, Model, identify, identify_engine_files, identify_templates
 
 RULES_VERSION = 2
 """Part of the identity of all stored answers and scores. Increase it if the same settings give other results, for
@@ -43,24 +43,35 @@ _ENGINE_MAY_CHANGE = {
 
 
 def describe(
-    config: Section, folders: Sequence[str], files: Sequence[SourceFile], prompts: Sequence[str] = ()
+    config: Section, models: Sequence[str], files: Sequence[SourceFile], prompts: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Returns the identity of a run as JSON: its `settings`, and its `input` with a version of each file.
+    """Returns the identity of a run as JSON: its `settings`, its `input` with a version of each file, and the names of
+    the models and files whose version is `unknown`.
 
-    folders: folders of the model and its adapter. Raises DataError if a file cannot be read.
+    models: the model and its adapter, or the address of a server. Raises DataError if a file cannot be read.
     """
     settings = {key: value for key, value in config.model_dump(mode="json").items() if key not in _MAY_CHANGE}
     if "engine" in settings:
         settings["engine"] = {key: value for key, value in settings["engine"].items() if key not in _ENGINE_MAY_CHANGE}
-    settings["files of the model"] = [model_content(path) if Path(path).is_dir() else path for path in folders]
+    engine = settings.get("engine", {})
+    versions = {path: identify(Model(path, engine.get("revision"))) for path in models}
+    unknown = [path for path in models if versions[path] == UNKNOWN]
+    settings["files of the model"] = [versions[path] or path for path in models]
+    if engine_files := identify_engine_files(engine):
+        settings["files of the engine"] = engine_files
+    if templates := identify_templates([settings.get("template"), *(file.template for file in files)]):
+        settings["files of the templates"] = templates
     settings |= {key: Path(settings[key]).name for key in ("model", "adapter") if settings.get(key)}  # it may move
     inputs: dict[str, str] = {"prompts": _digest(prompts)} if prompts else {}
     for file in files:
         name = shown(file.path)
         while name in inputs:  # splits of one hub dataset
             name += "+"
-        inputs[name] = _digest([version_of_rows(file), {**file.row_settings(), "path": ""}])
-    return {"settings": hide_secrets(settings), "input": inputs}
+        version = identify(file)
+        inputs[name] = _digest([version, {**file.row_settings(), "path": ""}])
+        if version == UNKNOWN:
+            unknown.append(name)
+    return {"settings": hide_secrets(settings), "input": inputs, "unknown": hide_secrets(unknown)}
 
 
 def differences(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:

@@ -43,7 +43,8 @@ class ResultLog:
     """
 
     def __init__(self, output: str, run: dict[str, Any], *, overwrite: bool = False) -> None:
-        """run: as returned by `describe`. overwrite: whether to replace an existing output."""
+        """run: as returned by `describe`. overwrite: whether to replace an existing output. A finished
+        output is also replaced if the version of a model or file is unknown."""
         check_output(output)
         self._path = Path(output).expanduser().absolute()
         self.work = self._path.with_name(f".{self._path.name}.raylm")
@@ -151,6 +152,9 @@ class ResultLog:
                 f"has answers of a different run: {'; '.join(changed[:5])}.",
                 "Set overwrite=true to replace them, or choose another output.",
             )
+        elif result and self._run.get("unknown"):
+            logger.info("%s is computed again, because %s may have changed", self._path, self._run["unknown"][0])
+            log.unlink(missing_ok=True)
         elif result:
             self.totals, self.is_finished = Totals(**result), True
             return

@@ -35,6 +35,7 @@ _CONVERSION = "v2"
 """Version of the GGUF conversion, which is part of the folder names. Increase it when the conversion changes, so that
 old folders are not reused."""
 _INDEX = "model.safetensors.index.json"
+_LARGE_BYTES = 32 * 2**20
 _SIGNATURE = "\n<!-- written by raylm: "
 _MODEL_FILES = (
     "*.safetensors",
@@ -86,7 +87,7 @@ def as_folder(path: str, revision: str | None = None) -> str:
     location = locate(path)
     if location.kind != "gguf":
         return location.path
-    target = user_cache() / f"{Path(location.path).stem}-{_fingerprint(Path(location.path))}-{_CONVERSION}"
+    target = user_cache() / f"{Path(location.path).stem}-{digest_file(Path(location.path))[:12]}-{_CONVERSION}"
     if not target.is_dir():
         with lock_file(user_cache() / "locks" / target.name, wait_s=math.inf):  # held while another process converts it
             if not target.is_dir():
@@ -121,12 +122,6 @@ def name_of_model(path: str) -> str:
     return Path(folder).name.removesuffix(".gguf")
 
 
-def adapter_digest(folder: Path) -> str:
-    """Returns a hash of the weights of an adapter, which does not change if the folder is copied."""
-    with (folder.expanduser() / "adapter_model.safetensors").open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()[:16]
-
-
 def downloaded_commit(path: str, revision: str | None = None) -> str | None:
     """Returns the commit of a hub model. Returns `revision` for other models, and if the model is not downloaded."""
     from transformers.utils.hub import try_to_load_from_cache
@@ -154,7 +149,7 @@ def model_content(path: str, revision: str | None = None, *, with_weights: bool 
     if location.kind == "hub":
         return f"{path} model.revision={downloaded_commit(path, revision)}" if with_weights else path
     if location.kind == "gguf":
-        return _fingerprint(Path(location.path))
+        return digest_file(Path(location.path))[:12]
     import torch
     from safetensors import safe_open
 
@@ -359,16 +354,20 @@ def user_cache(kind: str = "models") -> Path:
     return Path(base) / "raylm" / kind
 
 
-def _fingerprint(file: Path) -> str:
-    """Returns the first digits of the file's SHA-256. The cache stores it by path, size and modification time, because
-    every process of a run needs it, and hashing 40 GB takes minutes."""
+def digest_file(file: Path) -> str:
+    """Returns the SHA-256 of a file. The cache stores that of a large file by path, size and times, because every
+    process of a run needs it, and hashing 40 GB takes minutes."""
     state = file.stat()
-    key = hashlib.sha256(f"{file}:{state.st_size}:{state.st_mtime_ns}".encode()).hexdigest()[:24]
-    stored = user_cache() / "hashes" / key
+    if state.st_size < _LARGE_BYTES:
+        return hashlib.sha256(file.read_bytes()).hexdigest()
+    marks = f"{file.resolve()}:{state.st_size}:{state.st_mtime_ns}:{state.st_ctime_ns}"  # a copy can keep the mtime
+    stored = user_cache() / "hashes" / hashlib.sha256(marks.encode()).hexdigest()[:24]
     if stored.is_file():
         return stored.read_text()
+    if state.st_size > 2**30:
+        logger.info("computing the digest of %s, once", file)
     with file.open("rb") as handle:
-        digest = hashlib.file_digest(handle, "sha256").hexdigest()[:12]
+        digest = hashlib.file_digest(handle, "sha256").hexdigest()
     with contextlib.suppress(OSError):  # the cache may be read-only
         stored.parent.mkdir(parents=True, exist_ok=True)
         write_whole(stored, digest)

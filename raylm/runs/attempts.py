@@ -23,7 +23,8 @@ ATTEMPTS_FILE = "attempts.jsonl"
 
 @dataclass(frozen=True, slots=True)
 class DatasetRecord:
-    """A training dataset. num_rows: used rows; None if they are read during the run. digest: of its content."""
+    """A training dataset. num_rows: used rows; None if they are read during the run. digest: of its content;
+    empty if that is unknown."""
 
     path: str
     num_rows: int | None

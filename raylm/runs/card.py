@@ -1,16 +1,19 @@
 """The model card of an exported model or adapter: README.md with its origin.
 
 The card describes the attempts that the exported checkpoint contains, so it is right for a run that was resumed with
-other settings, on another machine, or from the checkpoint of another run.
+other settings, on another machine, or from the checkpoint of another run. A card is published, so it has no
+secret and no absolute path.
 """
 
 import json
+import re
 import shlex
 from collections.abc import Iterator, Sequence
+from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from raylm.addresses import hide_arguments, hide_secrets
+from raylm.addresses import hide_arguments, hide_folders, hide_secrets
 from raylm.config.load import to_yaml
 from raylm.config.settings import flat_settings
 from raylm.config.tree import TrainConfig
@@ -43,10 +46,10 @@ def write_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointM
     lines = [line for line in read_metrics(run.path) if line["step"] == meta.step]
     metrics = {key: value for line in lines for key, value in line.items()}
     results = {key: value for key, value in metrics.items() if key.startswith("eval/") or key in _RESULTS}
-    datasets = {dataset.digest: dataset for attempt in meta.attempts for dataset in attempt.datasets}
+    datasets = [dataset for attempt in meta.attempts for dataset in attempt.datasets]
     host = this_host()
     sections = {
-        "Data": [_describe_dataset(dataset) for dataset in datasets.values()],
+        "Data": list(dict.fromkeys(map(_describe_dataset, datasets))),
         "Results": [f"- `{key}`: {format_value(value)}" for key, value in results.items()],
         "Versions": [f"- {name} {host[name]}" for name in _PACKAGES if name in host],
         "How to repeat it": ["\n\n".join(_describe_attempts(meta.attempts, meta.step))] if meta.attempts else [],
@@ -54,14 +57,15 @@ def write_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointM
     name = config.metrics.run_name or run.path.name
     revision = f", revision {model.revision}" if model.revision else ""
     text = f"---\n{facts.to_yaml().strip()}\n---\n\n# {name}\n\n"
-    text += f"{model.path}{revision}, after {counted(meta.step, 'step')}.\n"
+    text += f"{hide_folders(model.path)}{revision}, after {counted(meta.step, 'step')}.\n"
     text += "".join(f"\n## {title}\n\n{chr(10).join(lines)}\n" for title, lines in sections.items() if lines)
     write_whole(folder / "README.md", signed(text))
 
 
 def _describe_dataset(dataset: DatasetRecord) -> str:
     rows = "read in windows" if dataset.num_rows is None else counted(dataset.num_rows, "row")
-    return f"- {dataset.path}: {rows}, digest `{dataset.digest}`"
+    version = f"digest `{dataset.digest}`" if dataset.digest else "version unknown"
+    return f"- {hide_folders(dataset.path)}: {rows}, {version}"
 
 
 def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:
@@ -91,7 +95,7 @@ def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[st
         yield block
     else:
         first = _public_settings(previous)
-        defaults = flat_settings(attempt.load_config())
+        defaults = hide_folders(hide_secrets(flat_settings(attempt.load_config())))
         changed = {
             key: settings.get(key, defaults.get(key))
             for key in {**first, **settings}
@@ -109,13 +113,14 @@ def _public_settings(attempt: Attempt) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by dotted key. A card is published, and any argument of an
     agent's command can be a secret, so only the program and its script remain."""
     config = attempt.load_config()
-    settings: dict[str, Any] = hide_secrets(flat_settings(config, changed=True))
+    settings: dict[str, Any] = hide_folders(hide_secrets(flat_settings(config, changed=True)))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
     if attempt.is_session:
         settings = {key: value for key, value in settings.items() if key != "data.train"}
     if config.rollout and config.rollout.is_command:
-        program, *arguments = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
-        scripts = [word for word in arguments[:1] if word.endswith((".py", ".sh", ".js"))]
-        hidden = ["REMOVED"] if len(arguments) > len(scripts) else []
-        settings["rollout.agent"] = shlex.join([program, *scripts, *hidden])
+        words = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
+        command = list(dropwhile(re.compile(r"\w+=").match, words))  # without variables of the environment
+        public = [*command[:1], *(word for word in command[1:2] if re.fullmatch(r"[^\s=]+\.(py|sh|js)", word))]
+        hidden = ["REMOVED"] if len(words) > len(public) else []
+        settings["rollout.agent"] = shlex.join([*hide_folders(public), *hidden])
     return settings

@@ -27,7 +27,7 @@ def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> 
     """Returns one deployment that clients reach directly, or a gateway with one deployment for each model behind it.
 
     removed: models of the running application that the plan no longer has. They keep running, but no name leads to
-    them.
+    them. Each deployment gets the plan, so that `raylm deploy` can ask what runs (current.py).
     """
     from ray import serve
 
@@ -35,18 +35,20 @@ def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> 
         from raylm.serving.replica import Replica
 
         [model] = plan.models
-        return _deployment(serve.ingress()(Replica), model).bind(model.args, plan.guard)
+        return _deployment(serve.ingress()(Replica), model).bind(model.args, plan.guard, plan=plan)
 
     from raylm.serving.gateway.gateway import EngineRoute, Gateway
     from raylm.serving.gateway.relay import EngineReplica
 
     running = [*plan.models, *removed]
-    engines = {model.deployment: _deployment(EngineReplica, model).bind(model.args) for model in running}
+    with_removed = plan.model_copy(update={"models": tuple(running)})
+    engines = {
+        model.deployment: _deployment(EngineReplica, model).bind(model.args, plan=with_removed) for model in running
+    }
     routes = [
         EngineRoute(
             model.deployment,
             model.names,
-            by_prefix=model.args.routing == "prefix",
             may_sleep=model.args.min_replicas == 0,
             records=model.args.record is not None,
         )
@@ -61,7 +63,7 @@ def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> 
         **_COMMON,
     )
     version = fingerprint(routes, plan.guard, cors, sorted(engines))
-    return _with_version(gateway, version).bind(routes, engines, plan.guard, cors)
+    return _with_version(gateway, version).bind(routes, engines, plan.guard, cors, plan=plan)
 
 
 def _cors(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -90,9 +92,6 @@ def _deployment(replica: type, model: PlannedModel) -> Any:
         scaling["target_ongoing_requests"] = args.target_ongoing_requests
         # One replica starts even if the minimum is 0, so that a model that does not load fails at deployment.
         options = {"autoscaling_config": {**scaling, "initial_replicas": max(args.min_replicas, 1)}}
-    if args.routing == "prefix":
-        router = "raylm.serving.gateway.prefix_router:PrefixRouter"
-        options["request_router_config"] = {"request_router_class": router}
     if gpus and spans_nodes(args.engine):
         # The engine's ranks are actors with one GPU each: the first on the replica's node, the others on as few nodes
         # as possible.

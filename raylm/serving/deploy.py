@@ -8,22 +8,24 @@ taken over. If the new version fails, the previous configuration is deployed aga
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any
 
+from raylm.code_files import find_code_files
+from raylm.config.load import Overrides, parse_overrides
 from raylm.config.serving import ServeConfig
-from raylm.errors import ClusterError, RaylmError, ServingError
-from raylm.ray_session import ray_session
+from raylm.errors import ClusterError, ServingError
+from raylm.identity import File, identify
+from raylm.ray_session import call_on_nodes, other_nodes, ray_session
 from raylm.runs.progress import show_phases
 from raylm.serving import history
-from raylm.serving.admission.api_key import NO_KEY
 from raylm.serving.build import build_application
-from raylm.serving.history import Revision
-from raylm.serving.plan import DIRECT, ServePlan, plan_server, warn_if_open
+from raylm.serving.current import read_running_plans
+from raylm.serving.plan import ServePlan, plan_server, warn_if_open
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
 from raylm.serving.running import APP_NAME, find_application, hide_serve_log, loading_phase, run_application
+from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
 from raylm.words import join_names
 
 logger = logging.getLogger(__name__)
@@ -58,8 +60,11 @@ def deploy_app(config: ServeConfig) -> Deployment:
     RaylmError; an application that ran before then keeps running unchanged.
     """
     with show_phases("connecting to the cluster") as begin, _cluster(config.cluster_address), _exclusively():
-        plan = _plan(config)
-        _replace(plan, history.revisions(), begin)
+        running = read_running_plans()
+        plan = _plan(config, running, named_settings(config))
+        previous = running[0] if running else None
+        history.store(history.including(previous))  # first, for a rollback after this process was killed
+        _replace(plan, previous, begin)
         history.append(plan)
         return _describe()
 
@@ -67,35 +72,43 @@ def deploy_app(config: ServeConfig) -> Deployment:
 def plan_deployment(config: ServeConfig) -> ServePlan:
     """Returns the plan that `deploy_app` would run, without starting anything. Raises RaylmError."""
     with _cluster(config.cluster_address):
-        return _plan(config)
+        return _plan(config, read_running_plans(), named_settings(config))
 
 
-def _plan(config: ServeConfig) -> ServePlan:
-    """Plans the next version. Raises ServingError if clients would no longer need an API key, unless the configuration
-    says so."""
-    plan, running, stored = plan_server(config), find_proxy(), history.revisions()
-    if stored and stored[-1].has_key and not plan.guard.keys and config.api_key_file != NO_KEY:
-        problem = "is not set, but the previous version requires an API key."
-        raise ServingError("api_key_file", problem, "Set it, or api_key_file=none to answer without a key.")
-    if running and running.host != config.host:
-        warn_if_open(plan.guard, running.host)
+def _plan(config: ServeConfig, running: Sequence[ServePlan], named: Collection[str]) -> ServePlan:
+    """Plans the next version. Raises ServingError if it lacks something that runs and is not among the `named`
+    settings (upgrade.py), or if it cannot replace what runs."""
+    plan = plan_server(config)
+    for previous in running:
+        check_upgrade(previous, plan, named)
+        _check_shape(plan, previous)
+    _check_code_on_nodes(plan)
+    proxy = find_proxy()
+    if proxy and proxy.host != config.host:
+        warn_if_open(plan.guard, proxy.host)
     return plan
 
 
-def roll_back(cluster_address: str | None = None) -> Deployment:
+def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> Deployment:
     """Deploys the previous configuration again, with the current contents of its files.
 
-    This also works if nothing is running: it then deploys the last configuration but one that the cluster has stored.
-    Raises ServingError if there is no previous configuration, or if its API key is not available on this machine. The
-    stored configurations then stay unchanged.
+    overrides: settings that change in it. Only these can drop something that runs, not the stored ones. This also works
+    if nothing is running: it then deploys the last configuration but one that the cluster has stored. Raises
+    ServingError if there is no previous configuration, if its API key is not available on this machine, or if it lacks
+    something that runs. The stored configurations then stay unchanged.
     """
+    changes = parse_overrides(ServeConfig, overrides)
     with show_phases("connecting to the cluster") as begin, _cluster(cluster_address), _exclusively():
-        stored = history.revisions()
+        running = read_running_plans()
+        current = running[0] if running else None
+        stored = history.including(current)
         if len(stored) < 2:
             raise ServingError("rollback", "there is no previous version.", "Deploy the version that you want.")
-        plan = _plan(stored[-2].plan.config)
-        _replace(plan, stored, begin)
-        history.store([*stored[:-2], replace(stored[-2], settings=plan.model_dump(mode="json"))])
+        config = stored[-2].load_config(changes)
+        plan = _plan(config, running, named_overrides(changes))
+        _replace(plan, current, begin)
+        restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.guard.keys))
+        history.store([*stored[:-2], restored])
         logger.info("revision %d runs again in place of revision %d", stored[-2].number, stored[-1].number)
         return _describe()
 
@@ -118,20 +131,13 @@ def delete(cluster_address: str | None = None) -> None:
         shut_down_if_empty()
 
 
-def _replace(plan: ServePlan, stored: list[Revision], begin: Callable[[str], None]) -> None:
+def _replace(plan: ServePlan, previous: ServePlan | None, begin: Callable[[str], None]) -> None:
     """Replaces the running application with the plan. If that fails, restores the previous one and raises the error.
 
     begin: called with the name of each phase.
     """
     from ray import serve
 
-    running, previous = find_application(), None
-    if running is not None:
-        _check_shape(plan, running)
-        try:
-            previous = stored[-1].plan if stored else None
-        except RaylmError as error:
-            logger.warning("if the new version fails, the running one cannot be restored from this machine: %s", error)
     deployments = {model.deployment for model in plan.models}
     # Removed models keep running until the new gateway has replaced the old one, which still has their names.
     removed = [model for model in previous.models if model.deployment not in deployments] if previous else []
@@ -143,27 +149,26 @@ def _replace(plan: ServePlan, stored: list[Revision], begin: Callable[[str], Non
         if removed:
             run_application(build_application(plan), plan, proxy.url)
     except BaseException as error:
-        if running is None:
+        if previous is None:
             serve.delete(APP_NAME)
             if proxy.kind != "running":
                 shut_down_if_empty()
             raise
         logger.warning("the new version failed; the previous one keeps answering")
-        if previous is not None:
-            begin("restoring the previous version")
-            run_application(build_application(previous), previous, proxy.url)
+        begin("restoring the previous version")
+        run_application(build_application(previous), previous, proxy.url)
         if isinstance(error, ServingError):
             raise ServingError(error.where, error.problem, "The previous version keeps answering.") from None
         raise
     begin(f"{join_names(plan.names)}: ready at {proxy.url}/v1")
 
 
-def _check_shape(plan: ServePlan, running: Any) -> None:
+def _check_shape(plan: ServePlan, running: ServePlan) -> None:
     """Raises ServingError if only one of the plan and the running application has a gateway.
 
     Serve cannot replace the deployment that clients reach.
     """
-    if plan.has_gateway == (DIRECT in running.deployments):
+    if plan.has_gateway != running.has_gateway:
         now, new = ("without", "with") if plan.has_gateway else ("with", "without")
         problem = (
             f"the application runs {now} a gateway, and the new version {new} one. Serve cannot change that in place."
@@ -172,16 +177,36 @@ def _check_shape(plan: ServePlan, running: Any) -> None:
         raise ServingError("gateway", problem, remedy if plan.has_gateway else f"Set gateway=always. Or: {remedy}")
 
 
+def _check_code_on_nodes(plan: ServePlan) -> None:
+    """Raises ServingError if a node has another version of a filter's files. Replicas read those of their node, so they
+    would run other code than the plan's. A missing file is reported by the replica that needs it."""
+    filters = [model.args.record_filter for model in plan.models if model.args.record_filter]
+    paths = [str(file) for name in filters for file in find_code_files(name)]
+    if not paths:
+        return
+    expected = _identify_files(paths)
+    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in other_nodes()}
+    for node, identities in call_on_nodes(addresses, _identify_files, paths).items():
+        for path, identity in identities.items():
+            if identity != expected[path]:
+                problem = f"{path} has other content on the node {addresses[node]}."
+                raise ServingError("record_filter", problem, "Copy it to every node, or use a shared folder.")
+
+
+def _identify_files(paths: Sequence[str]) -> dict[str, str]:
+    return {path: identify(File(path)) for path in paths if os.path.isfile(path)}
+
+
 def _describe() -> Deployment:
     application, proxy = find_application(), find_proxy()
     if application is None or proxy is None:
         raise ServingError("cluster", "has nothing deployed.", "Deploy a model: raylm deploy MODEL")
-    stored = history.revisions()
-    models = [model["args"] for model in stored[-1].settings["models"]] if stored else []
+    running = read_running_plans()[0]
+    stored = history.including(running)
     return Deployment(
         url=proxy.url,
-        revision=stored[-1].number if stored else 0,
-        models=[[args["name"], *args["aliases"]] for args in models],
+        revision=stored[-1].number,
+        models=[list(model.names) for model in running.models],
         status=str(application.status.value),
         replicas={
             name: sum(count for state, count in deployment.replica_states.items() if state == "RUNNING")

@@ -13,7 +13,6 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 from pydantic import Field
@@ -27,6 +26,7 @@ from raylm.engines.drafts import check_set_once, portable, speculative_config
 from raylm.engines.offline import cpu_dtype
 from raylm.engines.tool_parsers import tokenizer_folder
 from raylm.errors import ConfigError, RaylmError
+from raylm.identity import Code, Model, identify, identify_engine_files
 from raylm.models.folder import as_folder, exported_model, locate
 from raylm.serving.adapters.survey import open_adapters, resolve_adapters
 from raylm.serving.admission.guard import GuardSettings, guard_settings
@@ -41,7 +41,7 @@ DIRECT = "engine"
 _MODEL_KEYS = set(ModelArgs.model_fields)
 _KEYS_OF_ONE_ENTRY = {"model", "name", "aliases"}
 _ADAPTER_KEYS = {"adapter", "adapters"}
-_DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "drain_timeout_s", "routing"}
+_DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "drain_timeout_s"}
 
 
 class PlannedModel(Section):
@@ -197,21 +197,19 @@ def fingerprint(*parts: Any) -> str:
 
 
 def version_of(args: ModelArgs, guard: GuardSettings | None = None) -> str:
-    """Returns the version of a model's replicas. Files are compared by name, size and modification time.
+    """Returns the version of a model's replicas, which changes with their settings and the content that these name.
 
-    If deployments had no explicit version, Serve would restart every model at each upgrade.
+    If deployments had no explicit version, Serve would restart every model at each upgrade. Adapters do not count,
+    because a replica loads their new versions while it runs.
     """
-    drafter = args.speculation.model if args.speculation else None
-    folders = [as_folder(path) for path in (args.model, drafter) if path]
-    files = [_file_stats(str(path)) for path in (*folders, args.engine.get("chat_template"))]
-    return fingerprint(args.model_dump_json(exclude=_DEPLOYMENT_KEYS), files, guard)
-
-
-def _file_stats(path: str) -> list[tuple[str, int, int]]:
-    """Returns name, size and time of a file, or of each file in a folder. Empty for other texts, such as a hub id."""
-    files = sorted(Path(path).iterdir()) if os.path.isdir(path) else [Path(path)]
-    stats = [(file.name, file.stat()) for file in files if os.path.isfile(file)]
-    return [(name, status.st_size, status.st_mtime_ns) for name, status in stats]
+    contents: list[Model | Code] = [Model(args.model, args.engine.get("revision"))]
+    if args.speculation and args.speculation.model:
+        contents.append(Model(args.speculation.model))
+    if args.record_filter:
+        contents.append(Code([args.record_filter]))
+    identities = [identify(content) for content in contents]
+    settings = args.model_dump_json(exclude=_DEPLOYMENT_KEYS)
+    return fingerprint(settings, identities, identify_engine_files(args.engine), guard)
 
 
 def _plan_model(entry: ModelArgs, guard: GuardSettings | None, has_gpus: bool, *, is_alone: bool) -> PlannedModel:
@@ -256,9 +254,7 @@ def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], guard: GuardS
     """Returns whether requests must be routed or counted before they reach an engine."""
     has_limits = any(getattr(item, key, None) for item in (config.limits, *guard.keys) for key in _COUNTED)
     return (
-        config.gateway == "always"
-        or len(models) > 1
-        or any(model.routing == "prefix" or (has_limits and model.max_replicas > 1) for model in models)
+        config.gateway == "always" or len(models) > 1 or any(has_limits and model.max_replicas > 1 for model in models)
     )
 
 

@@ -45,7 +45,7 @@ class Replica:
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
-        self, args: ModelArgs, guard: GuardSettings | None
+        self, args: ModelArgs, guard: GuardSettings | None, plan: object = None
     ) -> None:
         """Starts the engine. Raises ServingError with vLLM's reason if it does not start."""
         node_key = os.environ.pop(KEY_VARIABLE, None)  # vLLM would protect only /v1 with it; Guard protects all routes
@@ -60,6 +60,7 @@ class Replica:
             with suppress(OSError):  # a folder of another user, in a Serve that raylm has not started
                 make_private(os.path.dirname(socket))
         self._args = args
+        self._plan = plan
         self._recorder = Recorder(args.record, args.record_filter) if args.record else None
         check_vllm(args.model)
         shorten_socket_paths()
@@ -125,6 +126,10 @@ class Replica:
             prompt = {"prompt_token_ids": [0]}
             async for _ in self._engine.generate(prompt, SamplingParams(max_tokens=1), request_id="raylm-start"):
                 pass
+
+    async def read_plan(self) -> object:
+        """Returns the ServePlan with which this replica was started (current.py)."""
+        return self._plan
 
     async def check_health(self) -> None:
         """Exits the process if the engine is dead, so that Serve replaces the replica."""

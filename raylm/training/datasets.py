@@ -22,7 +22,7 @@ from raylm.data.sources import SourceFile
 from raylm.data.split import evaluation_sequences, write_held_out
 from raylm.errors import DataError
 from raylm.files import write_whole
-from raylm.models.folder import model_content
+from raylm.identity import Model, identify
 from raylm.runs.run_dir import RunDir
 from raylm.training.identity import reference_adapter
 from raylm.training.resolve import ResolvedRun
@@ -189,7 +189,7 @@ def reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
 
     model = config.model
     settings = [model.model_dump(mode="json", exclude={"path"}), reference_adapter(config), config.method.quantized]
-    parts = [model_content(model.path, model.revision), *settings]
+    parts = [identify(Model(model.path, model.revision, "sample")), *settings]
     key = "reference-" + hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:40]
     root = cache_root(config.data.cache, num_nodes=sum(node["Alive"] for node in ray.nodes()))
     return Cache(str(run.reference), key), *([Cache(root, key)] if root else [])

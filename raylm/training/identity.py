@@ -15,8 +15,8 @@ from raylm.config.objective import ANSWERS
 from raylm.config.tree import TrainConfig
 from raylm.data.recorded import is_recorded, time_text
 from raylm.data.table import TokenTable
-from raylm.models.folder import adapter_digest, model_content
-from raylm.runs.checkpoint import CONTENT, ROWS, SESSION, TOKENS, check_identity, read_meta, sha256_of
+from raylm.identity import File, Model, identify, identify_templates
+from raylm.runs.checkpoint import CONTENT, ROWS, SESSION, TOKENS, check_identity, read_meta
 
 _DATE = "data.date (in templates)"
 """Checkpoints of version 0.1.0 have no date."""
@@ -51,24 +51,23 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
         **{key: value for key, value in config.objective.settings.items() if key != "teacher"},
         "adapter of the reference model": reference_adapter(config),
     }
-    templates = (config.data.template, *(source.template or "" for source in config.data.train))
-    files = [Path(name) for name in templates if name.endswith((".yaml", ".yml")) and Path(name).is_file()]
+    templates = [config.data.template, *(source.template for source in config.data.train)]
     until = [time_text(source.until) for source in config.data.train if source.until]
     teacher = config.objective.teacher
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
     return {
         **hide_secrets(config.model_dump(mode="json", include=_SETTINGS)),
-        CONTENT: model_content(config.model.path, config.model.revision, with_weights=needs_base),
+        CONTENT: identify(Model(config.model.path, config.model.revision, "sample" if needs_base else "none")),
         **({} if config.data.train else {SESSION: True}),
         _DATE: config.data.date.isoformat(),
         **({_UNTIL: max(until)} if until else {}),
-        "data.template (its content)": [sha256_of(file) for file in files],
+        "data.template (its content)": identify_templates(templates),
         "data.train (weights)": [source.weight for source in config.data.train],
         "training.freeze": list(config.training.freeze) or None,
         "objective": objective if config.objective.name != "sft" else None,
         **({} if config.objective.is_online else {"rollout": None}),  # which then only measures
         "objective.function": config.objective.function,
-        "objective.teacher": teacher and model_content(teacher, config.objective.teacher_revision),
+        "objective.teacher": teacher and identify(Model(teacher, config.objective.teacher_revision, "sample")),
         "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
         "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
     }
@@ -77,7 +76,9 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
 def reference_adapter(config: TrainConfig) -> str | None:
     """Returns a digest of `lora.adapter` if it is part of the reference model, else None."""
     adapter = config.lora_or_default.adapter if config.method.adapter else None
-    return adapter_digest(Path(adapter)) if adapter and config.objective.row.needs_reference else None
+    if not adapter or not config.objective.row.needs_reference:
+        return None
+    return identify(File(f"{adapter}/adapter_model.safetensors"))[:16]
 
 
 def keep_time(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -> TrainConfig:

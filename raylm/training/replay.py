@@ -16,6 +16,7 @@ from raylm.config.load import load_config
 from raylm.config.settings import flat_settings
 from raylm.config.tree import TrainConfig
 from raylm.errors import RunDirError
+from raylm.identity import UNKNOWN
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
 from raylm.runs.checkpoint import list_checkpoints, read_meta
 from raylm.runs.environment import read_hosts, this_host
@@ -163,6 +164,8 @@ def _changes(run: RunDir, original: Attempt, repeated: Attempt) -> list[str]:
             if host.get(name) != now.get(name)
         ]
     changes += [
-        f"{path} has changed" for path, version in repeated.files.items() if original.files.get(path) != version
+        f"{path} has changed"
+        for path, version in repeated.files.items()
+        if version and original.files.get(path) not in (version, UNKNOWN)
     ]
     return changes + describe_code_changes(original.code, repeated.code)

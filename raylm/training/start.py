@@ -19,8 +19,9 @@ from raylm.addresses import hide_secrets
 from raylm.config.data import DataSection
 from raylm.config.rollout import RolloutSection
 from raylm.data.files import strip_time
-from raylm.data.sources import name_files, version_of_rows
+from raylm.data.sources import name_files
 from raylm.files import write_whole
+from raylm.identity import UNKNOWN, identify
 from raylm.ray_session import ray_session
 from raylm.runs.attempts import (
     Attempt,
@@ -155,7 +156,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
     )
     if data is None:
         return attempt
-    versions = [version_of_rows(file) for file in resolved.train_files]
+    versions = [identify(file) for file in resolved.train_files]
     return replace(
         attempt,
         num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,
@@ -171,11 +172,15 @@ def _describe_datasets(resolved: ResolvedRun, prepared: PreparedData, versions: 
     table = prepared.store
     for number, source in enumerate(prepared.report.sources):
         files = zip(resolved.train_files, versions, strict=True)
-        digest = hashlib.sha256(
-            "".join(strip_time(version) for file, version in files if file.source == number).encode()
-        )
+        file_versions = [strip_time(version) for file, version in files if file.source == number]
+        if prepared.windows and UNKNOWN in file_versions:  # the sample may have no row of this dataset
+            yield DatasetRecord(source.path, None, UNKNOWN)
+            continue
+        digest = hashlib.sha256("".join(file_versions).encode())
         digest.update(table.digests[table.weights.sources == number].tobytes())
-        yield DatasetRecord(source.path, None if prepared.windows else source.used, digest.hexdigest()[:16])
+        has_content = source.used or any(file_versions)
+        num_rows = None if prepared.windows else source.used
+        yield DatasetRecord(source.path, num_rows, digest.hexdigest()[:16] if has_content else UNKNOWN)
 
 
 def _make_job(

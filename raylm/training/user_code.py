@@ -4,7 +4,6 @@ import importlib.util
 import os
 import pkgutil
 import sys
-import sysconfig
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,6 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from raylm.code_files import find_code_files, is_user_file
 from raylm.errors import ConfigError, first_line
 
 
@@ -75,13 +75,6 @@ def pickle_for_workers(value: object, where: str, *, remedy: str) -> Pickled:
         raise ConfigError(where, f"{name} cannot be sent to the workers: {error}.", remedy) from error
 
 
-def is_user_file(path: str) -> bool:
-    """Returns whether a Python file belongs to the user, and not to Python, raylm or another installed package."""
-    installed = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
-    is_package = not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)
-    return not is_package and not any(Path(path).is_relative_to(folder) for folder in installed)
-
-
 def describe_error(error: BaseException) -> str:
     """Returns what an error in the code of a user says, and its last line in this code."""
     frames = traceback.extract_tb(error.__traceback__)
@@ -97,6 +90,9 @@ def _import_file(path: str, changed_ns: int) -> Any:
     from ray import cloudpickle
 
     file = Path(path).resolve()
+    for source in find_code_files(str(file)):  # Python would reuse the bytecode of a file with the same size and time
+        with suppress(OSError):
+            os.unlink(importlib.util.cache_from_source(str(source)))
     sys.path.append(str(file.parent))  # at the end, so that no file replaces an installed package
     found = importlib.util.find_spec(file.stem) if file.stem.isidentifier() else None
     is_free = found is not None and found.origin == str(file)  # no other module has the name

@@ -19,9 +19,11 @@ import torch
 
 import raylm
 from examples.vision.tiny import write_data
-from raylm.config.load import load_config
+from raylm.addresses import hide_folders
+from raylm.config.load import load_config, read_yaml
 from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError, RunDirError
+from raylm.models.folder import model_files
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir

@@ -177,7 +177,7 @@ def test_two_replicas_lose_only_the_requests_of_a_killed_replica_or_engine(
 
 
 def test_a_gateway_repeats_the_requests_of_a_dead_engine_with_the_other(served_model_dir: Path, tmp_path: Path) -> None:
-    with running_server(served_model_dir, tmp_path, [*TWO_REPLICAS, "routing=prefix"]) as server:
+    with running_server(served_model_dir, tmp_path, [*TWO_REPLICAS, "gateway=always"]) as server:
         engines = [psutil.Process(engine) for engine in processes(server, "EngineCore")]
         _, failed, _ = asyncio.run(load_and_kill(server, "EngineCore"))
         assert not failed

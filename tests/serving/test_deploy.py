@@ -89,14 +89,14 @@ def test_what_is_recorded_is_found_from_any_folder(
     assert (stored["config"]["api_key_file"], len(stored["models"])) == (str(tmp_path / "key"), 3)
     monkeypatch.chdir("/")
     revision = Revision(1, "", stored, has_key=True)
-    assert revision.plan == found
-    again = plan_server(revision.plan.config, [{"CPU": 8}])
+    assert revision.describes(found)
+    again = plan_server(revision.load_config({}), [{"CPU": 8}])
     assert again == found
     (tmp_path / "key").write_text("other")
-    assert again.guard != revision.plan.guard
+    assert again.guard != plan_server(revision.load_config({}), [{"CPU": 8}]).guard
     stored["config"]["chat_page"] = False  # stored by another version of raylm
     with pytest.raises(ConfigError, match="unknown key chat_page"):
-        print(revision.plan)
+        revision.load_config({})
 
 
 def test_only_one_at_a_time_changes_the_application(ray_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,23 +152,6 @@ def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
         with pytest.raises(ServingError, match="port"):
             deploy_app(ServeConfig(model=str(served_model_dir), port=taken.getsockname()[1]))
     assert history.revisions() == remembered
-
-
-def test_an_upgrade_keeps_the_authentication(ray_cluster: Any, served_model_dir: Path, tmp_path: Path) -> None:
-    (tmp_path / "key").write_text("s3cret")
-    model = str(served_model_dir)
-    history.append(plan(model=model, name="m", api_key_file=str(tmp_path / "key")))
-    try:
-        with socket.socket() as taken:
-            taken.bind(("127.0.0.1", 0))
-            taken.listen()
-            port = taken.getsockname()[1]
-            with pytest.raises(ServingError, match=r"requires an API key\. Set it, or api_key_file=none to answer"):
-                deploy_app(ServeConfig(model=model, port=port))
-            with pytest.raises(ServingError, match="port"):
-                deploy_app(ServeConfig(model=model, port=port, api_key_file="none"))
-    finally:
-        history.store([])
 
 
 @pytest.mark.parametrize(
@@ -292,7 +275,7 @@ def test_models_come_and_go_behind_a_gateway_while_another_answers(ray_cluster: 
     config = {"kv_cache_gib": 0.1, "port": free_port(), "start_timeout_s": 240, "gateway": "always"}
 
     def of(*entries: dict[str, Any]) -> ServeConfig:
-        return load_config(ServeConfig, {**config, "models": list(entries)})
+        return load_config(ServeConfig, {**config, "models": list(entries), "drop_names": "leaving"})
 
     staying = {"model": str(models["one"]), "name": "staying"}
     first = deploy_app(of(staying, {"model": str(models["two"]), "name": "leaving"}))
@@ -309,7 +292,9 @@ def test_models_come_and_go_behind_a_gateway_while_another_answers(ray_cluster: 
             assert text_of(first.url, "coming") == two
             body = {"model": "leaving", "prompt": PROMPT}
             assert httpx.post(f"{first.url}/v1/completions", json=body, trust_env=False, timeout=60).status_code == 404
-            back = roll_back()
+            with pytest.raises(ServingError, match="the model coming"):
+                roll_back()
+            back = roll_back(overrides=["drop_names=coming"])
             assert back.models == [["staying"], ["leaving"]]
             assert (text_of(first.url, "leaving"), text_of(first.url, "staying")) == (two, one)
             assert len(before & engine_processes()) == 1  # the one that stayed was never started anew

@@ -78,7 +78,7 @@ def server(
     )
     config = {
         "models": [
-            {"model": str(long), "name": "org/long", "aliases": ["small", "gpt-4o"], "routing": "prefix"},
+            {"model": str(long), "name": "org/long", "aliases": ["small", "gpt-4o"]},
             {"model": str(served_model_dir), "name": "embed", "engine": {"runner": "pooling", "convert": "embed"}},
         ],
         "kv_cache_gib": 0.1,

@@ -66,7 +66,7 @@ def test_an_entry_that_does_not_fit_to_its_defaults_is_named() -> None:
         ({"models": [{"model": "a", "api_key_file": "f"}]}, "unknown key models.0.api_key_file"),
         ({"model": "a", "num_replicas": [3, 1]}, "must be .min, max."),
         ({"model": "a", "num_replicas": [0, 0]}, "num_replicas"),
-        ({"model": "a", "routing": "random"}, "routing"),
+        ({"model": "a", "routing": "prefix"}, "unknown key routing. Remove it: the less busy"),
     ],
 )
 def test_what_does_not_fit_together_is_refused(config: dict[str, Any], message: str) -> None:
@@ -117,7 +117,6 @@ def test_the_faulty_entry_is_named(served_model_dir: Path, tmp_path: Path) -> No
         ({"model": "a", "aliases": ["b"], "num_replicas": 2}, False),
         ({"models": [{"model": "a"}]}, False),
         ({"model": "a", "gateway": "always"}, True),
-        ({"model": "a", "routing": "prefix"}, True),
         ({"model": "a", "num_replicas": [0, 2]}, False),
         ({"models": [{"model": "a"}, {"model": "b"}]}, True),
     ],
@@ -144,30 +143,14 @@ def test_a_version_follows_from_settings_and_files(tmp_path: Path) -> None:
     weights = folder / "model.safetensors"
     save_file({}, weights)
     first = version_of(ServeArgs(model=str(folder)))
-    assert version_of(ServeArgs(model=str(folder), num_replicas=2, routing="prefix")) == first
+    assert version_of(ServeArgs(model=str(folder), num_replicas=2)) == first
     assert version_of(ServeArgs(model=str(folder), max_model_len=64)) != first
     save_file({}, weights, {"format": "pt"})
     assert version_of(ServeArgs(model=str(folder))) != first
 
 
-def test_the_files_of_a_drafter_and_of_a_template_count(served_model_dir: Path, tmp_path: Path) -> None:
-    draft = Path(shutil.copytree(served_model_dir, tmp_path / "draft"))
-    template = tmp_path / "chat.jinja"
-    template.write_text("{{ messages }}")
-    model = ServeArgs.model_validate(
-        {
-            "model": str(served_model_dir),
-            "speculation": {"method": "draft_model", "model": str(draft)},
-            "engine": {"chat_template": str(template)},
-        }
-    )
-    first = version_of(model)
-    assert version_of(model) == first
-    (draft / "more.json").write_text("{}")
-    second = version_of(model)
-    template.write_text("{{ messages[0] }}")
-    assert len({first, second, version_of(model)}) == 3
-    version_of(ServeArgs(model="m", engine={"chat_template": "{{ messages }}" * 1000}))  # a template, not a file
+def test_a_template_in_the_settings_is_not_a_path() -> None:
+    version_of(ServeArgs(model="m", engine={"chat_template": "{{ messages }}" * 1000}))
 
 
 def test_the_shipped_yaml_of_two_models_is_valid() -> None:

@@ -1,7 +1,7 @@
 """The gateway: the deployment that clients reach if requests must be assigned to one of several models or replicas.
 
 It reads the body once, finds `model`, and forwards the request through a Serve handle (relay.py). The response is the
-engine's own. This costs a hop through a second process, so a single model without prefix routing has no gateway.
+engine's own. This costs a hop through a second process, so a single model has no gateway.
 """
 
 import asyncio
@@ -28,7 +28,6 @@ from raylm.serving.admission.guard import Guard, GuardSettings
 from raylm.serving.cached import Cached
 from raylm.serving.counters import request_counters
 from raylm.serving.gateway.relay import relay, request_of
-from raylm.serving.gateway.routing import conversation_key
 from raylm.words import join_names
 
 logger = logging.getLogger(__name__)
@@ -47,8 +46,6 @@ class EngineRoute:
     deployment: str
     names: tuple[str, ...]
     """Names that clients send as `model`, with `name` first."""
-    by_prefix: bool = False
-    """Whether the conversation determines the replica."""
     may_sleep: bool = False
     """Whether the model can be scaled down to no replica."""
     records: bool = False
@@ -63,14 +60,24 @@ class Gateway:
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
-        self, routes: list[EngineRoute], engines: Mapping[str, Any], guard: GuardSettings, cors: Mapping[str, Any]
+        self,
+        routes: list[EngineRoute],
+        engines: Mapping[str, Any],
+        guard: GuardSettings,
+        cors: Mapping[str, Any],
+        plan: object = None,
     ) -> None:
         """Returns when every engine is ready. Until then the previous gateway, if there is one, keeps serving."""
+        self._plan = plan
         node_key = os.environ.get(KEY_VARIABLE)
         self._guard = guard.or_key(ApiKey(ONLY_KEY, digest(node_key), record=True)) if node_key else guard
         self._app = GatewayApp([(route, engines[route.deployment]) for route in routes], cors).starlette()
         while not await are_up(routes):
             await asyncio.sleep(_POLL_S)
+
+    async def read_plan(self) -> object:
+        """Returns the ServePlan with which this replica was started (current.py)."""
+        return self._plan
 
     async def __serve_build_asgi_app__(self) -> App:
         """Returns the gateway's app behind admission control."""
@@ -124,7 +131,7 @@ class GatewayApp:
         if engine is None and not name and (not needs_name or route_of(scope) == "/v1/feedback"):
             engine = self._default  # for routes such as /version, which all engines answer alike
         if engine is not None:
-            await _while_connected(_forward(engine, scope, body, content, send), receive)
+            await _while_connected(_forward(engine, scope, body, send), receive)
             return
         names = join_names([name for route, _ in self._engines for name in route.names])
         if name:
@@ -168,9 +175,7 @@ async def _models_of(engine: tuple[EngineRoute, Any], request: dict[str, Any]) -
         return [{"id": name, "object": "model"} for name in route.names]
 
 
-async def _forward(
-    engine: tuple[EngineRoute, Any], scope: Message, body: bytes, content: Mapping[str, Any], send: Send
-) -> None:
+async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes, send: Send) -> None:
     """Sends the engine's response. If the replica dies before the response begins, tries another one."""
     from ray.exceptions import RayActorError, RayError
     from ray.serve.exceptions import RayServeException
@@ -178,8 +183,6 @@ async def _forward(
     route, handle = engine
     path = route_of(scope)
     request = request_of({**scope, "path": path, "raw_path": path.encode()}, body)
-    key = conversation_key(content) if route.by_prefix else None
-    options: dict[str, Any] = {"stream": True, **({"session_id": key} if key else {})}
     has_begun = False
 
     async def send_message(message: Message) -> None:
@@ -189,7 +192,7 @@ async def _forward(
 
     for is_last in (False, True):
         try:
-            await relay(handle.options(**options), request, send_message)
+            await relay(handle.options(stream=True), request, send_message)
             return
         except (RayError, RayServeException) as error:
             logger.warning("a request to %s failed: %s", route.deployment, type(error).__name__)

@@ -24,12 +24,13 @@ from pathlib import Path
 from typing import Any, NoReturn
 from urllib.request import getproxies
 
+from raylm.code_files import is_user_file
 from raylm.config.rollout import RolloutSection
 from raylm.errors import ConfigError
 from raylm.training.rollouts.programs import Assignment, LoadedProgram, Outcome, Seeds
 from raylm.training.rollouts.scores import Status, read_score
 from raylm.training.rollouts.supervisor import Context, ProgramFailure, supervise
-from raylm.training.user_code import is_user_file, load_function
+from raylm.training.user_code import load_function
 
 _ADDRESS_VARIABLES = ("OPENAI_BASE_URL", "OPENAI_API_BASE")
 """Variables with the address of the model. LangChain and LiteLLM also read the second one."""

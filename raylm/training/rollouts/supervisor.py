@@ -29,8 +29,9 @@ from typing import IO, Any, Generic, NoReturn, TypeVar
 
 import psutil
 
+from raylm.code_files import is_user_file
 from raylm.config.rollout import RolloutSection
-from raylm.training.user_code import describe_error, is_user_file
+from raylm.training.user_code import describe_error
 
 T = TypeVar("T")
 

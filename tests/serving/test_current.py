@@ -1,0 +1,129 @@
+"""`raylm deploy` asks the application that runs, also if another program has started it."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from raylm.config.serving import ServeArgs, ServeConfig, load_server
+from raylm.errors import ServingError
+from raylm.serving import build_app, history
+from raylm.serving.build import _deployment
+from raylm.serving.deploy import deploy_app, deployed, plan_deployment, roll_back
+from raylm.serving.plan import ServePlan, plan_server
+from raylm.serving.proxy import http_proxy
+from raylm.serving.running import APP_NAME, find_application
+from tests.ports import free_port
+from tests.waiting import wait_until
+
+
+@pytest.fixture(scope="module")
+def serve_url(ray_cluster: Any) -> Iterator[str]:
+    with http_proxy(ServeConfig(model="m", port=free_port(), proxy="python")) as proxy:
+        yield proxy.url
+
+
+@pytest.fixture
+def url(serve_url: str) -> Iterator[str]:
+    """Address of a Serve without applications."""
+    from ray import serve
+
+    yield serve_url
+    for name in serve.status().applications:
+        serve.delete(name)
+    history.store([])
+
+
+@pytest.fixture
+def key_file(tmp_path: Path) -> str:
+    (tmp_path / "key").write_text("s3cret")
+    return str(tmp_path / "key")
+
+
+def start(app: Any, status: str, name: str = APP_NAME) -> None:
+    """Starts an application without `raylm deploy`, and waits until it has deployments and this status."""
+    from ray import serve
+
+    def has_status() -> bool:
+        application = serve.status().applications.get(name)
+        return bool(application and application.deployments and application.status == status)
+
+    serve.run_many([serve.RunTarget(app, name=name, route_prefix="/")], wait_for_applications_running=False)
+    wait_until(has_status, f"the application is {status}", interval_s=0.2)
+
+
+def test_an_application_without_history_keeps_its_key(url: str, served_model_dir: Path, key_file: str) -> None:
+    """Its engines wait for CPUs, so only Serve knows their arguments. The history is that of a former application."""
+    model = str(served_model_dir)
+    for _ in range(2):
+        history.append(plan_server(ServeConfig(model=model, name="m", api_key_file="none")))
+    stored = history.revisions()
+    models = [{"model": model, "name": "m"}, {"model": model, "name": "other"}]
+    start(
+        build_app(ServeArgs.model_validate({"models": models, "api_key_file": key_file, "num_cpus": 99})), "DEPLOYING"
+    )
+    with pytest.raises(ServingError, match=r"(?s)its API keys.*the model other"):
+        deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
+    with pytest.raises(ServingError, match="its API keys"):
+        roll_back()
+    assert history.revisions() == stored
+    assert deployed().models == [["m"], ["other"]]
+    plan_deployment(load_server(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
+
+
+def test_after_a_failed_upgrade_the_replicas_that_answer_count(url: str, served_model_dir: Path, key_file: str) -> None:
+    class Keyed:
+        """A replica without an engine, which starts only with a key."""
+
+        def __init__(self, plan: ServePlan) -> None:
+            assert plan.guard.keys
+            self._plan = plan
+
+        def read_plan(self) -> ServePlan:
+            return self._plan
+
+    open_server = ServeConfig(model=str(served_model_dir))
+    keyed = open_server.model_copy(update={"api_key_file": key_file})
+    for config, status in ((keyed, "RUNNING"), (open_server, "DEPLOY_FAILED")):
+        plan = plan_server(config)
+        start(_deployment(Keyed, plan.models[0]).bind(plan=plan), status)
+        with pytest.raises(ServingError, match="its API keys"):
+            plan_deployment(open_server)
+
+
+@pytest.mark.parametrize(
+    ("name", "message"), [(APP_NAME, "cannot find out what"), ("default", "application 'default'")]
+)
+def test_an_unknown_application_is_not_replaced(url: str, served_model_dir: Path, name: str, message: str) -> None:
+    from ray import serve
+
+    start(serve.deployment(name="engine", ray_actor_options={"num_cpus": 99})(lambda: None).bind(), "DEPLOYING", name)
+    with pytest.raises(ServingError, match=message):
+        deploy_app(ServeConfig(model=str(served_model_dir), start_timeout_s=1))
+
+
+@pytest.mark.slow
+def test_new_replicas_run_the_changed_filter(url: str, served_model_dir: Path, tmp_path: Path) -> None:
+    """The change is in a module that the filter imports, and Serve's own interface has started the first version."""
+    rules = tmp_path / "privacy_rules.py"
+    rules.write_text("WORD = 'Ann'\n")
+    (tmp_path / "privacy.py").write_text(
+        "import json\nfrom privacy_rules import WORD\n"
+        "def clean(record):\n    return None if WORD in json.dumps(record['request']) else record\n"
+    )
+    traffic = tmp_path / "traffic"
+    settings = {"model": str(served_model_dir), "name": "m", "kv_cache_gib": 0.1, "engine": {"enforce_eager": True}}
+    settings |= {"record": str(traffic), "record_filter": f"{tmp_path}/privacy.py:clean"}
+    config = load_server(settings)
+    start(build_app(ServeArgs.model_validate(settings)), "DEPLOYING")
+    wait_until(lambda: find_application().status == "RUNNING", "the engine answers", timeout_s=300, interval_s=0.5)
+    rules.write_text("WORD = 'Bob'\n")
+    assert deploy_app(config).before == [1]
+    for name in ("Ann", "Bob"):
+        body = {"model": "m", "messages": [{"role": "user", "content": name}], "max_tokens": 2}
+        httpx.post(f"{url}/v1/chat/completions", json=body, trust_env=False, timeout=60).raise_for_status()
+    records = [json.loads(line) for file in traffic.iterdir() for line in file.read_text().splitlines()]
+    assert [record["request"]["messages"][0]["content"] for record in records] == ["Ann"]

@@ -1,0 +1,139 @@
+"""An upgrade removes nothing from a running server that its command does not drop."""
+
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raylm.config.load import parse_overrides
+from raylm.config.serving import ServeConfig, load_server
+from raylm.errors import ServingError
+from raylm.serving.history import with_plan
+from raylm.serving.plan import ServePlan, plan_server
+from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
+from raylm.training.user_code import load_function
+from tests.serving.adapter_support import build_adapter
+
+FILTER = "record=traffic record_filter=privacy.py:clean"
+EVERYTHING = f"{FILTER} api_key_file=key adapters=root aliases=[c] limits.max_concurrent=2 limits.max_request_mib=1"
+FILTERED = {"model": "b", "record": "traffic", "record_filter": "privacy.py:clean"}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def folder(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """A working directory with the runs a and b."""
+    folder = tmp_path_factory.mktemp("upgrades")
+    for run in "ab":
+        (folder / run).mkdir()
+        (folder / run / "export").symlink_to(served_model_dir)
+    build_adapter(folder / "root" / "polite", served_model_dir, seed=1)
+    (folder / "key").write_text("s3cret")
+    (folder / "privacy.py").write_text("def clean(record):\n    return record\n")
+    with pytest.MonkeyPatch.context() as patched:
+        patched.chdir(folder)
+        yield
+
+
+def config_of(command: str | dict[str, Any]) -> ServeConfig:
+    if isinstance(command, dict):
+        return load_server(command)
+    model, *overrides = shlex.split(command)
+    return load_server(model, overrides)
+
+
+def plan_of(command: str | dict[str, Any]) -> ServePlan:
+    return plan_server(config_of(command), [{"CPU": 8}])
+
+
+def upgrade(running: ServePlan, command: str | dict[str, Any]) -> None:
+    check_upgrade(running, plan_of(command), named_settings(config_of(command)))
+
+
+@pytest.mark.parametrize(
+    ("running", "command", "lost", "drop"),
+    [
+        ("a api_key_file=key", "b name=a", "its API keys", "api_key_file=none"),
+        ("a api_key_file=key", "b name=a api_key_file=null", "its API keys", "api_key_file=none"),
+        ("a", "b", "the model name a", "name=b"),
+        ("a aliases=[c]", "b name=a", "aliases", "'aliases=[]'"),
+        ("a record=traffic", "a", "the recording", "record=none"),
+        (f"a {FILTER}", "a record=elsewhere", "the filter", "record_filter=none"),
+        ("a adapters=root", "a adapter=root/polite", "its adapters", "adapters=none"),
+        ("a adapter=root/polite", "a", "its adapter", "adapter=none"),
+        ("a limits.tokens_per_minute=9", "a limits.max_concurrent=1", "a limit", "limits.tokens_per_minute=none"),
+        ("a limits.max_request_mib=1", "a", "a limit", "limits.max_request_mib=16.0"),
+        ({"models": [{"model": "a"}, FILTERED]}, "b name=a", "the model b", """'drop_names=["b"]'"""),
+    ],
+)
+def test_a_loss_stops_the_upgrade_unless_it_is_dropped(running: Any, command: str, lost: str, drop: str) -> None:
+    plan = plan_of(running)
+    with pytest.raises(ServingError, match=f"would lose:\n  {lost}") as refusal:
+        upgrade(plan, command)
+    assert f"To drop: {drop}." in str(refusal.value)
+    upgrade(plan, f"{command} {drop}")
+
+
+def test_the_message_names_every_loss_and_the_settings_that_keep_them() -> None:
+    running = plan_of(f"a {EVERYTHING}")
+    with pytest.raises(ServingError) as refusal:
+        upgrade(running, "b")
+    assert str(refusal.value).count("To drop") == 8
+    assert "s3cret" not in str(refusal.value)
+    command = f"b {str(refusal.value).rpartition('add: ')[2]}"
+    upgrade(running, command)
+    assert plan_of(command) == running  # both runs have the same export
+    upgrade(running, "b name=b aliases=[] api_key_file=none record=none adapters=none limits=none")
+
+
+def test_a_key_in_the_environment_does_not_replace_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VLLM_API_KEY", "first")
+    with pytest.raises(ServingError, match="its API keys"):
+        upgrade(plan_of("a api_key_file=key"), "a")
+    running = plan_of("a")
+    monkeypatch.setenv("VLLM_API_KEY", "second")
+    upgrade(running, "a")
+    monkeypatch.delenv("VLLM_API_KEY")
+    with pytest.raises(ServingError, match="To keep: set VLLM_API_KEY or api_key_file"):
+        upgrade(running, "a")
+
+
+def test_each_model_behind_a_gateway_keeps_its_own_filter() -> None:
+    running = plan_of({"models": [{"model": "a"}, FILTERED]})
+    upgrade(running, {"models": [FILTERED, {"model": "b", "name": "a"}]})
+    unfiltered = {"model": "b", "record": "traffic"}
+    with pytest.raises(ServingError, match="the filter of its records, in the entry b of models"):
+        upgrade(running, {"models": [{"model": "a", "record_filter": None}, unfiltered]})
+    with pytest.raises(ServingError, match="the filter of its records, in the entry c of models"):
+        upgrade(running, {"models": [{"model": "a"}, {**unfiltered, "name": "c"}], "drop_names": "b"})
+    upgrade(running, {"models": [{"model": "a"}, {**unfiltered, "record_filter": "none"}]})
+
+
+@pytest.mark.parametrize("overrides", [f"{FILTER} api_key_file=key", "record=none api_key_file=none"])
+def test_only_its_own_settings_let_a_rollback_drop_something(overrides: str) -> None:
+    [revision] = with_plan([], plan_of("a api_key_file=none record=none"))
+
+    def roll_back(words: list[str]) -> None:
+        changes = parse_overrides(ServeConfig, words)
+        plan = plan_server(revision.load_config(changes), [{"CPU": 8}])
+        check_upgrade(plan_of(f"a {FILTER} api_key_file=key"), plan, named_overrides(changes))
+
+    with pytest.raises(ServingError, match=r"(?s)its API keys.*the recording.*the filter"):
+        roll_back([])
+    roll_back(overrides.split())
+
+
+def test_a_filter_is_not_loaded_from_old_bytecode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python compares only size and time, which some tools keep when they copy a file."""
+    import py_compile
+
+    helper = tmp_path / "marker_of_filter.py"
+    helper.write_text("MARKER = 'old'")
+    py_compile.compile(str(helper))
+    before = helper.stat()
+    helper.write_text("MARKER = 'new'")
+    os.utime(helper, ns=(before.st_atime_ns, before.st_mtime_ns))
+    (tmp_path / "marking.py").write_text("from marker_of_filter import MARKER\nclean = lambda: MARKER")
+    assert load_function(f"{tmp_path}/marking.py:clean", "record_filter")() == "new"
