@@ -106,7 +106,8 @@ def write_texts(
         return {"id": row["id"], **answer_fields(content, completion), "finish_reason": found.finish_reason}
 
     identity = {"settings": {"model": name, "url": url, **options}, "input": {"questions": repr(rows)}}
-    with ResultLog(output, identity, overwrite=overwrite) as answers:
+    # Another model may answer at the address now, also after an interruption.
+    with ResultLog(output, {**identity, "unknown": [name]}, overwrite=overwrite or not config.resume) as answers:
         if not answers.is_finished:
             logger.info("asking %s at %s", name, url)
             if task.chat and _is_vllm(client):  # it would remove markers of thinking that are control tokens
