@@ -77,8 +77,9 @@ def write_texts(
         key: value for key, value in _options(config, task).items() if key not in ("extra_headers", "extra_query")
     }
     settings = {"model": name, "url": client.url, "template_kwargs": config.template_kwargs, **options}
-    identity = {"settings": settings, "input": {"questions": repr(rows)}}
-    with ResultLog(output, identity, overwrite=overwrite) as answers:
+    # Another model may answer at the address now, also after an interruption.
+    identity = {"settings": settings, "input": {"questions": repr(rows)}, "unknown": [name]}
+    with ResultLog(output, identity, overwrite=overwrite or not config.resume) as answers:
         if not answers.is_finished:
             logger.info("asking %s at %s", name, client.url)
             client.ask_all(rows, partial(_ask, client, name, config, task), answers)

@@ -4,8 +4,8 @@ transformers 4 would silently use defaults for them, such as the base 10,000 for
 renamed keys are found by comparing the written file with that of the base model, so no family needs a list of them.
 """
 
-import copy
 import dataclasses
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -62,7 +62,7 @@ def _add_renamed(written: Tree, base: Mapping[str, Any], model_config: Any) -> N
                 _set_if_equivalent(written, key, value, kind)
         elif isinstance(getattr(kind, key, None), property) and key != "rope_scaling":
             _set_if_equivalent(written, key, getattr(model_config, key), kind)
-        elif has_same_layers:
+        elif has_same_layers and key not in vars(loaded):  # loading has converted it to other keys
             _set_if_equivalent(written, key, value, kind)
 
 
@@ -81,16 +81,24 @@ def _set_if_equivalent(written: Tree, key: str, value: Any, kind: Any) -> None:
     """Sets a key unless transformers 5 would then load another configuration, which shows that the value is stale."""
     before = _load(kind, written)
     after = _load(kind, {**written, key: value})
-    if before is not None and after is not None and before.to_dict() == after.to_dict():
+    if before is None or after is None:
+        return
+    expected = before.to_dict()
+    if after.to_dict() in (expected, {key: value, **expected}):  # an unused key becomes an attribute
         written[key] = value
 
 
 def _load(kind: Any, tree: Mapping[str, Any]) -> Any:
     """Returns the configuration of this class that a file would give, or None if the class refuses it."""
     try:
-        return kind(**copy.deepcopy(dict(tree)))
+        return kind(**json.loads(json.dumps(tree), object_hook=_decode_float))
     except Exception:  # each class validates its own keys
         return None
+
+
+def _decode_float(tree: Tree) -> Tree | float:
+    """transformers 5 writes infinity as {"__float__": "Infinity"}."""
+    return float(tree["__float__"]) if "__float__" in tree else tree
 
 
 def _add_rope(config: Tree) -> None:

@@ -29,7 +29,8 @@ def rewrite(base: Path, target: Path, **changes: Any) -> dict[str, Any]:
     with complete_folder(target, config) as scratch:
         config.save_pretrained(scratch)
     reloaded = AutoConfig.from_pretrained(target).get_text_config().to_dict()
-    assert reloaded | {"_name_or_path": ""} == config.get_text_config().to_dict() | {"_name_or_path": ""}
+    expected = config.get_text_config().to_dict()
+    assert [key for key in expected if key != "_name_or_path" and reloaded[key] != expected[key]] == []
     return read_json(target / "config.json")
 
 
@@ -54,7 +55,8 @@ def write_base(folder: Path, model_type: str, keys: dict[str, Any]) -> Path:
     ],
 )
 def test_the_keys_of_the_base_are_kept(tmp_path: Path, model_type: str, keys: dict[str, Any]) -> None:
-    assert rewrite(write_base(tmp_path / "base", model_type, keys), tmp_path / "out").items() >= keys.items()
+    written = rewrite(write_base(tmp_path / "base", model_type, keys), tmp_path / "out")
+    assert {key: written.get(key, "missing") for key in keys} == keys
 
 
 def test_the_keys_of_a_part_are_kept(tmp_path: Path) -> None:
