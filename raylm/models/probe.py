@@ -45,6 +45,9 @@ class Probe:
     run: str = ""
     started: float = 0.0
     step: int = 0
+    written: list[float] | None = None
+    kept_share: float | None = None
+    rounding: float = 0.0
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""
