@@ -110,11 +110,11 @@ def train(
     return run_training(loaded, callbacks)
 
 
-def export(run_dir: str | Path, step: int | str | None = None) -> "ExportResult":
+def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None) -> "ExportResult":
     """Exports the model of a checkpoint. It replaces the model that the run has exported before.
 
-    step: a number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run. The run may
-    still be training. Raises RaylmError.
+    step: a number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run. dtype:
+    replaces `export.dtype` of the run. The run may still be training. Raises RaylmError.
     """
     from raylm.runs.checkpoint import find_checkpoint
     from raylm.runs.run_dir import RunDir
@@ -124,13 +124,14 @@ def export(run_dir: str | Path, step: int | str | None = None) -> "ExportResult"
     find_checkpoint(run.checkpoints, "last" if step is None else step)
     from raylm.training.finish import export_run
 
-    return export_run(run.path, step)
+    return export_run(run.path, step, dtype)
 
 
-def export_gguf(model: str | Path, file: str | Path, type: str = "bf16") -> "GgufResult":
+def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> "GgufResult":
     """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/gguf.md).
 
-    model: run directory, folder or hub id. type: f32, f16, bf16, q8_0 or q4_0. Raises RaylmError.
+    model: run directory, folder or hub id. type: f32, f16, bf16, q8_0 or q4_0; auto is bf16, or the type of an export
+    whose change bf16 would lose. Raises RaylmError.
     """
     from raylm.publishing import export_gguf as export_file
 
@@ -295,10 +296,11 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> "Abstrac
 
 
 def verify(address: str, model: str | Path, api_key: str | None = None) -> "Verification":
-    """Checks that a server runs exactly a model, by the log-probabilities of eight prompts (docs/serving.md).
+    """Says whether a server runs a trained model, with its tokenizer and chat template (docs/serving.md).
 
     address: of a server of raylm or vLLM, also with `#NAME` for one of its models. model: run directory, or folder of
-    an exported model or adapter. Raises RaylmError, also if the server has another model.
+    an exported model or adapter. The `verdict` of the result is `yes`, `no` or `cannot tell`, and only
+    the first result is true. Raises RaylmError if the server does not answer, refuses the key or has no model NAME.
     """
     from raylm.serving.verify import verify as verify_server
 
@@ -393,12 +395,14 @@ def extend_vocabulary(
     return run_extension(resolved)
 
 
-def merge_adapter(adapter: str | Path, output: str | Path, *, base: str | None = None) -> "MergeResult":
+def merge_adapter(
+    adapter: str | Path, output: str | Path, *, base: str | None = None, dtype: str = "auto"
+) -> "MergeResult":
     """Merges an adapter into its base model and writes the result to a folder.
 
     base: the base model. Default: the model that the adapter names. If the adapter was trained with new tokens that the
-    base lacks, they are added. Raises RaylmError.
+    base lacks, they are added. dtype: as `export.dtype`. Raises RaylmError.
     """
     from raylm.merging import run_merge
 
-    return run_merge(Path(adapter), Path(output), base)
+    return run_merge(Path(adapter), Path(output), base, dtype)

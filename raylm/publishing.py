@@ -4,29 +4,52 @@ import logging
 from dataclasses import dataclass
 from pathlib import Path
 
+from raylm.config.sections import ModelSection
 from raylm.errors import ModelError, first_line
 from raylm.models.folder import code_files, exported_model, is_adapter, locate, model_files
-from raylm.models.gguf_export import check_file, write_gguf
+from raylm.models.gguf_export import check_file, weight_reader, write_gguf
+from raylm.models.log_probs import replacing_weights
+from raylm.models.probe import Probe
+from raylm.models.read_back import load_mapped, probe_of_source, read_back_weights, warn_if_unreadable
 from raylm.runs.checkpoint import newest_checkpoint
 from raylm.runs.run_dir import RunDir
 
 logger = logging.getLogger(__name__)
 
+_FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
+"""llama.cpp's names of data types, from the smallest on -> those of `export.dtype`."""
+
 
 @dataclass(frozen=True, slots=True)
 class GgufResult:
-    """A GGUF file."""
+    """A GGUF file. kept_share: share of the training's change that it keeps, from 0 to 1; None if it is unknown."""
 
     file: str
     type: str
     num_bytes: int
+    kept_share: float | None
 
 
 def export_gguf(model: str, file: Path, kind: str) -> GgufResult:
     """Writes a GGUF file. See `raylm.export_gguf`."""
-    check_file(file, kind)
-    write_gguf(local_folder(model), file, kind)
-    return GgufResult(str(file), kind, file.stat().st_size)
+    check_file(file, "bf16" if kind == "auto" else kind)
+    folder = local_folder(model)
+    probe = probe_of_source(folder)
+    if kind == "auto":
+        kind = next(name for name, dtype in _FLOAT_TYPES.items() if not (probe and probe.loses_change_in(dtype)))
+    write_gguf(folder, file, kind)
+    share = _read_back(folder, file, kind, probe) if probe else None
+    return GgufResult(str(file), kind, file.stat().st_size, share)
+
+
+def _read_back(folder: Path, file: Path, kind: str, probe: Probe) -> float | None:
+    """Logs and returns the share of the training's change that the weights in a GGUF file keep."""
+    with warn_if_unreadable(file):
+        model = load_mapped(ModelSection(path=str(folder)), file.parent)
+        weights = replacing_weights(model, weight_reader(file, model.config))
+        limit = probe.dtype_shares.get(kind, 1.0) if kind == "bf16" else 1.0
+        return read_back_weights(probe, model, weights, f"{file} ({kind})", limit=limit, remedy="Set type=auto.")
+    return None
 
 
 def push(model: str, repository: str) -> str:

@@ -25,6 +25,13 @@ def format_value(value: Any) -> str:
     return "null" if value is None else str(value).replace("True", "true").replace("False", "false")
 
 
+def format_share(share: float | None) -> str:
+    """Formats a share of a training's change: `94 %`, `89.9 %` just below the limit of 90 %, or `unknown`."""
+    if share is None:
+        return "unknown"
+    return f"{int(1000 * share) / 10} %" if 0.895 <= share < 0.9 else f"{100 * share:.0f} %"
+
+
 def clock(seconds: float) -> str:
     """Returns a duration as `0:08`, `1:34` or `2:03:04`."""
     minutes, rest = divmod(max(0, int(seconds)), 60)

@@ -6,6 +6,7 @@ from typing import Any
 
 import raylm
 from raylm.cli.arguments import add_command, add_group
+from raylm.words import format_share
 
 
 def add_vocabulary(commands: Any) -> None:
@@ -34,6 +35,7 @@ def add_adapters(commands: Any) -> None:
     merge.add_argument("adapter", help="adapter folder, such as RUN/adapter")
     merge.add_argument("--output", required=True, help="folder for the merged model")
     merge.add_argument("--base", help="base model (default: from the adapter's configuration)")
+    merge.add_argument("--dtype", default="auto", metavar="auto|bf16|fp16|fp32", help="data type, as export.dtype")
 
 
 def _extend(options: Any) -> None:
@@ -60,10 +62,11 @@ def _optimizers(options: Any) -> None:
 
 
 def _merge(options: Any) -> None:
-    result = raylm.merge_adapter(options.adapter, options.output, base=options.base)
+    result = raylm.merge_adapter(options.adapter, options.output, base=options.base, dtype=options.dtype)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return
-    print(f"model           {result.output}")
+    print(f"model           {result.output} ({result.dtype})")
     print(f"base            {result.base}")
+    print(f"change kept     {format_share(result.kept_share)}")
     print(f"largest logit difference from the unmerged model: {result.logit_difference:.3g}")

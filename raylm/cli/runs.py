@@ -10,6 +10,7 @@ import raylm
 from raylm.cli.arguments import add_command, add_overrides
 from raylm.errors import ConfigError, nearest
 from raylm.ray_session import WORKER_ENVIRONMENT, environment_variables
+from raylm.words import format_share
 
 
 def add(commands: Any) -> None:
@@ -24,8 +25,9 @@ def add(commands: Any) -> None:
         metavar="N|best|last",
         help="best: lowest evaluation loss (default: export.which of the run)",
     )
+    export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="default: export.dtype of the run")
     export.add_argument(
-        "--gguf", nargs="+", metavar=("FILE", "type=TYPE"), help="write a GGUF file: f32, f16, bf16, q8_0 or q4_0"
+        "--gguf", nargs="+", metavar=("FILE", "type=TYPE"), help="write a GGUF file: auto, f32, f16, bf16, q8_0 or q4_0"
     )
     export.add_argument(
         "--quantize",
@@ -65,8 +67,8 @@ def _step(text: str) -> int | str:
 def _export(options: Any) -> None:
     publishes = options.gguf or options.push or options.quantize
     result: dict[str, Any] = {}
-    if not publishes or options.step:
-        result = dataclasses.asdict(raylm.export(options.model, options.step))
+    if not publishes or options.step or options.dtype:
+        result = dataclasses.asdict(raylm.export(options.model, options.step, dtype=options.dtype))
     if options.gguf:
         file, *settings = options.gguf
         result["gguf"] = dataclasses.asdict(raylm.export_gguf(options.model, file, **_gguf_settings(file, settings)))
@@ -85,8 +87,10 @@ def _export(options: Any) -> None:
     if "step" in result:
         print(f"exported step   {result['step']}")
         print(f"model           {result['export_dir'] or result['adapter_dir']}")
+        print(f"change kept     {format_share(result['kept_share'])} ({result['dtype'] or 'adapter'})")
     if file := result.get("gguf"):
-        print(f"GGUF file       {file['file']} ({file['num_bytes'] / 1e6:.0f} MB)")
+        print(f"GGUF file       {file['file']} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
+        print(f"change kept     {format_share(file['kept_share'])}")
     if found := result.get("quantized"):
         print(f"quantized       {found['folder']} ({found['num_bytes'] / 1e6:.0f} MB, {found['type']})")
         if found["loss_before"] is not None:

@@ -31,7 +31,12 @@ def add(commands: Any) -> None:
         "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
     )
     add_overrides(deploy, "serving.ServeConfig")
-    verify = add_command(commands, "verify", _verify, "check that a server runs exactly the model of a run")
+    verify = add_command(
+        commands,
+        "verify",
+        _verify,
+        "check that a server runs the model of a run (exit code 0 yes, 3 no, 4 cannot tell)",
+    )
     verify.add_argument("url", metavar="URL", help="http://… of a server; with #NAME for one of its models")
     verify.add_argument(
         "model", metavar="RUN_OR_MODEL", help="run directory, or folder of an exported model or adapter"
@@ -112,11 +117,13 @@ def _print(result: dict[str, Any], options: Any) -> None:
     print(text.rstrip(), flush=True)
 
 
-def _verify(options: Any) -> None:
+def _verify(options: Any) -> int:
     from raylm.serving.admission.api_key import read_api_key
 
-    found = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
-    print(json.dumps(dataclasses.asdict(found)) if options.json else f"{found.model} is {options.model}: {found.text}")
+    result = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
+    text = f"Is {result.model} the trained model of {options.model}? {result.verdict}: {result.text}."
+    print(json.dumps(dataclasses.asdict(result)) if options.json else text)
+    return {"yes": 0, "no": 3, "cannot tell": 4}[result.verdict]
 
 
 def _chat(options: Any) -> None:

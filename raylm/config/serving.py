@@ -38,7 +38,10 @@ class ModelArgs(Section):
     """Maximum length of prompt and answer in tokens. Default: the model's own."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """Data type of the engine. `auto`: on a GPU the model's own; on a CPU bfloat16 if the processor supports it
-    natively (AMX, AVX512-BF16), else float32."""
+    natively (AMX, AVX512-BF16) and it keeps what the training has changed, else float32."""
+    verify: bool = True
+    """Whether a replica compares its engine with the `verify.json` of the model and of each adapter, and refuses other
+    weights."""
     kv_cache_gib: float = Field(1.0, gt=0)
     """Size of the key-value cache of a replica in GiB, on machines without GPU. On a GPU, set
     `engine.gpu_memory_utilization`."""

@@ -292,4 +292,5 @@ class ExportSection(Section):
     """Weights to export: `last` (after the last step) or `best` (see `checkpoint.metric`). `auto`: `best` with
     `training.early_stopping_patience`, else `last`."""
     dtype: ExportDtype = "auto"
-    """Data type of the exported weights. `auto`: that of the base model, and fp32 for reward models."""
+    """Data type of the exported weights. `auto`: that of the base model, or the smallest wider one (fp16, fp32) if that
+    would keep less than 90 % of the training's change. fp32 for reward models."""

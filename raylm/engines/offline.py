@@ -10,6 +10,7 @@ from typing import Any
 
 from raylm.config.inference import GenerateConfig
 from raylm.config.sections import ModelSection
+from raylm.engines.precision import needs_more_than_bf16
 from raylm.errors import ConfigError, ModelError, nearest
 from raylm.models.folder import read_model_config
 from raylm.models.rope import rope_overrides
@@ -120,7 +121,7 @@ def load_engine(
     for key in options or {}:
         if key not in known:
             raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", nearest(key, known))
-    if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu"))):
+    if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu")) or needs_more_than_bf16(folder)):
         dtype = cpu_dtype(dtype, folder)
     settings: dict[str, Any] = {
         "model": folder,

@@ -4,6 +4,7 @@ Sequences are packed without padding, as in training. The choices of a question 
 only once (training/shared_prefix.py). Only tokens of answers reach the output layer.
 """
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -17,7 +18,11 @@ from raylm.data.encode import Tokens
 from raylm.data.pack import best_fit
 from raylm.data.sources import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
+from raylm.engines.precision import find_probe
 from raylm.evaluation.tasks import Question, SourceRow
+from raylm.words import format_share
+
+logger = logging.getLogger(__name__)
 
 CHUNK_TOKENS = 512
 """Answer tokens whose logits exist at the same time."""
@@ -61,6 +66,13 @@ class Scorer:
         section = ModelSection(path=folder)
         self.load_tokenizer(section, needs_chat)
         precision = resolve_precision(self._config.precision, self._device)
+        probe = find_probe(folder)
+        if probe and probe.loses_change_in(precision):
+            if self._config.precision == "auto":  # the files have this type, so their weights need no more memory
+                precision = "fp16" if self._device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
+            else:
+                share = format_share(probe.dtype_shares[precision])
+                logger.warning("%s: bf16 keeps only %s of the training's change. Set precision=auto.", folder, share)
         self._module = None  # frees the memory of the former model
         use = command_model_of(section, self._config.max_seq_len, scores=False)
         module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module

@@ -112,6 +112,7 @@ def _write(
         stop=task.stop,
         token_ids=True if task.rewards else None,
         max_model_len=config.max_seq_len,
+        dtype="float32" if config.precision == "fp32" else "auto",
         num_replicas=config.num_replicas,
         cluster_address=config.cluster_address,
         overwrite=overwrite,

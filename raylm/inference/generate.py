@@ -29,6 +29,7 @@ from raylm.data.templates.presets import read_template
 from raylm.data.templates.table import AUTO
 from raylm.data.tokenizer import load_tokenizer
 from raylm.engines.offline import RESERVED, engine_environment
+from raylm.engines.precision import warn_if_change_is_lost
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.inference.identity import describe
 from raylm.inference.output import check_output
@@ -160,6 +161,7 @@ def _answer_batches(
     """Yields the batches of `Answerer.answer`, in the order in which they are ready."""
     gpus = gpus_of_engine(config.engine)
     use_gpu = has_gpus(ray.cluster_resources().get("GPU", 0), config)
+    warn_if_change_is_lost(folder, config.dtype, use_gpu=use_gpu)
     environment = engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
     if not use_gpu:
         environment["OMP_NUM_THREADS"] = str(config.num_cpus)

@@ -2,7 +2,7 @@
 
 GGUF files are dequantized once into a Hugging Face folder in the user's cache. vLLM's GGUF reader does not support
 every processor, and training, serving and evaluation should use the same weights. The cost is two bytes of disk space
-per weight.
+per weight, or four for a file in f32.
 """
 
 import contextlib
@@ -31,7 +31,7 @@ _RUNS = "runs/"
 """Folder of runs in the default of `run.dir`."""
 _EXPORTS = ("export", "best/export")
 """Folder of the exported model in the folder of a run, and in that of a sweep."""
-_CONVERSION = "v2"
+_CONVERSION = "v3"
 """Version of the GGUF conversion, which is part of the folder names. Increase it when the conversion changes, so that
 old folders are not reused."""
 _INDEX = "model.safetensors.index.json"
@@ -377,6 +377,7 @@ def _fingerprint(file: Path) -> str:
 
 def _convert_gguf(file: Path, target: Path) -> None:
     """Dequantizes a GGUF file into the folder `target`."""
+    import gguf
     import torch
     from transformers import AutoModelForCausalLM, GgufConfig
 
@@ -384,11 +385,14 @@ def _convert_gguf(file: Path, target: Path) -> None:
 
     tokenizer = load_gguf_tokenizer(file)
     logger.info("converting %s, once", file.name)
+    # bf16 would round away the small changes of a training for which a file has a wider type.
+    types = {tensor.tensor_type.name for tensor in gguf.GGUFReader(file).tensors if len(tensor.shape) > 1}
+    dtype = {("F32",): torch.float32, ("F16",): torch.float16}.get(tuple(types), torch.bfloat16)
     with contextlib.redirect_stderr(io.StringIO()), complete_folder(target) as scratch:  # stderr: progress bars
         model = AutoModelForCausalLM.from_pretrained(
             str(file.parent),
             gguf_file=file.name,
-            dtype=torch.bfloat16,
+            dtype=dtype,
             quantization_config=GgufConfig(dequantize=True),
         )
         model._weight_conversions = None  # `save_pretrained` would convert the weights back to GGUF

@@ -74,6 +74,28 @@ def write_gguf(folder: Path, file: Path, kind: str) -> None:
         raise ModelError(str(file), f"cannot be written: {first_line(error)}") from None
 
 
+def weight_reader(file: Path, config: Any) -> Callable[[str], Any]:
+    """Returns a function that reads a weight of a file of `write_gguf` by its name in transformers, as an fp32 tensor
+    in the layout of transformers. config: of the model."""
+    import gguf
+    import torch
+
+    architecture = _architecture(config, str(file))
+    names = _tensor_names(config, architecture)
+    tensors = {tensor.name: tensor for tensor in gguf.GGUFReader(file).tensors}
+
+    def read(key: str) -> Any:
+        stored = tensors[names.get_name(key, try_suffixes=(".weight", ".bias"))]
+        tensor = torch.tensor(gguf.quants.dequantize(stored.data, stored.tensor_type))
+        if key.endswith("norm.weight"):
+            tensor = tensor - architecture.norm_offset
+        if heads := _swapped_heads(key, config, architecture):
+            tensor = tensor.reshape(heads, -1, 2, *tensor.shape[1:]).swapaxes(1, 2).reshape(tensor.shape)
+        return tensor
+
+    return read
+
+
 def _write(folder: Path, file: Path, kind: str) -> None:
     import gguf
     import numpy as np
@@ -204,13 +226,11 @@ def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[st
 
 def _tensors(folder: Path, config: Any, architecture: Architecture, kind: str, files: ExitStack) -> dict[str, Tensor]:
     """Returns the tensors of the file by name. Raises ModelError for weights that the architecture does not have."""
-    import gguf
     import torch
     from safetensors import safe_open
     from transformers import AutoModelForCausalLM
 
-    (number,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name]
-    names = gguf.get_tensor_name_map(number, config.num_hidden_layers)
+    names = _tensor_names(config, architecture)
     tensors: dict[str, Tensor] = {}
     for path in sorted(folder.glob("*.safetensors")):
         weights = files.enter_context(safe_open(path, framework="pt"))
@@ -229,6 +249,14 @@ def _tensors(folder: Path, config: Any, architecture: Architecture, kind: str, f
     return tensors
 
 
+def _tensor_names(config: Any, architecture: Architecture) -> Any:
+    """Returns gguf's table from the names in transformers to those in the file."""
+    import gguf
+
+    (number,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name]
+    return gguf.get_tensor_name_map(number, config.num_hidden_layers)
+
+
 def _storage(name: str, shape: tuple[int, ...], kind: str) -> Any:
     """Returns the data type of a tensor. Embedding and output layer lose the most with 4 bits, so they get 8."""
     from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
@@ -245,8 +273,14 @@ def _read(weights: Any, key: str, config: Any, architecture: Architecture) -> An
     tensor = weights.get_tensor(key).float()
     if key.endswith("norm.weight"):
         tensor = tensor + architecture.norm_offset
-    if architecture.swaps_halves and (".q_proj." in key or ".k_proj." in key):
-        heads = config.num_attention_heads if ".q_proj." in key else config.num_key_value_heads
+    if heads := _swapped_heads(key, config, architecture):
         halves = tensor.reshape(heads, 2, tensor.shape[0] // heads // 2, *tensor.shape[1:])
         tensor = halves.swapaxes(1, 2).reshape(tensor.shape)
     return tensor.contiguous().numpy()
+
+
+def _swapped_heads(key: str, config: Any, architecture: Architecture) -> int:
+    """Returns the number of heads of a weight whose rows have another order in the file, else 0."""
+    if not architecture.swaps_halves or not (".q_proj." in key or ".k_proj." in key):
+        return 0
+    return int(config.num_attention_heads if ".q_proj." in key else config.num_key_value_heads)

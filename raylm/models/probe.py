@@ -1,22 +1,24 @@
-"""Says whether an engine or a server has the weights of an exported model, from the log-probabilities of eight prompts.
+"""The file verify.json of an exported model or adapter: what the trainer has computed for a few fixed prompts.
 
-An export has a file with the log-probabilities of the trained model and of its base. The prompts come with raylm, so
-they are no rows of a dataset.
+The prompts come with raylm, so they are no rows of a dataset. The file is uploaded with the model, so it has no paths.
+read_back.py writes it, and comparison.py compares a server with it.
 """
 
+import hashlib
 import json
-import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, field, fields, replace
+from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from raylm.config.sections import ModelSection
 from raylm.files import write_whole
 
 PROBE_FILE = "verify.json"
+VERSION = 2
+"""Version of the file. In version 1, `trained` was computed from the exported files."""
+MIN_SHARE = 0.9
+"""Share of the training's change below which a model does not count as the trained one."""
 _CONVERSATIONS = (
     ("What is the capital of France?", "The capital of France is Paris."),
     (
@@ -30,35 +32,119 @@ _CONVERSATIONS = (
     ("My order has not arrived. What can I do?", "I am sorry. Please send me the number of the order."),
     ("Summarize: The meeting was moved to Wednesday because two people were ill.", "The meeting is on Wednesday."),
 )
-_SAME, _SMALL, _SHARE, _NOISE = 0.02, 0.2, 0.15, 0.4
+_CHATS = (
+    (("user", " Is 1,024 > 2**9?\n\nÇa va, 世界! "),),
+    (("system", "Be brief."), ("user", "Hello")),
+    (("user", "Hello"), ("assistant", "Hi."), ("user", "Who are you?")),
+)
+_DAYS = ("1999-01-01", "2088-12-28")
+"""Dates in which all fields differ, for templates that show the date."""
+_NUM_SAMPLED_TOKENS = 12
+
+Messages = list[dict[str, str]]
+Render = Callable[[Messages, str], str | None]
+"""Returns the prompt for messages on a day (2026-12-24), or None if the chat template rejects them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Encoding:
+    """The token ids that the training makes of a text or of messages.
+
+    ids: all of them, or those before the date if the chat template shows it. ids_after_date: None without a date.
+    """
+
+    prompt: str | Messages
+    ids: list[int]
+    ids_after_date: list[int] | None = None
+
+    def matches(self, ids: list[int]) -> bool:
+        """Returns whether these are the token ids of the prompt, on any day."""
+        if self.ids_after_date is None:
+            return ids == self.ids
+        return ids[: len(self.ids)] == self.ids and ids[len(ids) - len(self.ids_after_date) :] == self.ids_after_date
 
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """prompts: token ids. trained, base: log-probability of each token except the first ones, in nats, for the trained
-    model and the model before training. run: run directory. started: Unix time of the run's start, which identifies it.
-    """
+    """The content of verify.json. Log-probabilities are in nats, for each token of `prompts` except the first ones."""
 
     prompts: list[list[int]]
+    """Token ids. Empty if the model has no log-probabilities, as a reward model."""
     trained: list[float]
+    """Log-probabilities of the trained weights, before they were merged, rounded or written."""
     base: list[float]
+    """Log-probabilities of the model before the training."""
     run: str = ""
+    """Name of the run directory."""
     started: float = 0.0
+    """Unix time of the run's start, which identifies it."""
     step: int = 0
-    written: list[float] | None = None
+    written: list[float] = field(default_factory=list)
+    """Log-probabilities that were read back from the files of this folder."""
     kept_share: float | None = None
+    """Share of the training's change that these files keep, from 0 to 1. None if it is unknown."""
+    dtype_shares: dict[str, float] = field(default_factory=dict)
+    """Share that remains if the trained weights are cast to `bf16` or `fp16`. 0 if the model cannot run in the type."""
     rounding: float = 0.0
+    """Root mean square of the change of `written` if the model computes in bf16, in nats."""
+    is_quantized: bool = False
+    """Whether these files, or the base of this adapter, are quantized."""
+    encodings: list[Encoding] = field(default_factory=list)
+    template: str = ""
+    """`template_digest` of the training's chat template."""
+    version: int = VERSION
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""
-        content = {name: getattr(self, name) for name in self.__slots__}
-        write_whole(folder / PROBE_FILE, json.dumps(content))
+        write_whole(folder / PROBE_FILE, json.dumps(asdict(self)))
+
+    def why_unusable(self) -> str | None:
+        """Returns why no engine can be compared with this probe, or None."""
+        if self.version != VERSION:
+            return f"its {PROBE_FILE} is not from this version of raylm. Export the run again"
+        if not self.written:
+            return f"its {PROBE_FILE} has no log-probabilities"
+        return None
+
+    def shorten(self, max_tokens: int) -> "Probe":
+        """Returns the probe for the first `max_tokens` tokens of each prompt."""
+        starts = accumulate((len(ids) - 1 for ids in self.prompts), initial=0)
+        prompts = [ids[:max_tokens] for ids in self.prompts]
+        kept = [start + offset for ids, start in zip(prompts, starts, strict=False) for offset in range(len(ids) - 1)]
+        return replace(
+            self,
+            prompts=prompts,
+            trained=[self.trained[index] for index in kept],
+            base=[self.base[index] for index in kept],
+            written=[self.written[index] for index in kept],
+        )
+
+    def loses_change_in(self, dtype: str) -> bool:
+        """Returns whether an engine that casts the weights to `dtype` (bf16, fp16, fp32) loses too much of a change
+        that the files keep."""
+        return self.dtype_shares.get(dtype, 1.0) < MIN_SHARE <= (self.kept_share or 0.0)
 
 
 def read_probe(folder: Path) -> Probe | None:
-    """Returns the probe in the folder of a model or adapter, or None."""
+    """Returns the probe in the folder of a model or adapter, or None if it has none."""
     file = folder / PROBE_FILE
-    return Probe(**json.loads(file.read_text())) if file.is_file() else None
+    return parse_probe(file.read_bytes()) if file.is_file() else None
+
+
+def parse_probe(content: bytes) -> Probe:
+    """Parses a verify.json. A damaged file, or one of another program, gives a probe of version 0."""
+    names = {item.name for item in fields(Probe)}
+    try:
+        values = {name: value for name, value in json.loads(content).items() if name in names}
+        encodings = [Encoding(**encoding) for encoding in values.pop("encodings", ())]
+        return Probe(**{"version": 1, **values}, encodings=encodings)
+    except (ValueError, TypeError, AttributeError):
+        return Probe([], [], [], version=0)
+
+
+def template_digest(template: object) -> str:
+    """Returns a digest of the text of a chat template. Empty if there is none, or several named ones."""
+    return hashlib.sha256(template.strip().encode()).hexdigest()[:16] if isinstance(template, str) else ""
 
 
 def make_prompts(tokenizer: Any) -> list[list[int]]:
@@ -72,58 +158,33 @@ def make_prompts(tokenizer: Any) -> list[list[int]]:
     return [tokenizer.apply_chat_template(chat, return_dict=False) for chat in chats]
 
 
-def log_probs_in_folder(section: ModelSection, prompts: Sequence[Sequence[int]]) -> list[float]:
-    """Returns the log-probabilities of a model that is not in memory. Its files are memory-mapped."""
-    import torch
-
-    from raylm.models.load import load_for_sharding
-
-    section = section.model_copy(update={"attention": "auto"})
-    return log_probs_of(load_for_sharding(section, torch.device("cpu"), precision="fp32"), prompts)
+def with_tokenizer(probe: Probe, tokenizer: Any, render: Render | None) -> Probe:
+    """Returns the probe with what identifies a tokenizer and its chat template. render: None without a template."""
+    return replace(probe, encodings=_encode(tokenizer, render), template=template_digest(tokenizer.chat_template))
 
 
-def log_probs_of(model: Any, prompts: Sequence[Sequence[int]]) -> list[float]:
-    """Returns the log-probability of each token of the prompts except the first ones, in nats, computed in fp32."""
-    import torch
+def _encode(tokenizer: Any, render: Render | None) -> list[Encoding]:
+    """Returns the token ids of a text and of a few chats.
 
-    from raylm.models.running import pad, running_in_fp32
-
-    ids, mask = pad(prompts)
-    with torch.no_grad(), running_in_fp32(model):
-        logits = model(input_ids=ids, attention_mask=mask.long(), use_cache=False).logits[:, :-1].float()
-    found = logits.log_softmax(-1).gather(2, ids[:, 1:, None])[..., 0][mask[:, 1:]]
-    return [round(value, 4) for value in found.tolist()]
-
-
-@dataclass(frozen=True, slots=True)
-class Comparison:
-    """is_same: whether log-probabilities are those of the trained model. difference: mean absolute difference in nats.
-    text: for users."""
-
-    is_same: bool
-    difference: float
-    text: str
-
-
-def compare(probe: Probe, found: Sequence[float]) -> Comparison:
-    """Compares log-probabilities with those of the trained model.
-
-    Rounded weights (bf16, 8 bits) change them in random directions, and another model in the direction of its own
-    training. So the part of the change since the base model that `found` has must be about 1. Measured with
-    SmolLM2-135M: 0.97 to 1.1 for rounded weights, at most 0.7 for checkpoints of the first half of a run.
+    The text has tokens from the full range of the vocabulary, and the last ones, which a training may have added.
     """
-    trained, base, other = (np.array(one) for one in (probe.trained, probe.base, found))
-    change, moved = trained - base, other - base
-    difference = float(np.abs(other - trained).mean())
-    if math.sqrt(((other - trained) ** 2).mean()) < _SAME:
-        return Comparison(True, difference, "the probabilities are those of the trained model")
-    size = math.sqrt((change**2).mean())
-    share = float(moved @ change / (change @ change)) if size else 0.0
-    noise = math.sqrt(((moved - share * change) ** 2).mean())
-    text = f"the probabilities differ by {difference:.2g} nats per token"
-    if size < _SMALL:
-        is_same = math.sqrt(((other - trained) ** 2).mean()) < _SMALL
-        return Comparison(is_same, difference, f"{text}; the training has changed too little to tell it from its base")
-    if abs(share - 1) <= _SHARE and noise <= _NOISE * size:
-        return Comparison(True, difference, f"{text}, as for weights that are rounded to fewer bits")
-    return Comparison(False, difference, f"{text}, and have {share:.0%} of the change by the training")
+    size = len(tokenizer)
+    sampled = [*range(0, size, max(1, size // _NUM_SAMPLED_TOKENS)), *range(size)[-_NUM_SAMPLED_TOKENS:]]
+    text = " ".join(tokenizer.decode([token]) for token in sampled)
+    encodings = [Encoding(text, tokenizer(text)["input_ids"])]
+    if render is None:
+        return encodings
+    for chat in _CHATS:
+        messages = [{"role": role, "content": content} for role, content in chat]
+        texts = [render(messages, day) for day in _DAYS]
+        if None in texts:
+            continue
+        early, late = tokenizer(texts, add_special_tokens=False)["input_ids"]
+        after_date = None if early == late else _common_start(early[::-1], late[::-1])[::-1]
+        encodings.append(Encoding(messages, _common_start(early, late), after_date))
+    return encodings
+
+
+def _common_start(first: Sequence[int], second: Sequence[int]) -> list[int]:
+    pairs = takewhile(lambda pair: pair[0] == pair[1], zip(first, second, strict=False))
+    return [token for token, _ in pairs]

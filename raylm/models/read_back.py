@@ -1,30 +1,245 @@
-"""Reads a written model back, measures how much of the training's change it keeps, and writes its verify.json."""
+"""Reads written models back, measures which share of the training's change they keep, and writes their verify.json.
+
+A change below half a step of bf16 is rounded away, so a short or gentle training can lose most of its effect in the
+type of its base. All models here are memory-mapped, and run one decoder block at a time.
+"""
 
 import logging
-from dataclasses import replace
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
+import torch
+from torch import Tensor
 
-from raylm.models.probe import PROBE_FILE, log_probs_of, read_probe
+from raylm.config.sections import ModelSection
+from raylm.dtypes import DTYPES
+from raylm.errors import first_line
+from raylm.models.comparison import distance, is_rounded, measure_share
+from raylm.models.export import export_model
+from raylm.models.folder import complete_folder
+from raylm.models.load import load_for_sharding
+from raylm.models.log_probs import log_probs_of, rounding_outputs
+from raylm.models.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
+from raylm.models.saved_adapters import read_peft_config
+from raylm.models.weight_change import measure_weight_shares
+from raylm.words import format_share
 
 logger = logging.getLogger(__name__)
 
+_MAX_FP16_PEAK = 2.0**15
+"""Largest activation on the probe with which a model counts as safe in fp16, whose values end at 65,504."""
+_WITHOUT_FP16 = ("gemma2", "gemma3", "glm4")
+"""Beginnings of the `model_type`s that vLLM 0.32 does not run in fp16."""
+_MAX_SHARE_ERROR = 0.25
+"""Standard error above which a share is unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrainedModel:
+    """What an export is compared with.
+
+    causal: has the configuration and the structure to write. weights: yields the trained weights, see `write_model`.
+    base: the weights before the training, by name. probe: has the log-probabilities of the trainer and of the base.
+    peak: largest magnitude of an activation on the probe.
+    """
+
+    causal: Any
+    weights: Callable[[], Iterable[tuple[str, Tensor]]]
+    base: Mapping[str, Tensor]
+    probe: Probe
+    peak: float
+    trust_remote_code: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenModel:
+    """dtype: bf16, fp16 or fp32. kept_share: see Probe."""
+
+    dtype: str
+    kept_share: float | None
+
+
+def export_and_read_back(
+    trained: TrainedModel,
+    tokenizer: Any,
+    target: Path,
+    *,
+    dtype: torch.dtype,
+    may_widen: bool,
+    setting: str,
+    end_tokens: Sequence[str],
+) -> WrittenModel:
+    """Writes a model with its verify.json, and logs the share of the training's change that it keeps.
+
+    may_widen: write the smallest wider type if `dtype` keeps less than MIN_SHARE. setting: what selects the type, up to
+    its value, for messages. For the other arguments and for errors, see `export_model`.
+    """
+    first = next(name for name, known in DTYPES.items() if known == dtype)
+    shares = _predict_shares(trained, first)
+    candidates = list(DTYPES)[list(DTYPES).index(first) :] if may_widen else [first]
+    with complete_folder(target) as scratch:  # the folder appears together with its verify.json
+        for name in candidates:
+            if name != candidates[-1] and shares.get(name, 1.0) < MIN_SHARE:
+                continue
+            weights = trained.weights()
+            export_model(trained.causal, tokenizer, scratch, dtype=DTYPES[name], end_tokens=end_tokens, weights=weights)
+            probe = _read_back(trained, scratch, target)
+            if probe.kept_share is None or probe.kept_share >= MIN_SHARE:
+                break
+            if name in shares:
+                shares[name] = probe.kept_share
+        replace(probe, dtype_shares=shares).write(scratch)
+    size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
+    if name != first:
+        message = "%s is written in %s (%s), because %s would keep only %s. To get %s anyway, set %s%s."
+        logger.info(message, target, name, size, first, _describe(shares[first]), first, setting, first)
+    remedy = "" if name == "fp32" else f"Set {setting}auto for a type that keeps it."
+    _log_share(f"{target} ({name}, {size})", probe, remedy)
+    return WrittenModel(name, probe.kept_share)
+
+
+def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float | None:
+    """Writes the verify.json of an adapter folder. Logs and returns the share of the training's change that it keeps.
+
+    probe: has the log-probabilities of the trainer. base: the adapter is loaded into it. name: for messages.
+    """
+    from peft import get_peft_model
+
+    with warn_if_unreadable(name):
+        if probe.prompts:
+            with warnings.catch_warnings(action="ignore"):  # of tied layers, and of another path of the base
+                adapted = get_peft_model(base, read_peft_config(folder))
+                for key, weight in adapted.named_parameters():
+                    if ".modules_to_save." in key or ".trainable_tokens_" in key:  # they have the type of the base
+                        weight.data = weight.data.float()
+                adapted.load_adapter(str(folder), "default", torch_device="cpu")
+            probe = _with_log_probs(probe, adapted)
+            probe = replace(probe, kept_share=_share_of_log_probs(probe))
+            _log_share(name, probe)
+    probe.write(folder)
+    return probe.kept_share
+
 
 def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
-    """Writes the verify.json of a folder that was made from the export `source`, such as a quantized one.
+    """Writes the verify.json of a quantized folder that was made from the export `source`.
 
     model: loaded from the files in `folder`, on the CPU. Logs and returns the share of the training's change that it
     keeps: 1 is all of it, 0 is the base model. Returns None and logs the reason if the share is unknown.
     """
     (folder / PROBE_FILE).unlink(missing_ok=True)
-    probe = read_probe(source)
+    probe = probe_of_source(source)
     if probe is None:
-        logger.info("%s has no %s, so the share of the training's change is unknown", source, PROBE_FILE)
         return None
+    probe = _with_log_probs(replace(probe, is_quantized=True, dtype_shares={}), model)
+    probe = replace(probe, kept_share=_share_of_log_probs(probe))
+    probe.write(folder)
+    _log_share("the quantized model", probe, "A type with more bits loses less.")
+    return probe.kept_share
+
+
+def read_back_weights(
+    probe: Probe, model: Any, weights: AbstractContextManager[None], name: str, *, limit: float, remedy: str
+) -> float | None:
+    """Logs and returns the share of the training's change that a file in another format keeps.
+
+    probe, model: of the export that it was made from. weights: `replacing_weights` with those of the file. name: of the
+    file. limit: share in the weights, which log-probabilities can only lower. remedy: for a share below MIN_SHARE.
+    """
+    probe = replace(probe, written=log_probs_of(model, probe.prompts, weights), is_quantized=True)
+    share = _share_of_log_probs(probe)
+    probe = replace(probe, kept_share=None if share is None else min(share, limit))
+    _log_share(name, probe, remedy)
+    return probe.kept_share
+
+
+def probe_of_source(source: Path) -> Probe | None:
+    """Returns the probe of an export that is converted. Logs the reason and returns None if it has no usable one."""
+    probe = read_probe(source)
+    reason = probe.why_unusable() if probe else f"it has no {PROBE_FILE}"
+    if reason:
+        logger.info("%s: the share of a training's change cannot be measured, because %s.", source, reason)
+    return None if reason else probe
+
+
+def load_mapped(section: ModelSection, scratch: Path, *, scores: bool = False) -> Any:
+    """Loads a memory-mapped model for the CPU. scratch: folder for temporary files with the joined experts."""
+    section = section.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
+    return load_for_sharding(section, torch.device("cpu"), precision="fp32", scores=scores, experts_folder=scratch)
+
+
+@contextmanager
+def warn_if_unreadable(name: object) -> Iterator[None]:
+    """Logs an error of the block as a warning. Not every model that can be trained can run on this machine's CPU, and a
+    model without a check is better than none."""
+    try:
+        yield
+    except Exception as error:
+        logger.warning(
+            "%s cannot be compared with the trainer, also not by `raylm verify`: %s", name, first_line(error)
+        )
+
+
+def _predict_shares(trained: TrainedModel, dtype: str) -> dict[str, float]:
+    """Returns `Probe.dtype_shares`, from the weights. dtype: the type that the base or the user selects."""
+    casts = [lambda _, weight: weight.bfloat16(), lambda _, weight: weight.half()]
+    shares = measure_weight_shares(trained.base, trained.weights(), casts)
+    if shares is None:
+        return {}
+    needs_range = trained.peak > _MAX_FP16_PEAK or trained.causal.config.model_type.startswith(_WITHOUT_FP16)
+    return {"bf16": shares[0], "fp16": 0.0 if needs_range and dtype != "fp16" else shares[1]}
+
+
+def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
+    """Returns the probe with the log-probabilities and the share of the files in `folder`."""
+    probe = trained.probe
+    with warn_if_unreadable(target):
+        section = ModelSection(path=str(folder), trust_remote_code=trained.trust_remote_code)
+        model = load_mapped(section, folder.parent, scores=not trained.causal.can_generate())
+        stored = model.state_dict()
+        shares = measure_weight_shares(trained.base, trained.weights(), [lambda name, _: stored[name]])
+        probe = replace(probe, kept_share=shares[0] if shares else None)
+        if probe.prompts:
+            probe = _with_log_probs(probe, model)
+    # A few weights can matter much, so the log-probabilities count where they show a loss beyond their noise.
+    share = measure_share(probe, probe.written, probe.base) if probe.written else None
+    if share and (probe.kept_share is None or share.value + 3 * share.error < probe.kept_share):
+        return replace(probe, kept_share=min(max(share.value, 0.0), 1.0))
+    return probe
+
+
+def _with_log_probs(probe: Probe, model: Any) -> Probe:
     written = log_probs_of(model, probe.prompts)
-    change = np.subtract(probe.trained, probe.base)
-    share = float(np.subtract(written, probe.base) @ change / (change @ change)) if change.any() else None
-    replace(probe, written=written, kept_share=share).write(folder)
-    return share
+    rounded = log_probs_of(model, probe.prompts, rounding_outputs(model))
+    return replace(probe, written=written, rounding=distance(rounded, written))
+
+
+def _share_of_log_probs(probe: Probe) -> float | None:
+    """Returns the share in `probe.written`, but no more than the source has kept. None if noise hides it."""
+    share = measure_share(probe, probe.written, probe.base)
+    if share is None or not share.error <= _MAX_SHARE_ERROR:
+        return None
+    return min(max(share.value, 0.0), 1.0 if probe.kept_share is None else probe.kept_share)
+
+
+def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
+    change = distance(probe.trained, probe.base) if probe.written else 0.0
+    error = distance(probe.written, probe.trained) if probe.written else 0.0
+    numbers = f"differs from the trainer by {error:.2g} nats per token, and the base by {change:.2g}"
+    if probe.kept_share is None:
+        details = f": it {numbers}" if probe.written else ""
+        logger.warning("%s: no change by the training can be measured%s.", name, details)
+    elif probe.kept_share < MIN_SHARE:
+        logger.warning("%s", f"{name} keeps only {_describe(probe.kept_share)}. {remedy}".strip())
+    else:
+        details = f" It {numbers}." if probe.is_quantized else ""
+        logger.info("%s keeps %s.%s", name, _describe(probe.kept_share), details)
+    if probe.written and not probe.is_quantized and not is_rounded(probe, probe.written, probe.trained):
+        logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will refuse it.", name, numbers)
+
+
+def _describe(share: float) -> str:
+    return f"{format_share(share)} of the training's change"

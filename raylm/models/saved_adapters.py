@@ -17,6 +17,7 @@ from raylm.errors import ModelError, first_line
 from raylm.models.adapter_files import CONFIG_FILE, check_not_merged, read_adapter, warn_about_layers
 from raylm.models.adapters import row_layers, untie_adapted
 from raylm.models.load import load_model
+from raylm.models.running import running_in_fp32
 from raylm.models.vocabulary import NEW_ROWS, new_rows
 
 logger = logging.getLogger(__name__)
@@ -126,35 +127,34 @@ def load_adapted(section: ModelSection, folder: Path, *, num_tokens: int) -> Any
 
 
 @torch.no_grad()
-def merge_checked(adapted: Any, name: str, *, dtype: torch.dtype) -> tuple[Any, float]:
-    """Merges an adapter into its base in place, and rounds the weights to `dtype`.
+def merge_checked(adapted: Any, name: str) -> Any:
+    """Merges an adapter into its base in place, and returns the model.
 
-    Returns the model, still in fp32, and the largest difference between its logits and those before merging. Raises
-    ModelError if the logits differ before rounding. name: the adapter, for messages.
+    Raises ModelError if its logits differ from those before merging. name: the adapter, for messages.
     """
-    expected = _probe(adapted)
+    expected = sample_logits(adapted)
     untie_adapted(adapted)
     try:
         model = adapted.merge_and_unload()
     except (RuntimeError, ValueError) as error:  # NotImplementedError is a RuntimeError
         raise ModelError(name, f"cannot be merged: {first_line(error)}", _UNMERGED) from None
-    difference = float((_probe(model) - expected).abs().max())
+    difference = float((sample_logits(model) - expected).abs().max())
     if not difference <= _TOLERANCE * max(1.0, float(expected.abs().max())):  # also True for NaN
         raise ModelError(
             name,
             f"cannot be merged: the merged model's logits differ from the adapter model's by up to {difference:.3g}.",
             _UNMERGED,
         )
-    for parameter in model.parameters():
-        parameter.copy_(parameter.to(dtype))
-    return model, float((_probe(model) - expected).abs().max())
+    return model
 
 
-def _probe(model: Any) -> torch.Tensor:
-    """Returns the logits of a short sequence with tokens from the full range of the vocabulary."""
+@torch.no_grad()
+def sample_logits(model: Any) -> torch.Tensor:
+    """Returns the logits of a short sequence with tokens from the full range of the vocabulary, in fp32."""
     num_rows = model.get_input_embeddings().weight.shape[0]
     ids = torch.linspace(0, num_rows - 1, _PROBE_TOKENS).long()[None]
-    logits: torch.Tensor = model.eval()(input_ids=ids, use_cache=False).logits
+    with running_in_fp32(model):
+        logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits
     return logits.float()
 
 

@@ -74,11 +74,11 @@ def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
     """Returns the run directory that has made an exported model or adapter, and the step of its weights. The run may
     have moved to another place in `folder`. Raises ModelError and RunDirError."""
     probe = read_probe(model)
-    if probe is None:
+    if probe is None or not probe.started:
         raise ModelError(
             str(model), "does not say which run has made it.", "Give a folder that `raylm train` has written."
         )
-    for run in (Path(probe.run), *(path.parent for path in folder.rglob(EVENTS_FILE))):
+    for run in (model.resolve().parent, Path(probe.run), *(path.parent for path in folder.rglob(EVENTS_FILE))):
         if (events := read_events(run)) and events[0]["time"] == probe.started:
             return run, probe.step
     raise RunDirError(probe.run, f"has made {model}, but is not there anymore.", "Give the folder with the runs.")

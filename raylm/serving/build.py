@@ -35,13 +35,15 @@ def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> 
         from raylm.serving.replica import Replica
 
         [model] = plan.models
-        return _deployment(serve.ingress()(Replica), model).bind(model.args, plan.guard)
+        return _deployment(serve.ingress()(Replica), model).bind(model.args, plan.guard, model.adapters)
 
     from raylm.serving.gateway.gateway import EngineRoute, Gateway
     from raylm.serving.gateway.relay import EngineReplica
 
     running = [*plan.models, *removed]
-    engines = {model.deployment: _deployment(EngineReplica, model).bind(model.args) for model in running}
+    engines = {
+        model.deployment: _deployment(EngineReplica, model).bind(model.args, model.adapters) for model in running
+    }
     routes = [
         EngineRoute(
             model.deployment,

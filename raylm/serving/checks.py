@@ -9,10 +9,12 @@ from pathlib import Path
 
 from raylm.config.engine import spans_nodes
 from raylm.config.serving import ModelArgs
+from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import refuses_chats
 from raylm.errors import ClusterError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_model_config
 from raylm.models.rope import check_lengths
+from raylm.serving.engine_check import template_warning
 from raylm.training.user_code import load_function
 from raylm.words import counted
 
@@ -60,7 +62,8 @@ def check_fewer_bits(model: str, folder: str, *, use_gpu: bool) -> None:
 
 
 def warn_about_model(args: ModelArgs, folder: str) -> None:
-    """Warns if the server will refuse chat requests, or will run Python files of the model.
+    """Warns if the server will refuse chat requests, has another chat template than the training, or will run Python
+    files of the model.
 
     folder: the model's folder or hub id.
     """
@@ -70,6 +73,10 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
             "To chat, set engine.chat_template to a Jinja file.",
             args.model,
         )
+    if not args.verify:
+        logger.info("%s: verify=false, so replicas do not check the weights of the model and its adapters", args.model)
+    if warning := template_warning(args, find_probe(folder, args.engine.get("revision")), args.model):
+        logger.warning("%s", warning)
     if args.engine.get("trust_remote_code"):
         logger.warning(
             "%s: engine.trust_remote_code is set, so every replica runs the model's Python files with its permissions.",

@@ -7,6 +7,7 @@ from typing import Any
 from raylm.config.serving import ModelArgs
 from raylm.engines.drafts import engine_options
 from raylm.engines.offline import cpu_dtype
+from raylm.engines.precision import needs_more_than_bf16
 from raylm.engines.tool_parsers import tool_settings
 from raylm.models.folder import name_of_model
 from raylm.serving.adapters.survey import engine_settings
@@ -52,7 +53,8 @@ def command_line(
     if on_cpu:
         settings["enforce_eager"] = True
         settings["kv_cache_memory_bytes"] = int(args.kv_cache_gib * 2**30)
-        settings["dtype"] = "bfloat16" if native_bf16 and args.dtype == "auto" else cpu_dtype(args.dtype, folder)
+        uses_bf16 = native_bf16 and args.dtype == "auto" and not needs_more_than_bf16(folder)
+        settings["dtype"] = "bfloat16" if uses_bf16 else cpu_dtype(args.dtype, folder)
     settings |= engine_options(
         args.speculation, folder, use_gpu=not on_cpu, max_model_len=args.max_model_len, engine=args.engine
     )

@@ -25,6 +25,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.drafts import check_set_once, portable, speculative_config
 from raylm.engines.offline import cpu_dtype
+from raylm.engines.precision import warn_if_change_is_lost
 from raylm.engines.tool_parsers import tokenizer_folder
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import as_folder, exported_model, locate
@@ -222,6 +223,7 @@ def _plan_model(entry: ModelArgs, guard: GuardSettings | None, has_gpus: bool, *
     warn_about_model(entry, folder)
     num_gpus = float(gpus_of_engine(entry.engine) * has_gpus if entry.num_gpus == "auto" else entry.num_gpus)
     check_fewer_bits(entry.model, folder, use_gpu=num_gpus > 0)
+    warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if num_gpus == 0:
         cpu_dtype(entry.dtype, folder)
     check_set_once(entry.speculation, entry.engine, use_gpu=num_gpus > 0)

@@ -9,27 +9,29 @@ import logging
 import os
 import re
 from argparse import Namespace
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.offline import check_vllm, shorten_socket_paths
+from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import model_may_choose, tokenizer_folder
 from raylm.errors import ServingError
 from raylm.models.folder import as_folder
-from raylm.serving.adapters.requests import serve_adapters
+from raylm.serving.adapters.requests import check_bases, serve_adapters
 from raylm.serving.admission.access_log import write_beside_the_replica_log
 from raylm.serving.admission.api_key import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
 from raylm.serving.admission.guard import Guard, GuardSettings
 from raylm.serving.counters import export_engine_metrics, request_counters
 from raylm.serving.engine_args import command_line, model_name
+from raylm.serving.engine_check import EngineCheck
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
 from raylm.serving.recording import Recorder, add_feedback_route
 from raylm.serving.request_checks import check_requests, refuse_impossible_structures
 from raylm.serving.usage import Metered, watch
-from raylm.serving.verify import check_engine
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
@@ -41,11 +43,13 @@ _CLOSED_ROUTES = ("/scale_elastic_ep", "/is_scaling_elastic_ep")
 class Replica:
     """Holds the engine for the life of a Serve replica.
 
-    guard: settings of admission control; None if the gateway does it.
+    guard: settings of admission control; None if the gateway does it. adapters: names of those that existed when the
+    server was planned. The replica does not start if one of them was trained on another model. Later ones cannot
+    prevent a restart.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
-        self, args: ModelArgs, guard: GuardSettings | None
+        self, args: ModelArgs, guard: GuardSettings | None, adapters: Sequence[str] = ()
     ) -> None:
         """Starts the engine. Raises ServingError with vLLM's reason if it does not start."""
         node_key = os.environ.pop(KEY_VARIABLE, None)  # vLLM would protect only /v1 with it; Guard protects all routes
@@ -60,6 +64,7 @@ class Replica:
             with suppress(OSError):  # a folder of another user, in a Serve that raylm has not started
                 make_private(os.path.dirname(socket))
         self._args = args
+        self._adapters = adapters
         self._recorder = Recorder(args.record, args.record_filter) if args.record else None
         check_vllm(args.model)
         shorten_socket_paths()
@@ -74,7 +79,8 @@ class Replica:
             self._engine = await self._exit_stack.enter_async_context(client)
             export_engine_metrics(self._engine)
             await self._answer_once()
-            await check_engine(self._engine, Path(folder))
+            self._check = EngineCheck(self._engine, args)
+            await self._check.check_model(find_probe(folder, args.engine.get("revision")))
         except Exception as error:
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
             raise ServingError(args.model, f"the engine did not start: {_reason(error)}") from error
@@ -92,7 +98,9 @@ class Replica:
         app = build_app(self._namespace, tasks, self._engine.model_config)
         close_operators_routes(app)
         await init_app_state(self._engine, app.state, self._namespace, tasks)
-        load_adapter = await serve_adapters(app.state.openai_serving_models, self._engine, self._args, self._exit_stack)
+        await check_bases(self._check, self._args, self._adapters)
+        models = app.state.openai_serving_models
+        load_adapter = await serve_adapters(models, self._engine, self._args, self._exit_stack, self._check)
         check_requests(app, model_may_choose=self._model_may_choose, load_adapter=load_adapter)
         refuse_impossible_structures(self._engine)
         watch(self._engine)

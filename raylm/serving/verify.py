@@ -1,87 +1,161 @@
-"""Checks that an engine or a server has the weights of an exported model (models/probe.py)."""
+"""`raylm verify`: says whether a server runs the trained model, with the tokenizer and chat template of the training.
 
-import asyncio
-import logging
-from collections.abc import Sequence
-from dataclasses import dataclass
+It uses only routes of vLLM that clients use too, so it works behind the gateway and with vLLM's own server.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import openai
+
 from raylm.errors import ModelError, ServingError, first_line
-from raylm.models.probe import Probe, compare, read_probe
+from raylm.inference.chat import connect
+from raylm.models.comparison import Comparison, Verdict, compare_with_trainer
+from raylm.models.folder import exported_model
+from raylm.models.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.runs.run_dir import RunDir
 
-logger = logging.getLogger("ray.serve")  # the replica's log
-
-
-async def check_engine(engine: Any, folder: Path, adapter: Any = None) -> None:
-    """Raises ModelError if an engine has other weights than the exported model or adapter in a folder. Does nothing for
-    models of other programs.
-
-    engine: an AsyncLLM. adapter: its LoRARequest, or None for the model.
-    """
-    from vllm import SamplingParams
-
-    probe = read_probe(folder)
-    if probe is None or max(map(len, probe.prompts)) >= engine.model_config.max_model_len:
-        return
-
-    async def ask(number: int, ids: list[int]) -> Any:
-        params, name = SamplingParams(max_tokens=1, prompt_logprobs=0), f"raylm-verify-{number}"
-        outputs = engine.generate({"prompt_token_ids": ids}, params, name, lora_request=adapter)
-        return [output async for output in outputs][-1].prompt_logprobs
-
-    found = await asyncio.gather(*(ask(number, ids) for number, ids in enumerate(probe.prompts)))
-    values = [
-        position[token].logprob
-        for ids, positions in zip(probe.prompts, found, strict=True)
-        for token, position in zip(ids[1:], positions[1:], strict=True)
-    ]
-    result = compare(probe, values)
-    if not result.is_same:
-        raise ModelError(str(folder), f"the engine has other weights: {result.text}.", "Export the model again.")
-    logger.info("%s: %s", adapter.lora_name if adapter else folder, result.text)
+_RETRIES = 4
+"""For requests that a rate limit or a starting replica refuses."""
+_LOGIT_STEP = 2.0**-13
+"""Logits with 16 bits are multiples of it, unless they are near 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verification:
-    """model: name of the model on the server. difference, text: see Comparison."""
+    """The result of `raylm.verify`. It is true only if the verdict is `yes`."""
 
+    verdict: Verdict
+    """`yes`, `no` or `cannot tell`."""
     model: str
-    difference: float
+    """Name of the server's model that is nearest."""
+    difference: float | None
+    """Root mean square of the differences from the exported files, in nats per token. None if nothing was compared."""
     text: str
+    """The reason."""
+    kept_share: float | None = None
+    """Share of the training's change that the exported files keep."""
+
+    def __bool__(self) -> bool:
+        return self.verdict == "yes"
 
 
 def verify(address: str, model: Path, api_key: str | None) -> Verification:
     """Finds the model on a server. See `raylm.verify`."""
-    import openai
-
-    run = RunDir(model)
-    probes = [probe for folder in (model, run.export, run.adapter) if (probe := read_probe(folder))]
+    if not model.is_dir():
+        raise ModelError(str(model), "is not a folder.", "Use a run directory, or an exported model or adapter.")
+    url, _, wanted = address.partition("#")
+    client, first_name = connect(url, api_key, wanted or None)
+    folders = (model, Path(exported_model(str(model))), RunDir(model).adapter)
+    probes = [probe for folder in dict.fromkeys(map(Path.resolve, folders)) if (probe := read_probe(folder))]
     if not probes:
-        raise ModelError(str(model), "has no log-probabilities to compare with.", "Export it: raylm export RUN")
-    url, _, name = address.partition("#")
-    url = f"{url.rstrip('/').removesuffix('/v1')}/v1"
-    client = openai.OpenAI(base_url=url, api_key=api_key or "none")
+        return Verification("cannot tell", first_name, None, f"it has no {PROBE_FILE}, which `raylm export` writes")
+    results = []
+    with client:
+        client.max_retries = _RETRIES
+        for card in client.models.list():
+            if wanted and card.id != first_name:
+                continue
+            for probe in probes:
+                comparison = _compare(client, card, probe, address)
+                result = Verification(comparison.verdict, card.id, comparison.difference, comparison.text)
+                results.append(replace(result, kept_share=probe.kept_share))
+                if result:
+                    return results[-1]
+    return min(results, key=_rank)
+
+
+def _rank(result: Verification) -> tuple[bool, bool, float]:
+    """Models that may be the right one come first, and those that could not be compared last."""
+    is_refused = result.verdict == "no"
+    was_skipped = result.difference is None and not is_refused
+    return was_skipped, is_refused, float("inf") if result.difference is None else result.difference
+
+
+def _compare(client: openai.OpenAI, card: Any, probe: Probe, address: str) -> Comparison:
+    """Compares one model of a server. card: its entry in the list of models."""
+    if reason := probe.why_unusable():
+        return Comparison("cannot tell", None, reason)
+    max_model_len = getattr(card, "max_model_len", None) or 2**31
+    probe = probe.shorten(max_model_len - 1)
+    difference = None
     try:
-        names = [name] if name else [found.id for found in client.models.list()]
-        results = [(compare(probe, _ask(client, one, probe)), one) for one in names for probe in probes]
-    except openai.APIError as error:
-        problem = f"does not return the log-probabilities of prompts: {first_line(error).rstrip('.')}."
+        positions = _ask_positions(client, card.id, probe)
+        if positions is None:
+            return Comparison("cannot tell", None, "the server returns no log-probabilities of prompts")
+        tokens = [token for ids in probe.prompts for token in ids[1:]]
+        log_probs = [position[str(token)]["logprob"] for token, position in zip(tokens, positions, strict=True)]
+        weights = compare_with_trainer(probe, log_probs, is_fp32=_is_fp32(positions))
+        if weights.verdict == "no":
+            return weights
+        difference = weights.difference
+        return _compare_encodings(client, card.id, probe.encodings, max_model_len, weights)
+    except (openai.APIConnectionError, openai.AuthenticationError) as error:
+        problem = f"does not answer: {first_line(error).rstrip('.')}."
         raise ServingError(address, problem, "Check the address and the API key.") from None
-    best, name = min(results, key=lambda result: result[0].difference)
-    if not best.is_same:
-        raise ServingError(f"{url}#{name}", f"does not run {model}: {best.text}.", "Deploy the model again.")
-    return Verification(name, best.difference, best.text)
+    except openai.APIStatusError as error:
+        if "out of vocabulary" in error.message:
+            return Comparison("no", None, "the model of the server has a smaller vocabulary")
+        return Comparison("cannot tell", difference, f"the server refuses the requests: {first_line(error)}")
 
 
-def _ask(client: Any, name: str, probe: Probe) -> Sequence[float]:
-    """Returns the log-probabilities of the prompts under a model of a server."""
-    options = {"max_tokens": 1, "extra_body": {"prompt_logprobs": 0}}
-    found = client.completions.create(model=name, prompt=probe.prompts, **options)
-    choices = sorted(found.choices, key=lambda choice: choice.index)
-    return [
-        position[str(token)]["logprob"]
-        for ids, choice in zip(probe.prompts, choices, strict=True)
-        for token, position in zip(ids[1:], choice.prompt_logprobs[1:], strict=True)
+def _ask_positions(client: openai.OpenAI, name: str, probe: Probe) -> list[Mapping[str, Any]] | None:
+    """Returns vLLM's `prompt_logprobs` of all tokens except the first ones, or None if the server sends none."""
+    response = client.completions.create(
+        model=name, prompt=probe.prompts, max_tokens=1, extra_body={"prompt_logprobs": 2}
+    )
+    choices = sorted(response.choices or (), key=lambda choice: choice.index)
+    positions = [position for choice in choices for position in (getattr(choice, "prompt_logprobs", None) or [])[1:]]
+    return positions if len(positions) == len(probe.written) else None
+
+
+def _is_fp32(positions: Sequence[Mapping[str, Any]]) -> bool:
+    """Returns whether a server computes in fp32, which no route reports. The differences between the log-probabilities
+    at one position are those between logits, so they show the resolution of these."""
+    steps = [
+        (first["logprob"] - second["logprob"]) / _LOGIT_STEP
+        for position in positions
+        for first, second in pairwise(position.values())
     ]
+    return sum(abs(step % 1 - 0.5) > 0.45 for step in steps) <= len(steps) / 2
+
+
+def _compare_encodings(
+    client: openai.OpenAI, name: str, encodings: Sequence[Encoding], max_model_len: int, weights: Comparison
+) -> Comparison:
+    """Adds the comparison of tokenizer and chat template to that of the weights."""
+    result = weights
+    for encoding in encodings:
+        is_text = isinstance(encoding.prompt, str)
+        part = "tokenizer" if is_text else "chat_template"
+        source = "the folder" if is_text else "the chat_template.jinja"
+        if len(encoding.ids) + len(encoding.ids_after_date or ()) >= max_model_len:
+            result = replace(weights, verdict="cannot tell", text=f"max_model_len is too short to check the {part}")
+            continue
+        ids = _ask_ids(client, name, encoding.prompt)
+        if ids is None:
+            result = replace(
+                weights, verdict="cannot tell", text=f"the server returns no token ids to check the {part}"
+            )
+        elif not encoding.matches(ids):
+            problem = f"the server has another {part.replace('_', ' ')} than the training"
+            remedy = f"Set engine.{part} to {source} that the run has exported"
+            return replace(weights, verdict="no", text=f"{problem}. {remedy}")
+    return result
+
+
+def _ask_ids(client: openai.OpenAI, name: str, prompt: Any) -> list[int] | None:
+    """Returns the token ids that the server makes of a text or of messages. Empty if it refuses them, for example
+    without a chat template, and None if it does not say."""
+    options: dict[str, Any] = {"model": name, "max_tokens": 1, "extra_body": {"return_token_ids": True}}
+    try:
+        if isinstance(prompt, str):
+            return getattr(client.completions.create(prompt=prompt, **options).choices[0], "prompt_token_ids", None)
+        return getattr(
+            client.chat.completions.create(messages=prompt, store=False, **options), "prompt_token_ids", None
+        )
+    except openai.BadRequestError:
+        return []

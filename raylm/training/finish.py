@@ -10,17 +10,26 @@ import torch
 from torch import Tensor
 
 from raylm.config.load import load_config
-from raylm.config.sections import ModelSection
+from raylm.config.training import ExportSection
 from raylm.config.tree import TrainConfig
-from raylm.data.templates.table import AUTO, chat_template, end_tokens
+from raylm.data.templates.table import AUTO, chat_template, end_tokens, prompt_renderer
 from raylm.data.tokenizer import load_tokenizer
-from raylm.errors import CheckpointError, first_line
+from raylm.errors import CheckpointError
 from raylm.files import write_whole
 from raylm.models.adapters import base_of
-from raylm.models.export import export_adapter, export_model, storage_dtype
-from raylm.models.folder import as_folder
+from raylm.models.export import export_adapter, storage_dtype
+from raylm.models.folder import as_folder, complete_folder
 from raylm.models.load import load_for_sharding
-from raylm.models.probe import Probe, log_probs_in_folder, log_probs_of, make_prompts
+from raylm.models.log_probs import log_probs_of, recording_peaks, replacing_weights
+from raylm.models.probe import Probe, make_prompts, with_tokenizer
+from raylm.models.quantize import use_4bit
+from raylm.models.read_back import (
+    TrainedModel,
+    export_and_read_back,
+    load_mapped,
+    read_back_adapter,
+    warn_if_unreadable,
+)
 from raylm.models.shards import merged_tensors, unique_tensors
 from raylm.runs.card import write_card
 from raylm.runs.checkpoint import CheckpointMeta, find_checkpoint, newest_checkpoint, open_state, read_meta
@@ -57,16 +66,26 @@ def tokenizer_and_end(config: TrainConfig, tokenizer: Any = None) -> tuple[Any, 
 
 @dataclass(frozen=True, slots=True)
 class ExportResult:
-    """Folders and step of an exported model. adapter_dir: None without LoRA. export_dir: None for a quantized base."""
+    """Folders and step of an exported model. adapter_dir: None without LoRA. export_dir: None for a quantized base.
+
+    dtype: of the weights in `export_dir`: bf16, fp16 or fp32. kept_share: share of the training's change that the
+    written files keep, from 0 to 1; None if it cannot be measured.
+    """
 
     step: int
     export_dir: str | None
     adapter_dir: str | None
+    dtype: str | None
+    kept_share: float | None
 
 
-def export_run(run_dir: Path, step: int | str | None = None) -> ExportResult:
+def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
     """Exports a checkpoint of a run. It replaces the exported model. See `raylm.export`."""
     config, run = load_config(TrainConfig, run_dir / CONFIG_FILE), RunDir(run_dir)
+    if dtype is not None:
+        config = config.model_copy(
+            update={"export": load_config(ExportSection, {**dict(config.export), "dtype": dtype})}
+        )
     checkpoint = find_checkpoint(run.checkpoints, "last" if step is None else step)
     if step is None:
         checkpoint = _best_if_asked(config, run, checkpoint)
@@ -131,44 +150,76 @@ def export(
 ) -> ExportResult:
     """Writes a model, and its adapter if the method has one. meta: describes its weights. state: checkpoint with
     weights that replace those of the model."""
-    step = meta.step
-    causal = base_of(model)
-    weights = merged_tensors(model) if config.method.merges else _trained(causal, state or {}, config)
     is_scorer = config.objective.row.scores  # rounding to bf16 would change scores noticeably
-    dtype = "fp32" if is_scorer and config.export.dtype == "auto" else config.export.dtype
+    is_quantized = bool(getattr(base_of(model).config, "quantization_config", None))
     tokenizer, end_tokens = tokenizer_and_end(config)
-    if getattr(causal.config, "quantization_config", None):
-        export_adapter(model, tokenizer, run.adapter)
-        write_card(config, run, run.adapter, meta)
-        return ExportResult(step, None, str(run.adapter))
+    base = load_mapped(config.model, run.path, scores=is_scorer)
+    if is_quantized:
+        for loaded in (model, base):
+            use_4bit(loaded, torch.device("cpu"), compute_dtype=torch.float32)
+    trained = _measure_trainer(config, model, base, state or {}, tokenizer)
+    events = read_events(run.path)
+    started = events[0]["time"] if events else 0.0
+    probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step, is_quantized=is_quantized)
+    if is_quantized:
+        share = _export_adapter(config, run, model, meta, tokenizer, probe, base)
+        return ExportResult(meta.step, None, str(run.adapter), None, share)
     try:
         if config.method.adapter:
-            export_adapter(model, tokenizer, run.adapter)
-            write_card(config, run, run.adapter, meta)
+            _export_adapter(config, run, model, meta, tokenizer, probe, base)
     finally:  # the merged model is written even if the adapter cannot be written
-        stored_as = storage_dtype(dtype, config.model)
-        export_model(causal, tokenizer, run.export, dtype=stored_as, end_tokens=end_tokens, weights=weights)
-        write_whole(run.exported_step, str(step))
+        dtype = "fp32" if is_scorer and config.export.dtype == "auto" else config.export.dtype
+        written = export_and_read_back(
+            replace(trained, probe=probe),
+            tokenizer,
+            run.export,
+            dtype=storage_dtype(dtype, config.model),
+            may_widen=dtype == "auto",
+            setting="export.dtype=",
+            end_tokens=end_tokens,
+        )
+        write_whole(run.exported_step, str(meta.step))
     write_card(config, run, run.export, meta)
-    if not is_scorer:
-        try:
-            _write_probes(config, run, model, tokenizer, step)
-        except Exception as error:  # not every model that can be trained can run on this machine's CPU
-            logger.warning("`raylm verify` cannot check this export: %s", first_line(error))
-    return ExportResult(step, str(run.export), str(run.adapter) if config.method.adapter else None)
+    adapter_dir = str(run.adapter) if config.method.adapter else None
+    return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_share)
 
 
-def _write_probes(config: TrainConfig, run: RunDir, model: Any, tokenizer: Any, step: int) -> None:
-    """Writes the log-probabilities that `raylm verify` compares."""
-    prompts, started = make_prompts(tokenizer), read_events(run.path)[0]["time"]
-    probe = Probe(prompts, [], log_probs_in_folder(config.model, prompts), str(run.path), started, step)
-    exported = ModelSection(path=str(run.export), trust_remote_code=config.model.trust_remote_code)
-    replace(probe, trained=log_probs_in_folder(exported, prompts)).write(run.export)
-    if config.method.adapter:
-        replace(probe, trained=log_probs_of(model, prompts)).write(run.adapter)
+def _export_adapter(
+    config: TrainConfig, run: RunDir, model: Any, meta: CheckpointMeta, tokenizer: Any, probe: Probe, base: Any
+) -> float | None:
+    """Writes the adapter, and returns the share of the training's change that it keeps. It is read back into `base`."""
+    with complete_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
+        export_adapter(model, tokenizer, scratch)
+        share = read_back_adapter(probe, base, scratch, str(run.adapter))
+    write_card(config, run, run.adapter, meta)
+    return share
 
 
-def _trained(causal: Any, state: State, config: TrainConfig) -> Iterator[tuple[str, Tensor]]:
-    """Yields the weights of a model. Trained weights are read from the checkpoint."""
-    for name, tensor in unique_tensors(causal):
-        yield name, trained_weight(state, name, config) if f"model/{name}" in state else tensor
+def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, tokenizer: Any) -> TrainedModel:
+    """Computes the log-probabilities of the trained weights and of the base, without the code that merges and writes.
+
+    Adapters run as in training. Other weights, from the checkpoint or from any device, run in the memory-mapped base.
+    """
+    causal = base_of(model)
+    in_memory = dict(unique_tensors(causal))
+
+    def read_weight(name: str) -> Tensor:
+        return trained_weight(state, name, config) if f"model/{name}" in state else in_memory[name]
+
+    def weights() -> Iterator[tuple[str, Tensor]]:
+        return merged_tensors(model) if config.method.merges else ((name, read_weight(name)) for name in in_memory)
+
+    probe = Probe([], [], [])
+    peaks = [0.0]
+    if not config.objective.row.scores:
+        with warn_if_unreadable("the exported model"):
+            prompts = make_prompts(tokenizer)
+            if config.method.merges:
+                trained = log_probs_of(model, prompts, recording_peaks(model, peaks))
+            else:
+                trained = log_probs_of(
+                    base, prompts, replacing_weights(base, read_weight), recording_peaks(base, peaks)
+                )
+            probe = Probe(prompts, trained, log_probs_of(base, prompts))
+            probe = with_tokenizer(probe, tokenizer, prompt_renderer(tokenizer, config.data.template_kwargs))
+    return TrainedModel(causal, weights, base.state_dict(), probe, max(peaks), config.model.trust_remote_code)

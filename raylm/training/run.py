@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.tree import TrainConfig
 from raylm.errors import ClusterError, ConfigError
+from raylm.models.probe import read_probe
 from raylm.runs.checkpoint import newest_checkpoint, read_meta
 from raylm.runs.metrics import METRICS_FILE, EventsWriter, latest_metrics, read_events, read_metrics
 from raylm.runs.mirror import copy_results, join_address
@@ -46,6 +47,8 @@ class TrainResult:
     """Path of report.html."""
     exported_step: int | None = None
     """Step of the exported model: the last one, or the one with the lowest evaluation loss."""
+    kept_share: float | None = None
+    """Share of the training's change that the exported model keeps, from 0 to 1. None if it is unknown."""
 
 
 def run_training(
@@ -76,6 +79,7 @@ def run_training(
         export_dir = _place(run, run.export) if exported else None
         has_adapter = config.method.adapter and (exported or run.adapter.is_dir())
         adapter_dir = _place(run, run.adapter) if has_adapter else None
+        probe = read_probe(run.export if exported else run.adapter) if exported or has_adapter else None
         write_end(run, outcome, model=export_dir or adapter_dir)
         report = write_report(run.path)
         if run.address:
@@ -91,6 +95,7 @@ def run_training(
             seconds=phase_seconds(read_events(run.path), read_metrics(run.path)),
             report=str(report),
             exported_step=outcome.exported_step,
+            kept_share=probe.kept_share if probe else None,
         )
 
 

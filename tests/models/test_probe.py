@@ -1,14 +1,20 @@
 """The log-probabilities of an export tell its model from others."""
 
 import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from raylm.models.probe import Probe, compare, log_probs_of, make_prompts, read_probe
+from raylm.data.templates.table import prompt_renderer
+from raylm.models.comparison import compare_with_files, compare_with_trainer, distance
+from raylm.models.log_probs import log_probs_of, rounding_outputs
+from raylm.models.probe import Probe, make_prompts, read_probe, with_tokenizer
+from raylm.models.read_back import read_back_derived
 
 NUM_STEPS = 40
 
@@ -49,6 +55,7 @@ def models(tiny_model_dir: Path, tokenizer: Any) -> dict[str, Any]:
         "base": base,
         "trained": train(base, ids, NUM_STEPS),
         "early": train(base, ids, NUM_STEPS // 4),
+        "late": train(base, ids, NUM_STEPS - 3),
         "other": train(base, others, NUM_STEPS),
     }
 
@@ -56,24 +63,87 @@ def models(tiny_model_dir: Path, tokenizer: Any) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def probe(models: dict[str, Any], tokenizer: Any) -> Probe:
     prompts = make_prompts(tokenizer)
-    return Probe(prompts, log_probs_of(models["trained"], prompts), log_probs_of(models["base"], prompts))
+    trained = log_probs_of(models["trained"], prompts)
+    rounding = distance(trained, log_probs_of(models["trained"], prompts, rounding_outputs(models["trained"])))
+    probe = Probe(prompts, trained, log_probs_of(models["base"], prompts), written=trained, rounding=rounding)
+    return with_tokenizer(replace(probe, kept_share=1.0), tokenizer, prompt_renderer(tokenizer))
 
 
-def test_the_same_weights_pass_also_if_they_are_rounded(models: dict[str, Any], probe: Probe, tmp_path: Path) -> None:
+@torch.no_grad()
+def in_bf16(model: Any, probe: Probe) -> list[float]:
+    """Returns the log-probabilities of real bf16 arithmetic."""
+    model = copy.deepcopy(model)
+    for weight in model.parameters():
+        weight.data = weight.data.bfloat16()
+    rows = [model(torch.tensor([ids])).logits[0].float().log_softmax(-1) for ids in probe.prompts]
+    return [
+        float(row[token])
+        for ids, values in zip(probe.prompts, rows, strict=True)
+        for row, token in zip(values, ids[1:], strict=False)
+    ]
+
+
+def test_the_same_weights_pass_also_with_16_bits_and_short_prompts(
+    models: dict[str, Any], probe: Probe, tmp_path: Path
+) -> None:
     probe.write(tmp_path)
     assert read_probe(tmp_path) == probe
-    assert compare(probe, probe.trained).text == "the probabilities are those of the trained model"
-    for convert in (lambda weight: weight.bfloat16(), as_int8):
-        found = compare(probe, log_probs_of(rounded(models["trained"], convert), probe.prompts))
-        assert found.is_same
-    assert "rounded to fewer bits" in found.text or "those of the trained model" in found.text
+    assert compare_with_trainer(probe, in_bf16(models["trained"], probe), is_fp32=False).verdict == "yes"
+    short = probe.shorten(20)
+    assert compare_with_trainer(short, log_probs_of(models["trained"], short.prompts), is_fp32=True).verdict == "yes"
 
 
-@pytest.mark.parametrize("name", ["base", "early", "other"])
+@pytest.mark.parametrize("name", ["base", "early", "late", "other"])
 def test_other_weights_are_refused(models: dict[str, Any], probe: Probe, name: str) -> None:
-    found = compare(probe, log_probs_of(models[name], probe.prompts))
-    assert not found.is_same, found
-    assert "of the change by the training" in found.text
+    assert compare_with_trainer(probe, log_probs_of(models[name], probe.prompts), is_fp32=True).verdict == "no"
+    if name != "late":  # it differs by less than bf16 rounds
+        assert compare_with_trainer(probe, in_bf16(models[name], probe), is_fp32=False).verdict == "no"
+
+
+@pytest.mark.parametrize(
+    ("size", "base", "trained"), [(0.1, "no", "yes"), (0.02, "no", "cannot tell"), (0, *["cannot tell"] * 2)]
+)
+def test_a_change_as_small_as_the_rounding_never_certifies_the_base(
+    probe: Probe, size: float, base: str, trained: str
+) -> None:
+    change = np.subtract(probe.trained, probe.base) * size / distance(probe.trained, probe.base)
+    gentle = replace(probe, base=list(probe.trained - change), rounding=0.02)
+    noise = np.random.default_rng(0).normal(0, 0.02, len(change))
+    assert compare_with_trainer(gentle, list(gentle.base + noise), is_fp32=False).verdict == base
+    assert compare_with_trainer(gentle, list(gentle.trained + noise), is_fp32=False).verdict == trained
+
+
+@pytest.mark.parametrize("share", [0.46, 0.85])
+def test_files_that_lost_the_change_can_start_but_are_not_the_trained_model(probe: Probe, share: float) -> None:
+    written = list(probe.base + share * np.subtract(probe.trained, probe.base))
+    lossy = replace(probe, written=written, kept_share=share)
+    assert compare_with_files(lossy, written, lossy.written, is_fp32=True).verdict == "yes"
+    assert compare_with_trainer(lossy, written, is_fp32=True).verdict == "no"
+
+
+def test_a_quantized_folder_is_compared_with_its_own_values(
+    models: dict[str, Any], probe: Probe, tmp_path: Path
+) -> None:
+    probe.write(tmp_path)
+    (tmp_path / "int8").mkdir()
+    quantized = rounded(models["trained"], as_int8)
+    assert read_back_derived(tmp_path, tmp_path / "int8", quantized) == pytest.approx(1, abs=0.02)
+    derived = read_probe(tmp_path / "int8")
+    assert derived is not None
+    assert derived.trained == probe.trained != derived.written
+    assert compare_with_trainer(derived, in_bf16(quantized, probe), is_fp32=False).verdict == "yes"
+    assert (
+        compare_with_trainer(derived, in_bf16(rounded(models["early"], as_int8), probe), is_fp32=False).verdict == "no"
+    )
+
+
+def test_a_template_with_the_date_matches_on_any_day(probe: Probe, tokenizer: Any) -> None:
+    dated = copy.deepcopy(tokenizer)
+    dated.chat_template = "Today: {{ strftime_now('%d %b %Y') }}\n" + tokenizer.chat_template
+    chat = with_tokenizer(probe, dated, prompt_renderer(dated)).encodings[-1]
+    assert chat.matches(dated.apply_chat_template(chat.prompt, add_generation_prompt=True, return_dict=False))
+    assert not chat.matches(dated.apply_chat_template(chat.prompt, return_dict=False))
+    assert not chat.matches(probe.encodings[-1].ids)
 
 
 def test_a_model_in_bf16_is_computed_in_fp32_and_stays_as_it_is(models: dict[str, Any], probe: Probe) -> None:

@@ -209,7 +209,7 @@ async def main():
     plan = plan_server(config)
     replica.write_beside_the_replica_log = lambda: write_to(Path(sys.argv[1]))  # Serve has the folder
     own = replica.Replica.__new__(replica.Replica)
-    await own.__init__(plan.models[0].args, plan.guard)
+    await own.__init__(plan.models[0].args, plan.guard, plan.models[0].adapters)
     app = await own.__serve_build_asgi_app__()
     await uvicorn.Server(uvicorn.Config(app, port=config.port, log_level="warning")).serve()
 

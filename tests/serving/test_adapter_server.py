@@ -17,13 +17,11 @@ import httpx
 import pytest
 from transformers import AutoTokenizer
 
-import raylm
 from raylm.config.inference import GenerateConfig
 from raylm.errors import ServingError
 from raylm.inference.chat import chat_in_terminal
 from raylm.inference.generate import run_generation
 from raylm.merging import run_merge
-from raylm.models.probe import Probe, log_probs_of, make_prompts
 from tests.ports import free_port
 from tests.serving.adapter_support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
 from tests.serving.admission_support import logged
@@ -87,11 +85,6 @@ def root(made: Path, base: Path, tmp_path_factory: pytest.TempPathFactory) -> Pa
     folder = make_root(tmp_path_factory.mktemp("root") / "adapters", made, "one", "two", "three")
     build_adapter(folder / "wide", base, seed=9, r=12)
     build_adapter(folder / "dora", base, seed=9, use_dora=True)
-    make_root(folder, made, "one-v2")
-    prompts = make_prompts(AutoTokenizer.from_pretrained(base))
-    before, trained = (log_probs_of(merged_model(base, adapter), prompts) for adapter in (None, made / "two"))
-    for name in ("two", "one-v2"):  # the second has the export of another adapter
-        Probe(prompts, trained, before).write(folder / name)
     return folder
 
 
@@ -152,7 +145,7 @@ def test_base_and_adapters_share_a_batch(server: Running, expected: Callable[...
 
 def test_the_list_names_all_adapters_and_the_log_those_that_cannot_be_served(server: Running) -> None:
     cards = {model["id"]: model for model in server.get("/v1/models").json()["data"]}
-    assert list(cards) == [BASE, *(f"{BASE}:{name}" for name in ("dora", "one", "one-v2", "three", "two", "wide"))]
+    assert list(cards) == [BASE, *(f"{BASE}:{name}" for name in ("dora", "one", "three", "two", "wide"))]
     assert {card["parent"] for card in cards.values()} == {None, BASE}
     assert cards[f"{BASE}:one"]["max_model_len"] == 2048
     text = server.log.read_text()
@@ -304,7 +297,6 @@ def test_a_bucket_of_adapters_behind_the_python_proxy(
 
 @pytest.mark.slow
 def test_generation_answers_with_an_adapter(base: Path, made: Path, tmp_path: Path, ray_cluster: Any) -> None:
-    from transformers import AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(base)
     ends = {tokenizer.eos_token_id, tokenizer.pad_token_id}  # the second is the model's
@@ -324,12 +316,3 @@ def test_generation_answers_with_an_adapter(base: Path, made: Path, tmp_path: Pa
             assert answer == tokenizer.decode(wanted).replace("\ufffd", "")
     assert "333" in answers[None][0]
     assert not set(answers[None]) & set(answers["one"])
-
-
-def test_adapters_and_servers_are_compared_with_the_export(server: Running, root: Path) -> None:
-    refused = server.get("/v1/completions", "POST", json={"model": f"{BASE}:one-v2", "prompt": "a", "max_tokens": 1})
-    assert refused.status_code >= 400
-    assert "the engine has other weights" in refused.text
-    assert raylm.verify(f"{server.url}#{BASE}:two", root / "two", KEY).difference < 1e-3
-    with pytest.raises(ServingError, match=r":three: does not run .*of the change by the training"):
-        raylm.verify(f"{server.url}#{BASE}:three", root / "two", KEY)

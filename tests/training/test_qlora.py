@@ -118,6 +118,9 @@ def test_a_base_with_4_bit_weights_is_trained_as_it_is_and_exports_an_adapter(
     assert "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL" in caplog.text
     assert not (tmp_path / "stored" / "export").exists()
     run_merge(tmp_path / "stored" / "adapter", tmp_path / "merged", str(tiny_model_dir))
+    probe = json.loads((tmp_path / "stored/adapter/verify.json").read_text())
+    assert probe["written"] == pytest.approx(probe["trained"], abs=1e-4) != probe["base"]
+    assert "another model" not in caplog.text
     merged, exported = (load_file(tmp_path / name / "model.safetensors") for name in ("merged", "new/export"))
     assert all(torch.allclose(merged[name], weight, atol=1e-3) for name, weight in exported.items())
 

@@ -4,7 +4,7 @@ import contextlib
 import json
 import logging
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from types import MappingProxyType
 from typing import Any
@@ -79,6 +79,24 @@ def reasoning_markers(
         with contextlib.suppress(ModelError, ValueError):
             markers += chat_template(AUTO, tokenizer, name, options).reasoning_markers
     return tuple(dict.fromkeys(markers))
+
+
+def prompt_renderer(
+    tokenizer: Any, options: Mapping[str, Any] = MappingProxyType({})
+) -> Callable[[Any, str], str | None] | None:
+    """Returns a function from messages and a day (2026-12-24) to the prompt in the tokenizer's own template, or to None
+    if it rejects them. Returns None without a template. options: as `data.template_kwargs`."""
+    if not tokenizer.chat_template:
+        return None
+    template = chat_template(AUTO, tokenizer, tokenizer.name_or_path, options)
+
+    def render(messages: Any, day: str) -> str | None:
+        try:
+            return template.prompt({"messages": messages, "chat_template_kwargs": {"strftime_now": day}})
+        except RowProblem:
+            return None
+
+    return render
 
 
 def end_tokens(tokenizer: Any, name: str) -> list[str]:

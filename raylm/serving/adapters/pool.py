@@ -12,6 +12,7 @@ import asyncio
 import logging
 import shutil
 import tempfile
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -22,7 +23,6 @@ from raylm.errors import DataError, ModelError, ServingError
 from raylm.models.adapter_files import WEIGHTS_FILE, Shape
 from raylm.serving.adapters.root import AdapterRoot
 from raylm.serving.cached import Cached
-from raylm.serving.verify import check_engine
 
 logger = logging.getLogger(__name__)
 
@@ -37,12 +37,21 @@ class UnknownAdapterError(ServingError):
 class AdapterPool:
     """The adapters of one replica.
 
-    engine: an AsyncLLM. folder: private folder for the copies. linear, max_rank: see `check_servable`.
+    engine: an AsyncLLM. folder: private folder for the copies. linear, max_rank: see `check_servable`. verify:
+    called with the name and the LoRARequest of a loaded adapter; raises ModelError to refuse it.
     """
 
     def __init__(
-        self, root: AdapterRoot, engine: Any, folder: Path, *, linear: dict[str, Shape] | None, max_rank: int
+        self,
+        root: AdapterRoot,
+        engine: Any,
+        folder: Path,
+        *,
+        linear: dict[str, Shape] | None,
+        max_rank: int,
+        verify: Callable[[str, Any], Awaitable[None]] | None = None,
     ) -> None:
+        self._verify = verify
         self._root, self._engine, self._folder = root, engine, folder
         self._check = partial(root.check, linear=linear, max_rank=max_rank)
         self.names = Cached(self._list, root.fresh_s)
@@ -121,12 +130,15 @@ class AdapterPool:
         request = LoRARequest(f"{name}@{version}", self._next_id, str(folder))
         try:
             await self._engine.add_lora(request)
-            await check_engine(self._engine, folder, request)
+            if self._verify:
+                await self._verify(name, request)
         except EngineDeadError:
             raise
         except Exception as error:  # vLLM reports the worker's error as a plain Exception with its text
             with suppress(Exception):  # it may be partly loaded
                 await self._engine.remove_lora(request.lora_int_id)
+            if isinstance(error, ModelError):
+                raise
             problem = f"vLLM refuses it: {reason(error).removeprefix('Call to add_lora method failed: ')[:300]}"
             remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
             raise ModelError(f"adapter {name}", problem, remedy) from None

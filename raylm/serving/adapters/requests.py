@@ -7,7 +7,7 @@ versions, and give no reason if they refuse an adapter.
 
 import asyncio
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -18,10 +18,24 @@ from raylm.models.adapter_files import linear_shapes
 from raylm.models.folder import as_folder
 from raylm.serving.adapters.pool import AdapterPool, UnknownAdapterError
 from raylm.serving.adapters.survey import DEFAULT_RANK, open_adapters
+from raylm.serving.engine_check import EngineCheck
+
+
+async def check_bases(check: EngineCheck, args: ModelArgs, names: Sequence[str]) -> None:
+    """Raises ServingError if one of these adapters was trained on another model, so that an upgrade to it fails."""
+    root = open_adapters(args)
+    if root is None:
+        return
+    probes = await asyncio.gather(*(asyncio.to_thread(root.probe, name) for name in names))
+    try:
+        for name, probe in zip(names, probes, strict=True):
+            await check.check_base(name, probe)
+    except ModelError as error:
+        raise ServingError(args.model, f"the engine did not start: {error}") from None
 
 
 async def serve_adapters(
-    models: Any, engine: Any, args: ModelArgs, exit_stack: AsyncExitStack
+    models: Any, engine: Any, args: ModelArgs, exit_stack: AsyncExitStack, check: EngineCheck
 ) -> Callable[[Any], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
 
@@ -32,7 +46,8 @@ async def serve_adapters(
         return None
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))
     linear = await asyncio.to_thread(linear_shapes, as_folder(args.model))
-    pool = AdapterPool(root, engine, Path(folder), linear=linear, max_rank=args.max_adapter_rank or DEFAULT_RANK)
+    max_rank = args.max_adapter_rank or DEFAULT_RANK
+    pool = AdapterPool(root, engine, Path(folder), linear=linear, max_rank=max_rank, verify=check.check_adapter)
     if args.adapter is not None:
         try:
             await pool.get(root.names()[0])

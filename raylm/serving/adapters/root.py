@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.data.remote import ARROW_SCHEMES, as_os_error, inner_path, key_of, scheme_of, shown
-from raylm.errors import ModelError, ServingError
+from raylm.errors import DataError, ModelError, ServingError
 from raylm.models.adapter_files import (
     CONFIG_FILE,
     WEIGHTS_FILE,
@@ -20,7 +20,7 @@ from raylm.models.adapter_files import (
     read_config,
     read_shapes,
 )
-from raylm.models.probe import PROBE_FILE
+from raylm.models.probe import PROBE_FILE, Probe, parse_probe
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _FILES = (CONFIG_FILE, WEIGHTS_FILE)
@@ -90,6 +90,14 @@ class AdapterRoot:
             remedy = "Save it as PEFT's save_pretrained does, with safetensors."
             raise ModelError(where, f"has no {CONFIG_FILE} or no {WEIGHTS_FILE}.", remedy) from None
         return check_servable(settings, shapes, where, linear=linear, max_rank=max_rank)
+
+    def probe(self, name: str) -> Probe | None:
+        """Returns the verify.json of an adapter, or None if it has none that can be read."""
+        try:
+            with as_os_error(), self._storage[0].open_input_file(self._path(name, PROBE_FILE)) as stream:
+                return parse_probe(stream.read())
+        except (OSError, DataError, ModelError):
+            return None
 
     def copy(self, name: str, folder: Path) -> None:
         """Copies the files of an adapter into a local folder."""

@@ -7,9 +7,10 @@ from typing import Any
 from raylm.config.serving import ModelArgs
 from raylm.data.remote import reason, shown
 from raylm.errors import ConfigError, DataError, ModelError, ServingError
-from raylm.models.adapter_files import check_base, check_not_merged, linear_shapes, servable_rank
+from raylm.models.adapter_files import Shape, check_base, check_not_merged, linear_shapes, servable_rank
 from raylm.models.folder import as_folder
 from raylm.serving.adapters.root import AdapterRoot
+from raylm.serving.engine_check import template_warning
 
 logger = logging.getLogger(__name__)
 
@@ -35,9 +36,9 @@ def open_adapters(args: ModelArgs) -> AdapterRoot | None:
 def resolve_adapters(args: ModelArgs) -> dict[str, Any]:
     """Checks the adapters, and returns the settings that depend on them.
 
-    A single `adapter` that cannot be served is an error. In `adapters` it is a warning, and the others are served.
-    `max_adapter_rank` is set to the rank that engines reserve memory for, so that all replicas use the same. Raises
-    ConfigError, ModelError and ServingError.
+    A single `adapter` that cannot be served is an error. In `adapters` it is a warning, and the others are served,
+    unless none has the shapes of the model. `max_adapter_rank` is set to the rank that engines reserve memory for, so
+    that all replicas use the same. Raises ConfigError, ModelError and ServingError.
     """
     root = open_adapters(args)
     if root is None:
@@ -50,22 +51,30 @@ def resolve_adapters(args: ModelArgs) -> dict[str, Any]:
     linear = linear_shapes(as_folder(args.model))
     limit = servable_rank(args.max_adapter_rank) if args.max_adapter_rank else None
 
-    def check(name: str) -> int | ModelError:
+    def check(name: str, shapes: dict[str, Shape] | None = linear) -> int | ModelError:
         try:
-            return root.check(name, linear, limit)
+            return root.check(name, shapes, limit)
         except ModelError as error:
             return error
 
     address = str(args.adapter or args.adapters)
     try:
         with ThreadPoolExecutor(_READERS) as pool:
-            results = list(pool.map(check, root.names()))
+            names = root.names()
+            results = list(pool.map(check, names))
+            probes = list(pool.map(root.probe, names))
     except (OSError, DataError) as error:
         remedy = "Use the folder of a PEFT adapter, or a folder of such folders."
         raise ServingError(f"adapters {shown(address)}", f"cannot be read: {reason(error)}.", remedy) from None
     refused = [item for item in results if isinstance(item, ModelError)]
     if refused and args.adapter is not None:
         raise ModelError(args.adapter, refused[0].problem, refused[0].remedy)
+    if refused and len(refused) == len(names) and any(isinstance(check(name, None), int) for name in names):
+        problem = f"none of them fits {args.model}: {refused[0].where} {refused[0].problem}"
+        raise ModelError(f"adapters {shown(address)}", problem, "Serve the model that they were trained on.")
+    for name, probe in zip(names, probes, strict=True):
+        if warning := template_warning(args, probe, f"adapter {name}"):
+            logger.warning("%s", warning)
     for item in refused:
         logger.warning("%s Other adapters are served.", item)
     highest = max((item for item in results if isinstance(item, int)), default=DEFAULT_RANK)

@@ -5,7 +5,7 @@ sends while the previous list is in transit go into one list. The first message 
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from raylm.config.serving import ModelArgs
@@ -65,12 +65,12 @@ async def messages_of(app: App, request: dict[str, Any]) -> AsyncIterator[list[M
 class EngineReplica(Replica):
     """A replica behind a gateway. Clients cannot reach it directly, so the gateway can check keys and limits."""
 
-    async def __init__(self, args: ModelArgs) -> None:  # type: ignore[misc]  # Serve awaits it
+    async def __init__(self, args: ModelArgs, adapters: Sequence[str] = ()) -> None:  # type: ignore[misc]  # Serve awaits it
         """Starts the engine and the app. Raises ServingError with vLLM's reason if the engine does not start."""
         from uvicorn import Config
         from uvicorn.lifespan.on import LifespanOn
 
-        await super().__init__(args, None)
+        await super().__init__(args, None, adapters)
         self._app = await self.__serve_build_asgi_app__()
         self._lifespan = LifespanOn(Config(self._app, lifespan="on", log_config=None))
         await self._lifespan.startup()

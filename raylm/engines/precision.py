@@ -1,0 +1,48 @@
+"""Keeps an engine from rounding away what a training has changed.
+
+An export can be wider than its base, because bf16 would lose a small change (models/read_back.py). An engine that casts
+the weights back loses it too. CPUs then use float32. GPUs get a warning, because float32 doubles the memory of the
+weights and of the KV cache.
+"""
+
+import logging
+from pathlib import Path
+
+from raylm.models.folder import folder_with, read_model_config
+from raylm.models.probe import PROBE_FILE, Probe, read_probe
+from raylm.words import format_share
+
+logger = logging.getLogger(__name__)
+
+SHORT_NAMES = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
+"""vLLM's names of data types -> those of `export.dtype`."""
+
+
+def find_probe(model: str, revision: str | None = None) -> Probe | None:
+    """Returns the probe of a folder, or of a hub model that `raylm export --push` has uploaded."""
+    return read_probe(Path(folder_with([PROBE_FILE], model, revision)))
+
+
+def needs_more_than_bf16(model: str) -> bool:
+    """Returns whether bf16 would lose a change that the files of a model keep. model: folder or hub id."""
+    probe = find_probe(model)
+    return probe is not None and probe.loses_change_in("bf16")
+
+
+def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
+    """Warns if an engine will cast a model to a type that loses the training's change. dtype: the setting."""
+    probe = find_probe(model)
+    if probe is None or (dtype == "auto" and not use_gpu):
+        return
+    if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
+        dtype = "float16" if read_model_config(model).get("dtype") == "float16" else "bfloat16"
+    if not probe.loses_change_in(SHORT_NAMES[dtype]):
+        return
+    remedy = "dtype=float32 (`raylm evaluate`: precision=fp32), which needs twice the memory"
+    if not probe.loses_change_in("fp16"):
+        remedy = "dtype=float16"
+    if (adapter := Path(model).with_name("adapter")).is_dir():
+        remedy += f", or use the base model with adapter={adapter}"
+    share = format_share(probe.dtype_shares[SHORT_NAMES[dtype]])
+    message = "%s: the engine casts the weights to %s, which keeps only %s of the training's change. Set %s."
+    logger.warning(message, model, dtype, share, remedy)

@@ -1,0 +1,56 @@
+"""Measures in the weights which share of a training's change remains after rounding.
+
+The share of a tensor is the projection of its remaining change on its trained change, so random errors add nothing to
+it. Tensors count by their number of changed elements, so a few large changes, such as the rows of new tokens, cannot
+hide the loss of many small ones. Unlike log-probabilities, this measure does not depend on prompts.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+_CHUNK_ELEMENTS = 2**20
+
+Version = Callable[[str, Tensor], Tensor]
+"""Returns a stored version of a trained weight, from its name and its values."""
+
+
+@torch.no_grad()
+def measure_weight_shares(
+    base: Mapping[str, Tensor], trained: Iterable[tuple[str, Tensor]], versions: Sequence[Version]
+) -> list[float] | None:
+    """Returns the share of the change from `base` to `trained` that each version keeps, from 0 to 1.
+
+    Returns None if no weight has changed. Weights and rows that the base lacks are not counted.
+    """
+    totals = [0.0] * len(versions)
+    total_changed = 0
+    for name, weight in trained:
+        if name not in base or not weight.is_floating_point():
+            continue
+        for number, version in enumerate(versions):
+            share, num_changed = _share_of_tensor(base[name], weight, version(name, weight))
+            totals[number] += share * num_changed
+        total_changed += num_changed
+    if not total_changed:
+        return None
+    return [min(max(total / total_changed, 0.0), 1.0) if math.isfinite(total) else 0.0 for total in totals]
+
+
+def _share_of_tensor(base: Tensor, trained: Tensor, stored: Tensor) -> tuple[float, int]:
+    """Returns the share, and the number of changed elements."""
+    size = min(base.numel(), trained.numel())
+    chunks = (tensor.flatten()[:size].split(_CHUNK_ELEMENTS) for tensor in (base, trained, stored))
+    kept = 0.0
+    full = 0.0
+    num_changed = 0
+    for before, after, rounded in zip(*chunks, strict=True):
+        change = after.cpu().float() - before.float()
+        # The rounding error of an fp32 base is no part of the change.
+        remaining = rounded.cpu().float() - before.to(stored.dtype).float()
+        kept += float(remaining @ change)
+        full += float(change @ change)
+        num_changed += int(change.count_nonzero())
+    return (kept / full, num_changed) if full else (0.0, 0)

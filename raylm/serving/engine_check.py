@@ -1,0 +1,150 @@
+"""Checks in a replica that its engine has the weights of the exported model, and of each adapter (models/probe.py).
+
+Only other weights are an error. If the operator has asked for another computation, such as `engine.quantization`, a
+difference is a warning. `raylm verify` (verify.py) is stricter: it compares with the trainer.
+"""
+
+import asyncio
+import logging
+import uuid
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from raylm.config.serving import ModelArgs
+from raylm.engines.precision import SHORT_NAMES
+from raylm.engines.tool_parsers import chat_template, tokenizer_folder
+from raylm.errors import ModelError, first_line
+from raylm.models.comparison import Comparison, compare_with_files
+from raylm.models.folder import as_folder
+from raylm.models.probe import PROBE_FILE, Probe, read_probe, template_digest
+
+logger = logging.getLogger("ray.serve")  # the replica's log
+
+_TURN_OFF = "To serve it without this check, set verify=false."
+_CHANGING_OPTIONS = ("quantization", "kv_cache_dtype", "hf_overrides", "logprobs_mode")
+"""Options in `engine` that change the log-probabilities of the right files."""
+
+
+class EngineCheck:
+    """Compares an engine with verify.json files. Each method logs its result, or why it has skipped the check.
+
+    engine: an AsyncLLM.
+    """
+
+    def __init__(self, engine: Any, args: ModelArgs) -> None:
+        self._engine = engine
+        self._args = args
+        self._base_log_probs: dict[str, list[float]] = {}
+        """By prompts, which the adapters of a model have in common."""
+
+    async def check_model(self, probe: Probe | None) -> None:
+        """Raises ModelError if the engine has other weights than the model of the probe."""
+        if probe := await self._usable(probe, self._args.model):
+            remedy = f"If files of the folder were replaced or changed, restore them or delete its {PROBE_FILE}."
+            comparison = await self._compare(probe, probe.written)
+            self._report(self._args.model, probe, comparison, "the engine has other weights", remedy)
+
+    async def check_base(self, name: str, probe: Probe | None) -> None:
+        """Raises ModelError if an adapter was trained on another model. Does not load the adapter."""
+        if probe := await self._usable(probe, f"adapter {name}"):
+            remedy = "Serve the model that it was trained on, or remove the adapter."
+            comparison = await self._compare(probe, probe.base)
+            problem = f"was trained on another model than {self._args.model}"
+            self._report(f"adapter {name}", probe, comparison, problem, remedy, is_adapter=True)
+
+    async def check_adapter(self, name: str, request: Any) -> None:
+        """Raises ModelError if a loaded adapter gives other log-probabilities than its files. request: its
+        LoRARequest."""
+        probe = read_probe(Path(request.lora_path))
+        if warning := await asyncio.to_thread(template_warning, self._args, probe, f"adapter {name}"):
+            logger.warning("%s", warning)
+        if probe := await self._usable(probe, f"adapter {name}"):
+            remedy = "Serve it with the model that it was trained on, and copy all of its files from one export."
+            comparison = await self._compare(probe, probe.written, request)
+            self._report(f"adapter {name}", probe, comparison, "the engine has other weights", remedy, is_adapter=True)
+
+    async def _usable(self, probe: Probe | None, where: str) -> Probe | None:
+        """Returns the part of the probe that fits into the context, or None after logging why there is no check."""
+        if not self._args.verify:
+            reason: str | None = "verify=false"
+        elif probe is None:
+            reason = f"it has no {PROBE_FILE}"
+        elif "generate" not in await self._engine.get_supported_tasks():
+            reason = "a pooling engine returns no log-probabilities"
+        else:
+            reason = probe.why_unusable()
+        if reason or probe is None:
+            logger.info("%s: the weights are not checked, because %s.", where, reason)
+            return None
+        return probe.shorten(self._engine.model_config.max_model_len - 1)
+
+    async def _compare(self, probe: Probe, expected: list[float], adapter: Any = None) -> Comparison:
+        from vllm.exceptions import VLLMClientError
+
+        if max(map(max, probe.prompts)) >= self._engine.model_config.get_vocab_size():
+            return Comparison("no", None, "its vocabulary is smaller")
+        key = str(probe.prompts)
+        try:
+            if adapter is None and key not in self._base_log_probs:
+                self._base_log_probs[key] = await self._ask(probe, None)
+            log_probs = await self._ask(probe, adapter) if adapter else self._base_log_probs[key]
+        except (ValueError, VLLMClientError) as error:
+            return Comparison("cannot tell", None, f"vLLM returns no log-probabilities: {first_line(error)}")
+        return compare_with_files(probe, log_probs, expected, is_fp32=self._dtype() == "fp32")
+
+    async def _ask(self, probe: Probe, adapter: Any) -> list[float]:
+        from vllm import SamplingParams
+
+        async def ask(ids: list[int]) -> list[float]:
+            params = SamplingParams(max_tokens=1, prompt_logprobs=0)
+            request_id = f"raylm-verify-{uuid.uuid4().hex}"
+            outputs = self._engine.generate({"prompt_token_ids": ids}, params, request_id, lora_request=adapter)
+            positions = [output async for output in outputs][-1].prompt_logprobs
+            return [position[token].logprob for token, position in zip(ids[1:], positions[1:], strict=True)]
+
+        return [value for values in await asyncio.gather(*map(ask, probe.prompts)) for value in values]
+
+    def _report(
+        self, where: str, probe: Probe, comparison: Comparison, problem: str, remedy: str, *, is_adapter: bool = False
+    ) -> None:
+        if comparison.verdict == "yes":
+            logger.info("%s: %s.", where, comparison.text)
+            return
+        cause = self._expected_cause(probe, is_adapter=is_adapter) if comparison.difference is not None else None
+        if comparison.verdict == "no" and cause is None:
+            raise ModelError(where, f"{problem}: {comparison.text}.", f"{remedy} {_TURN_OFF}")
+        details = f" A likely cause: {cause}." if cause else ""
+        logger.warning("%s: cannot tell whether the engine has these weights: %s.%s", where, comparison.text, details)
+
+    def _expected_cause(self, probe: Probe, *, is_adapter: bool) -> str | None:
+        """Returns why this engine computes other log-probabilities also with the right files, or None."""
+        if option := _changing_option(self._args.engine):
+            return f"engine.{option} is set"
+        if bool(self._engine.model_config.quantization) != probe.is_quantized:
+            return f"only one of the served model and the model of {PROBE_FILE} is quantized"
+        if probe.loses_change_in(self._dtype()):
+            return f"the engine casts them to {self._dtype()}, which loses the training's change. Set dtype=float32"
+        if is_adapter and probe.is_quantized:
+            return "the base is quantized"
+        return None
+
+    def _dtype(self) -> str:
+        return SHORT_NAMES[str(self._engine.model_config.dtype).removeprefix("torch.")]
+
+
+def template_warning(args: ModelArgs, probe: Probe | None, where: str) -> str | None:
+    """Returns a warning if a server has another chat template than the training of a model or adapter."""
+    if not (args.verify and probe and probe.template):
+        return None
+    served = chat_template(args.engine, tokenizer_folder(as_folder(args.model), args.engine))
+    if template_digest(served) == probe.template:
+        return None
+    return (
+        f"{where} was trained with another chat template than the server has, so its chats can get other prompts. "
+        "Set engine.chat_template to the chat_template.jinja that the run has exported."
+    )
+
+
+def _changing_option(engine: Mapping[str, Any]) -> str | None:
+    return next((name for name in _CHANGING_OPTIONS if engine.get(name) not in (None, "auto", {})), None)

@@ -1,0 +1,35 @@
+"""Runs on a bf16 base whose changes are about as small as a step of bf16."""
+
+from pathlib import Path
+from typing import Any
+
+import torch
+import yaml
+from transformers import AutoModelForCausalLM
+
+from tests.tiny import build_tiny_model
+from tests.training.support import Rows, make_config, run_in_process
+
+LORA = ("training.method=lora", "lora.rank=4", "lora.dropout=0")
+GENTLE = "optimizer.learning_rate=3e-5"
+"""With LORA, bf16 loses most of the change, and fp16 much."""
+
+
+def build_bf16_model(folder: Path, **settings: Any) -> Path:
+    """Writes the tiny model in bf16."""
+    build_tiny_model(folder, **settings)
+    load(folder).bfloat16().save_pretrained(folder)
+    return folder
+
+
+def load(folder: Path) -> Any:
+    """Loads a model in fp32 with transformers alone."""
+    return AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+
+
+def train_and_export(base: Path, run: Path, *settings: str, seed: int = 0) -> Path:
+    """Trains in this process. Returns the run directory, from which `raylm.export` can export again."""
+    config = make_config(base, run, "export.enabled=true", *settings)
+    run_in_process(config, Rows(seed=seed))
+    (run / "config.yaml").write_text(yaml.safe_dump(config.model_dump(mode="json", exclude_unset=True)))
+    return run

@@ -1,0 +1,178 @@
+"""Exports are read back and compared with the trainer, and say which share of the training's change they keep."""
+
+import json
+import logging
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from peft import PeftModel
+
+import raylm
+from raylm.cli import main
+from raylm.config.serving import ServeArgs, ServeConfig
+from raylm.models.folder import as_folder
+from raylm.runs.checkpoint import newest_checkpoint
+from raylm.serving.engine_args import command_line
+from raylm.serving.plan import plan_server
+from tests.gentle import GENTLE, LORA, build_bf16_model, load, train_and_export
+from tests.training.support import read_checkpoint
+
+FULL = ("training.method=full", "optimizer.weight_decay=0")
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_bf16_model(tmp_path_factory.mktemp("base"))
+
+
+@pytest.fixture(scope="module")
+def gentle(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return train_and_export(base, tmp_path_factory.mktemp("runs") / "gentle", *LORA, GENTLE)
+
+
+def read(folder: Path, name: str = "verify.json") -> Any:
+    return json.loads((folder / name).read_text())
+
+
+@torch.no_grad()
+def log_probs(model: Any, prompts: list[list[int]]) -> np.ndarray:
+    """One prompt at a time, without raylm."""
+    rows = [
+        model.eval()(torch.tensor([ids])).logits[0].log_softmax(-1)[range(len(ids) - 1), ids[1:]] for ids in prompts
+    ]
+    return torch.cat(rows).numpy()
+
+
+def share_of(model: Any, trained: Any, base: Any) -> float:
+    """Returns the share of the change in all weights together."""
+    stored, after, before = (torch.cat([w.detach().flatten() for w in m.parameters()]) for m in (model, trained, base))
+    return float((stored - before) @ (after - before) / (after - before).square().sum())
+
+
+def with_adapter(base: Path, run: Path) -> Any:
+    return PeftModel.from_pretrained(load(base), run / "adapter")
+
+
+def test_a_gentle_adapter_is_merged_into_a_type_that_keeps_it(base: Path, gentle: Path) -> None:
+    share = share_of(load(gentle / "export"), with_adapter(base, gentle).merge_and_unload(), load(base))
+    assert share > 0.9
+    assert read(gentle / "export")["kept_share"] == pytest.approx(share, abs=0.03)
+    assert read(gentle / "adapter")["kept_share"] == pytest.approx(1, abs=0.001)
+    assert str(gentle.parent.parent) not in (gentle / "export/verify.json").read_text()
+
+
+@pytest.mark.parametrize(("rate", "dtype"), [(1e-2, "bfloat16"), (6e-5, "float16"), (2e-7, "float32")])
+def test_auto_writes_the_smallest_type_that_keeps_the_change(
+    base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, rate: float, dtype: str
+) -> None:
+    caplog.set_level(logging.INFO, "raylm")
+    train_and_export(base, tmp_path, *FULL, f"optimizer.learning_rate={rate:.9f}")
+    assert read(tmp_path / "export", "config.json")["dtype"] == dtype
+    assert ("MB), because bf16 would keep only" in caplog.text) == (dtype != "bfloat16")
+    assert "% of the training's change" in caplog.text
+
+
+def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
+    base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = train_and_export(base, tmp_path, *LORA, GENTLE, "export.dtype=bf16")
+    probe = read(run / "export")
+    models = {"trained": with_adapter(base, run), "base": load(base), "written": load(run / "export")}
+    for key, model in models.items():
+        np.testing.assert_allclose(probe[key], log_probs(model, probe["prompts"]), atol=3e-5)
+    assert probe["kept_share"] < 0.5
+    assert (
+        f"keeps only {100 * probe['kept_share']:.0f} % of the training's change. Set export.dtype=auto" in caplog.text
+    )
+    assert raylm.export(run).kept_share == pytest.approx(probe["kept_share"])
+    assert raylm.export(run, dtype="auto").kept_share > 0.9  # type: ignore[operator]
+
+
+@pytest.mark.parametrize("settings", [(), ("training.ema_decay=0.9",), ("training.method=lisa", "lisa.num_active_layers=1")])
+def test_the_trainers_values_come_from_memory_or_from_the_checkpoint(
+    base: Path, tmp_path: Path, settings: tuple[str, ...]
+) -> None:
+    run = train_and_export(base, tmp_path, *FULL, GENTLE, "export.dtype=bf16", *settings)
+    state = read_checkpoint(newest_checkpoint(run / "checkpoints") or Path())
+    model = load(base)
+    for name, weight in model.named_parameters():
+        weight.data = state.get(f"optimizer/{name}/ema", state.get(f"model/{name}", weight.data))
+    from_memory = read(run / "export")
+    raylm.export(run)
+    for probe in (from_memory, read(run / "export")):
+        np.testing.assert_allclose(probe["trained"], log_probs(model, probe["prompts"]), atol=3e-5)
+        assert probe["kept_share"] < 0.9
+
+
+def test_large_changes_of_a_few_rows_do_not_hide_the_loss_of_the_others() -> None:
+    from raylm.models.weight_change import measure_weight_shares
+
+    before = {"rows": torch.ones(100, 8).bfloat16(), "linear": torch.ones(64, 64).bfloat16()}
+    after = {"rows": torch.ones(100, 8), "linear": torch.ones(64, 64) + 1e-3}
+    after["rows"][0] = 9.0
+    versions = [lambda _, weight: weight.bfloat16(), lambda name, weight: before[name] + torch.randn_like(weight) / 1e3]
+    assert max(measure_weight_shares(before, after.items(), versions) or [1]) < 0.1
+    assert measure_weight_shares(before, before.items(), versions) is None
+
+
+def test_a_merge_keeps_the_change_and_knows_its_run(
+    base: Path, gentle: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    result = raylm.merge_adapter(gentle / "adapter", tmp_path / "auto")
+    assert share_of(load(tmp_path / "auto"), with_adapter(base, gentle).merge_and_unload(), load(base)) > 0.9
+    assert result.kept_share == read(tmp_path / "auto")["kept_share"]
+    assert read(tmp_path / "auto")["started"] == read(gentle / "adapter")["started"]
+    assert not caplog.text.count("WARNING")
+    assert main(["adapter", "merge", str(gentle / "adapter"), f"--output={tmp_path / 'bf16'}", "--dtype=bf16"]) == 0
+    assert f"change kept     {100 * read(tmp_path / 'bf16')['kept_share']:.0f} %" in capsys.readouterr().out
+    assert "Set --dtype=auto" in caplog.text
+    raylm.merge_adapter(gentle / "adapter", tmp_path / "twice", base=str(tmp_path / "auto"))
+    assert "Was it trained on another model?" in caplog.text
+    assert not read(tmp_path / "twice")["started"]
+
+
+def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    result = raylm.export_gguf(gentle, tmp_path / "auto.gguf")
+    assert result.type != "bf16"
+    assert result.kept_share == pytest.approx(read(gentle / "export")["kept_share"], abs=0.05)
+    converted = load(Path(as_folder(result.file)))
+    torch.testing.assert_close(converted.state_dict(), load(gentle / "export").state_dict(), rtol=0, atol=0)
+    assert (raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16").kept_share or 0) < 0.5
+    assert "Set type=auto" in caplog.text
+
+
+def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    export = str(train_and_export(base, tmp_path, *LORA, "optimizer.learning_rate=3e-6") / "export")
+    words = command_line(ServeArgs(model=export), export, on_cpu=True, native_bf16=True)
+    assert words[words.index("--dtype") + 1] == "float32"
+    gpu = [{"CPU": 4, "GPU": 1}]
+    plan_server(ServeConfig(model=str(tmp_path), dtype="float32"), gpu)
+    assert "casts the weights" not in caplog.text
+    plan = plan_server(ServeConfig(model=str(tmp_path)), gpu)
+    assert plan.models[0].args.dtype == "auto"
+    assert "casts the weights to bfloat16, which keeps only" in caplog.text
+    assert "Set dtype=float32" in caplog.text
+    assert f"adapter={tmp_path / 'adapter'}" in caplog.text
+
+
+def test_a_server_with_another_chat_template_is_announced(
+    base: Path, gentle: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    cpu = [{"CPU": 4}]
+    for settings in ({"model": str(gentle)}, {"model": str(base), "adapter": str(gentle / "adapter")}):
+        caplog.clear()
+        plan_server(ServeConfig.model_validate(settings), cpu)
+        assert "another chat template" not in caplog.text
+        plan_server(ServeConfig.model_validate({**settings, "engine": {"chat_template": "{{ messages }}"}}), cpu)
+        assert "another chat template" in caplog.text
+
+
+def test_adapters_of_which_none_fits_the_model_stop_the_server(gentle: Path, tmp_path: Path) -> None:
+    from raylm.errors import ModelError
+
+    other = build_bf16_model(tmp_path, hidden_size=64)
+    with pytest.raises(ModelError, match="none of them fits"):
+        plan_server(ServeConfig(model=str(other), adapters=str(gentle)), [{"CPU": 4}])

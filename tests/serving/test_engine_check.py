@@ -1,0 +1,64 @@
+"""The checks at the start of a replica, with a real engine."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.gentle import LORA, build_bf16_model, train_and_export
+from tests.vllm_programs import VllmPrograms
+
+PROGRAM = """
+import asyncio
+import logging
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raylm.config.serving import ModelArgs
+from raylm.errors import ModelError, ServingError
+from raylm.models.probe import read_probe
+from raylm.serving.adapters.requests import check_bases
+from raylm.serving.engine_check import EngineCheck
+from raylm.serving.replica import Replica
+
+
+async def main(run, runner):
+    logging.getLogger("ray.serve").setLevel(logging.INFO)
+    logging.getLogger("ray.serve").addHandler(logging.StreamHandler(sys.stdout))
+    args = ModelArgs(model=str(run / "export"), kv_cache_gib=0.1, dtype="float32", engine={"runner": runner})
+    replica = Replica.__new__(Replica)
+    await replica.__init__(args, None)
+    async with replica._exit_stack:
+        if runner == "pooling":
+            return
+        check = EngineCheck(replica._engine, args)
+        probe = read_probe(run / "export")
+        of_base = replace(probe, written=probe.base)
+        with pytest.raises(ModelError, match="other weights.*verify=false"):
+            await check.check_model(of_base)
+        with pytest.raises(ServingError, match="adapter adapter: was trained on another model"):
+            await check_bases(check, args.model_copy(update={"adapters": str(run)}), ["adapter"])
+        for settings in ({"verify": False}, {"engine": {"kv_cache_dtype": "fp8"}}):
+            await EngineCheck(replica._engine, args.model_copy(update=settings)).check_model(of_base)
+        await check.check_model(replace(of_base, version=1))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(Path(sys.argv[1]), sys.argv[2]))
+"""
+MESSAGES = {
+    "generate": ("agree within", "because verify=false", "engine.kv_cache_dtype is set", "not from this version"),
+    "pooling": ("not checked, because a pooling engine",),
+}
+
+
+@pytest.mark.parametrize("runner", ["generate", pytest.param("pooling", marks=pytest.mark.slow)])
+def test_a_replica_refuses_other_weights_or_says_why_it_does_not_check(
+    vllm: VllmPrograms, tmp_path: Path, runner: str
+) -> None:
+    base = build_bf16_model(tmp_path / "base", hidden_size=128)
+    run = train_and_export(base, tmp_path / "run", *LORA, "optimizer.learning_rate=1e-4")
+    log = vllm.run(PROGRAM, tmp_path, str(run), runner)
+    assert [message for message in MESSAGES[runner] if message not in log] == []
