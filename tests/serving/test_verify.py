@@ -14,7 +14,7 @@ from tests.gentle import LORA, build_bf16_model, train_and_export
 from tests.serving.servers import KEY, Running, replica_process
 from tests.vllm_programs import VllmPrograms
 
-SETTINGS = (*LORA, "optimizer.learning_rate=1e-4", "checkpoint.every_steps=1", "checkpoint.keep_last=9")
+SETTINGS = (*LORA, "optimizer.learning_rate=1e-4", "checkpoint.interval_steps=1", "checkpoint.keep_last=9")
 
 
 @pytest.fixture(scope="module")
