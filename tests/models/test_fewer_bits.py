@@ -16,6 +16,7 @@ from transformers import AutoModelForCausalLM
 import raylm
 from raylm.config.sections import ModelSection
 from raylm.config.serving import ServeConfig
+from raylm.engines.offline import load_engine
 from raylm.errors import ConfigError, ModelError
 from raylm.models import fewer_bits
 from raylm.models.fewer_bits import gptq, linear_layers, pack, round_weight, unpack
@@ -41,6 +42,16 @@ def test_a_rounded_weight_is_near(kind: str) -> None:
     step = rounded.scales.float().repeat_interleave(64 // rounded.scales.shape[1], dim=1)
     largest = {"fp8": weight.abs() / 16 + step / 512, "int8": step / 2, "int4": step / 2}[kind]
     assert ((rounded.values() - weight).abs() <= largest * 1.01 + step * 0.02).all()
+
+
+@pytest.mark.parametrize("kind", ["fp8", "int8", "int4"])
+def test_rows_of_zeros_and_of_tiny_numbers_stay_finite_in_fp16(kind: str) -> None:
+    weight = torch.tensor([0.0, 1e-7, 1.0])[:, None].repeat(1, 32)
+    rounded = round_weight(weight, kind, 32, torch.float16)
+    if kind == "int4":
+        rounded = gptq(weight, torch.eye(32), 32, torch.float16)
+    assert (rounded.scales > 0).all()
+    torch.testing.assert_close(rounded.values(), weight, atol=1e-7, rtol=0.1)
 
 
 def test_gptq_has_less_than_half_of_the_error_of_rounding() -> None:
@@ -198,6 +209,22 @@ def test_4_bit_weights_never_run_in_float32(
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "avx512f" if "cpuinfo" in str(path) else _read(path))
     with pytest.raises(ConfigError, match="cannot run 4-bit weights in float32"):
         plan_server(ServeConfig(model=str(tmp_path), dtype="float32"), [{"CPU": 2}])
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"format": "pack-quantized"}, {"format": "float-quantized"}, {"quant_method": "awq"}, {"quant_method": "fp8"}],
+)
+def test_no_engine_starts_with_weights_that_the_processor_cannot_multiply(
+    settings: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`raylm generate`, `raylm evaluate` and `raylm distill` load their engines with this function."""
+    (tmp_path / "config.json").write_text(json.dumps({"quantization_config": settings}))
+    monkeypatch.setattr(Path, "read_text", lambda path, **_: "flags: avx2" if "cpuinfo" in str(path) else _read(path))
+    with pytest.raises(ModelError, match="needs a processor with AVX-512"):
+        check_fewer_bits("model", str(tmp_path), use_gpu=False)
+    with pytest.raises(ModelError, match="needs a processor with AVX-512"):
+        load_engine(str(tmp_path), dtype="auto", max_model_len=None, seed=0, use_gpu=False)
 
 
 def _read(path: Path) -> str:
