@@ -8,44 +8,46 @@ Half of the rows calibrate, the others measure. The last line of stdout is one J
 import argparse
 import json
 import tempfile
-from functools import partial
 from pathlib import Path
+from unittest import mock
 
-import torch
-
-from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
-from raylm.models.fewer_bits import Rounded, linear_layers, round_weight
-from raylm.models.load import load_for_sharding
-from raylm.quantizing import CALIBRATION_TOKENS, EVALUATION_TOKENS, calibrate, converted, loss_of, read_rows
+import raylm
+from raylm import quantizing
+from raylm.config.data import SourceSection
+from raylm.config.evaluation import EvaluateConfig
+from raylm.data.sources import list_files
+from raylm.evaluation.folder_loss import measure_loss
+from raylm.evaluation.tasks import read_raw
+from raylm.publishing import local_folder
 
 
 def main() -> None:
     """See the module."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data")
-    parser.add_argument("--rows", type=int, help="default: as many as `raylm export` reads")
+    parser.add_argument("--rows", type=int, default=100, help="default: 100")
     parser.add_argument("--rounded", default="int8,fp8,int4", help="types to measure with plain rounding")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     options = parser.parse_args()
-    config = load_config(TrainConfig, {"model.path": options.model, "data.train": options.data})
-    causal = load_for_sharding(config.model, torch.device("cpu"), precision="fp32")
-    rows = list(read_rows(config, config.data.train, CALIBRATION_TOKENS + EVALUATION_TOKENS))[: options.rows]
-    known, held_out = rows[::2], rows[1::2]
-    losses = {"before": loss_of(causal, held_out)}
-    print("tokens with loss:", sum(sum(mask[1:]) for _, mask in held_out), losses, flush=True)
-    layers, group = linear_layers(causal, "int4")
+    rows = read_raw(list_files([SourceSection(path=options.data)]), options.rows)
+    with tempfile.TemporaryDirectory() as scratch:
+        known = Path(scratch, "known.jsonl")
+        held_out = Path(scratch, "held-out.jsonl")
+        for file, part in ((known, rows[::2]), (held_out, rows[1::2])):
+            file.write_text("".join(json.dumps(json.loads(row.raw.text)) + "\n" for row in part))
+        config = EvaluateConfig(model=options.model, data=str(held_out))
 
-    def rounded(kind: str, _: str, weight: torch.Tensor) -> Rounded:
-        return round_weight(weight.float(), kind, group, weight.dtype)
+        def measure(name: str, kind: str) -> None:
+            raylm.quantize(options.model, Path(scratch, name), kind, str(known) if kind == "int4" else None)
+            losses[name] = measure_loss(Path(scratch, name), config).nll
+            print(losses, flush=True)
 
-    for kind in filter(None, options.rounded.split(",")):
-        losses[f"{kind}, rounded"] = loss_of(causal, held_out, layers, partial(rounded, kind))
-        print(losses, flush=True)
-    with tempfile.TemporaryDirectory() as folder:
-        calibrate(causal, layers, group, known, Path(folder))
-        losses["int4"] = loss_of(causal, held_out, layers, partial(converted, Path(folder), "int4", group))
-    print(json.dumps({name: round(loss or 0.0, 4) for name, loss in losses.items()}))
+        losses = {"before": measure_loss(local_folder(options.model), config).nll}
+        with mock.patch.object(quantizing, "calibrate"):  # layers without a calibration are rounded
+            for kind in filter(None, options.rounded.split(",")):
+                measure(f"{kind}, rounded", kind)
+        measure("int4", "int4")
+    print(json.dumps({name: round(loss, 4) for name, loss in losses.items()}))
 
 
 if __name__ == "__main__":

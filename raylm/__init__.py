@@ -141,7 +141,8 @@ def quantize(model: str | Path, output: str | Path, type: str = "int4", data: st
     """Writes a model with weights of fewer bits for vLLM (docs/serving.md).
 
     model: run directory, folder or hub id. type: fp8, int8 or int4. data: dataset for the calibration of int4. Default:
-    the training data of the run. The loss is measured on the evaluation data of the run. Raises RaylmError.
+    the rollouts or the training data of the run. The loss is measured on the evaluation data of the run, or else on
+    `data`. Raises RaylmError, and then leaves no folder.
     """
     from raylm.quantizing import quantize as quantize_model
 

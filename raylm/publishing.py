@@ -15,18 +15,20 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class GgufResult:
-    """A GGUF file."""
+    """A GGUF file. kept_share: share of the training's change that its weights keep; 1 is all of it, and 0 is the base
+    model. None if it is unknown, as for a model that raylm has not exported."""
 
     file: str
     type: str
     num_bytes: int
+    kept_share: float | None
 
 
 def export_gguf(model: str, file: Path, kind: str) -> GgufResult:
     """Writes a GGUF file. See `raylm.export_gguf`."""
     check_file(file, kind)
-    write_gguf(local_folder(model), file, kind)
-    return GgufResult(str(file), kind, file.stat().st_size)
+    kept_share = write_gguf(local_folder(model), file, kind)
+    return GgufResult(str(file), kind, file.stat().st_size, kept_share)
 
 
 def push(model: str, repository: str) -> str:

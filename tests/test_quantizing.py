@@ -99,7 +99,8 @@ def test_transformers_finds_every_tensor_that_the_configuration_declares(name: s
     raylm.quantize(model, tmp_path / kind, kind, data if kind == "int4" else None)
     auto_class = getattr(transformers, f"AutoModelFor{task}")
     quantized, report = auto_class.from_pretrained(tmp_path / kind, output_loading_info=True)
-    assert not report["missing_keys"] and not report["unexpected_keys"]
+    assert not report["missing_keys"]
+    assert not report["unexpected_keys"]
     scales = [key for key in load_file(tmp_path / kind / "model.safetensors") if key.endswith("weight_scale")]
     assert len(scales) == (12 if name == "projections" else 14)
     expected = auto_class.from_pretrained(model)(IDS).logits
@@ -146,6 +147,7 @@ def _with_pooling(folder: Path) -> Path:
     [
         (_quantized, "is quantized already"),
         (_without_a_layer, r"has no tensor for model\.layers\.1\.mlp\.up_proj\.weight"),
+        (lambda folder: _text_model(folder, "llama", "AutoModel"), r"has no tensor for lm_head\.weight"),
         (_with_nan, "not finite"),
         (_with_pooling, "sentence-transformers"),
         (lambda folder: _text_model(folder, "mixtral", num_local_experts=2), "has experts"),
@@ -186,7 +188,7 @@ def test_weights_that_no_loader_reads_are_not_copied(tmp_path: Path) -> None:
 
 
 def _evaluate(folder: Path, data: str) -> float:
-    settings = {"model": str(folder), "data": data, "metrics": "nll", "sample_answers": 0}
+    settings = {"model": str(folder), "data": data, "metrics": "nll", "sample_answers": 1}
     lines = Path(raylm.evaluate({**settings, "output": str(folder.with_name("evals"))}).folders[folder.name])
     rows = [json.loads(line) for file in lines.glob("*.jsonl") for line in file.read_text().splitlines()]
     return sum(row["nats"] for row in rows) / sum(row["tokens"] for row in rows)
@@ -218,7 +220,8 @@ def test_one_line_says_why_there_is_no_loss(
     run = _run_directory(tmp_path / "run", *overrides)
     assert main(["export", str(run), "--quantize", str(tmp_path / "int8"), "type=int8"]) == 0
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("loss")]
-    assert "not measured" in line and reason in line
+    assert "not measured" in line
+    assert reason in line
 
 
 def _calibration_tokens(caplog: pytest.LogCaptureFixture) -> int:
@@ -278,10 +281,12 @@ def test_the_folder_has_its_own_card_and_probe(tiny_model_dir: Path, tmp_path: P
     (tmp_path / "run/config.yaml").write_text(dump_yaml(config))
     result = raylm.quantize(tmp_path / "run", tmp_path / "int8", "int8")
     probe = read_probe(tmp_path / "int8")
-    assert probe and probe.written != probe.trained
+    assert probe
+    assert probe.written != probe.trained
     assert result.kept_share == probe.kept_share == pytest.approx(1, abs=0.05)
     card = tmp_path / "int8/README.md"
-    assert "quantized to int8" in card.read_text() and "How to repeat it" in card.read_text()
+    assert "quantized to int8" in card.read_text()
+    assert "## Versions" in card.read_text()
     assert card in model_files(card.parent)
     assert raylm.export_gguf(tmp_path / "run", tmp_path / "f32.gguf", "f32").kept_share == pytest.approx(1, abs=1e-3)
 
@@ -298,7 +303,8 @@ def test_a_change_that_a_gguf_file_loses_is_reported(tmp_path: Path, caplog: pyt
     config = make_config(base, tmp_path / "run", *overrides)
     run_in_process(config, Rows())
     result = raylm.export_gguf(tmp_path / "run/export", tmp_path / "bf16.gguf")
-    assert result.kept_share is not None and result.kept_share < 0.9
+    assert result.kept_share is not None
+    assert result.kept_share < 0.9
     assert any(record.levelname == "WARNING" and "change" in record.message for record in caplog.records)
 
 

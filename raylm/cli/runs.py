@@ -87,14 +87,24 @@ def _export(options: Any) -> None:
         print(f"model           {result['export_dir'] or result['adapter_dir']}")
     if file := result.get("gguf"):
         print(f"GGUF file       {file['file']} ({file['num_bytes'] / 1e6:.0f} MB)")
+        _print_share(file["kept_share"])
     if found := result.get("quantized"):
         print(f"quantized       {found['folder']} ({found['num_bytes'] / 1e6:.0f} MB, {found['type']})")
-        if found["loss_before"] is not None:
-            print(f"loss            {found['loss_before']:.4g} before, {found['loss_after']:.4g} after")
+        if found["loss_before"] is None:
+            print(f"loss            not measured: {found['loss_note']}")
+        else:
+            losses = f"{found['loss_before']:.4g} before, {found['loss_after']:.4g} after"
+            print(f"loss            {losses} ({found['loss_note']})")
+        _print_share(found["kept_share"])
     if options.push:
         print(f"repository      {result['repository']}")
     if not publishes and result["export_dir"]:
         print(f"try it          raylm chat {result['export_dir']}")
+
+
+def _print_share(share: float | None) -> None:
+    if share is not None:
+        print(f"keeps           {100 * share:.0f} % of the training's change")
 
 
 def _gguf_settings(file: str, settings: list[str]) -> dict[str, str]:

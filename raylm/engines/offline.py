@@ -2,10 +2,12 @@
 
 import hashlib
 import importlib.util
+import logging
 import os
 import tempfile
 import uuid
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from raylm.config.inference import GenerateConfig
@@ -14,6 +16,8 @@ from raylm.errors import ConfigError, ModelError, nearest
 from raylm.models.folder import read_model_config
 from raylm.models.rope import rope_overrides
 from raylm.sockets import shorten_for_socket
+
+logger = logging.getLogger(__name__)
 
 # Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead.
 RESERVED = {"model": "model", "max_model_len": "max_model_len", "dtype": "dtype", "seed": "seed"}
@@ -54,6 +58,22 @@ def cpu_dtype(dtype: str, folder: str) -> str:
     if dtype != "auto":
         return dtype
     return "bfloat16" if is_packed else "float32"
+
+
+def check_cpu_kernels(model: str, folder: str) -> None:
+    """Raises ModelError if vLLM cannot multiply the quantized weights of a model on this processor, and warns if it
+    does so badly. model: name for the messages."""
+    settings = read_model_config(folder).get("quantization_config") or {}
+    processor = Path("/proc/cpuinfo")
+    if not settings or not processor.is_file():
+        return
+    flags = processor.read_text()
+    formats = {settings.get("format"), settings.get("quant_method")}
+    if formats & {"pack-quantized", "float-quantized", "awq", "gptq", "fp8"} and "avx512f" not in flags:
+        remedy = "Use a GPU, the original model, or a GGUF file (docs/gguf.md)."
+        raise ModelError(model, "needs a processor with AVX-512, which this one lacks.", remedy)
+    if "int-quantized" in formats and "vnni" not in flags:
+        logger.warning("%s: without VNNI, 8-bit answers are slow and less exact. Use the original model.", model)
 
 
 def check_vllm(model: str) -> None:
@@ -109,6 +129,8 @@ def load_engine(
     import dataclasses
 
     check_vllm(folder)
+    if not use_gpu:
+        check_cpu_kernels(folder, folder)
     shorten_socket_paths()
 
     import torch

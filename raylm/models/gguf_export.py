@@ -16,8 +16,11 @@ from raylm.errors import ModelError, first_line, nearest
 from raylm.locks import work_folder
 from raylm.models.folder import read_json
 from raylm.models.gguf_tokenizer import write_tokenizer
-from raylm.models.load import load_config
+from raylm.models.load import check_not_quantized, load_config, load_for_sharding
+from raylm.models.probe import PROBE_FILE
+from raylm.models.read_back import read_back_derived
 from raylm.models.rope import max_positions, original_positions
+from raylm.models.shards import weight_files
 
 TYPES = ("f32", "f16", "bf16", "q8_0", "q4_0")
 """Data types of matrices, by llama.cpp's names."""
@@ -60,18 +63,51 @@ class Tensor(NamedTuple):
     read: Callable[[], Any]
 
 
-def write_gguf(folder: Path, file: Path, kind: str) -> None:
+def write_gguf(folder: Path, file: Path, kind: str) -> float | None:
     """Writes the model in a folder to a new GGUF file. kind: one of TYPES. Vectors are stored in fp32.
 
-    Raises ModelError if the model is not supported, or the file exists or cannot be written.
+    Returns the share of the training's change that the weights in the file keep, or None if it is unknown. Raises
+    ModelError if the model is not supported, or the file exists or cannot be written.
     """
     check_file(file, kind)
+    check_not_quantized(folder)
     try:
         with work_folder(file) as work:
             _write(folder, work / file.name, kind)
+            has_probe = (folder / PROBE_FILE).is_file()
+            kept_share = read_back_derived(folder, work, _read_back(folder, work / file.name)) if has_probe else None
             (work / file.name).rename(file)
     except (OSError, ValueError) as error:
         raise ModelError(str(file), f"cannot be written: {first_line(error)}") from None
+    return kept_share
+
+
+def _read_back(folder: Path, file: Path) -> Any:
+    """Returns the model of the folder, in which each module reads its weights from the GGUF file when it is called."""
+    import gguf
+    import torch
+
+    model = load_for_sharding(ModelSection(path=str(folder)), torch.device("cpu"), precision="fp32")
+    architecture = _architecture(model.config, str(folder))
+    names = _tensor_names(model.config, architecture)
+    tensors = {tensor.name: tensor for tensor in gguf.GGUFReader(file).tensors}
+    keys = {weight: key for key, weight in model.named_parameters()}
+
+    def forward(module: Any, *arguments: Any, **options: Any) -> Any:
+        originals = {weight: weight.data for weight in module.parameters()}
+        for weight in originals:
+            stored = tensors[names.get_name(keys[weight], try_suffixes=(".weight", ".bias"))]
+            values = torch.tensor(gguf.quants.dequantize(stored.data, stored.tensor_type))
+            weight.data = _restore_layout(values, keys[weight], model.config, architecture)
+        outputs = type(module).forward(module, *arguments, **options)
+        for weight, original in originals.items():
+            weight.data = original
+        return outputs
+
+    for module in model.modules():
+        if list(module.parameters(recurse=False)):
+            module.forward = partial(forward, module)
+    return model
 
 
 def _write(folder: Path, file: Path, kind: str) -> None:
@@ -204,15 +240,13 @@ def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[st
 
 def _tensors(folder: Path, config: Any, architecture: Architecture, kind: str, files: ExitStack) -> dict[str, Tensor]:
     """Returns the tensors of the file by name. Raises ModelError for weights that the architecture does not have."""
-    import gguf
     import torch
     from safetensors import safe_open
     from transformers import AutoModelForCausalLM
 
-    (number,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name]
-    names = gguf.get_tensor_name_map(number, config.num_hidden_layers)
+    names = _tensor_names(config, architecture)
     tensors: dict[str, Tensor] = {}
-    for path in sorted(folder.glob("*.safetensors")):
+    for path in weight_files(folder):
         weights = files.enter_context(safe_open(path, framework="pt"))
         for key in weights.keys():  # noqa: SIM118
             name = names.get_name(key, try_suffixes=(".weight", ".bias"))
@@ -227,6 +261,14 @@ def _tensors(folder: Path, config: Any, architecture: Architecture, kind: str, f
     if missing:
         raise ModelError(str(folder), f"has no weights for {missing[0]}.", "Copy the complete model folder.")
     return tensors
+
+
+def _tensor_names(config: Any, architecture: Architecture) -> Any:
+    """Returns gguf's table from the names of weights in transformers to those in a file."""
+    import gguf
+
+    (number,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name]
+    return gguf.get_tensor_name_map(number, config.num_hidden_layers)
 
 
 def _storage(name: str, shape: tuple[int, ...], kind: str) -> Any:
@@ -245,8 +287,24 @@ def _read(weights: Any, key: str, config: Any, architecture: Architecture) -> An
     tensor = weights.get_tensor(key).float()
     if key.endswith("norm.weight"):
         tensor = tensor + architecture.norm_offset
-    if architecture.swaps_halves and (".q_proj." in key or ".k_proj." in key):
-        heads = config.num_attention_heads if ".q_proj." in key else config.num_key_value_heads
-        halves = tensor.reshape(heads, 2, tensor.shape[0] // heads // 2, *tensor.shape[1:])
-        tensor = halves.swapaxes(1, 2).reshape(tensor.shape)
+    if heads := _swapped_heads(key, config, architecture):
+        tensor = tensor.unflatten(0, (heads, 2, -1)).swapaxes(1, 2).reshape(tensor.shape)
     return tensor.contiguous().numpy()
+
+
+def _restore_layout(tensor: Any, key: str, config: Any, architecture: Architecture) -> Any:
+    """Reverses the changes of `_read`."""
+    if key.endswith("norm.weight"):
+        tensor = tensor - architecture.norm_offset
+    if heads := _swapped_heads(key, config, architecture):
+        tensor = tensor.unflatten(0, (heads, -1, 2)).swapaxes(1, 2).reshape(tensor.shape)
+    return tensor
+
+
+def _swapped_heads(key: str, config: Any, architecture: Architecture) -> int:
+    """Returns the number of heads of a weight whose rows llama.cpp has in another order, and 0 for other weights."""
+    if architecture.swaps_halves and ".q_proj." in key:
+        return config.num_attention_heads
+    if architecture.swaps_halves and ".k_proj." in key:
+        return config.num_key_value_heads
+    return 0

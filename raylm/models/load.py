@@ -1,5 +1,7 @@
 """Loads models and their configurations, and makes the checks that need no weights."""
 
+import contextlib
+import io
 import json
 import os
 import tempfile
@@ -13,8 +15,9 @@ from torch.overrides import TorchFunctionMode
 from raylm.config.sections import ModelSection
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention import Traits, resolve_attention
-from raylm.models.folder import as_folder, has_score_head, is_adapter, without_progress_bars
+from raylm.models.folder import as_folder, has_score_head, is_adapter, read_json, without_progress_bars
 from raylm.models.generation import check_generation_config, repair_generation_config
+from raylm.models.quantized_layers import METHOD, decompress_on_call
 from raylm.models.rope import max_positions, scale_rope
 from raylm.models.vision import accepts_images
 
@@ -79,6 +82,14 @@ def check_quantization(model_config: Any, name: str) -> None:
     if isinstance(stored, Mapping) and stored and quantization_method(stored) is None:
         problem = "is quantized in an unknown format, such as MLX's: its config.json has no quant_method."
         raise ModelError(name, problem, "Use the original model.")
+
+
+def check_not_quantized(folder: Path) -> None:
+    """Raises ModelError if the weights in a model folder are quantized, in any format."""
+    config = read_json(folder / "config.json")
+    parts = (config, config.get("text_config") or {})
+    if any(part.get("quantization_config") or part.get("quantization") for part in parts):
+        raise ModelError(str(folder), "is quantized already.", "Use the original model.")
 
 
 def check_num_labels(model_config: Any, name: str) -> None:
@@ -199,6 +210,7 @@ def stored_dtype(section: ModelSection) -> torch.dtype:
         return torch.float32  # the error is reported when the model is loaded
     with safe_open(path, framework="pt") as file:
         found = {file.get_slice(name).get_dtype() for name in file.offset_keys()}
+    found -= {"I8", "I32", "I64", "F8_E4M3"}  # quantized weights keep their types
     return {("BF16",): torch.bfloat16, ("F16",): torch.float16}.get(tuple(found), torch.float32)
 
 
@@ -318,10 +330,15 @@ def _load(section: ModelSection, config: Any, **options: Any) -> Any:
 
 
 def _from_pretrained(kind: Any, section: ModelSection, **options: Any) -> Any:
+    stored = getattr(load_config(section), "quantization_config", None) or {}
+    is_compressed = stored.get("quant_method") == METHOD
     try:
         folder = as_folder(section.path, section.revision)  # with a progress bar, because it can download the model
-        with without_progress_bars():
-            return kind.from_pretrained(
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(without_progress_bars())
+            if is_compressed:  # this library has no switch for its progress bar
+                stack.enter_context(contextlib.redirect_stderr(io.StringIO()))
+            loaded = kind.from_pretrained(
                 folder,
                 revision=section.revision,
                 trust_remote_code=section.trust_remote_code,
@@ -330,3 +347,6 @@ def _from_pretrained(kind: Any, section: ModelSection, **options: Any) -> Any:
             )
     except (ImportError, OSError, ValueError) as error:
         raise _cannot_load(section.path, error) from None
+    if is_compressed:
+        decompress_on_call(loaded[0] if options.get("output_loading_info") else loaded)
+    return loaded

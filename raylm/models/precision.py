@@ -2,9 +2,11 @@
 
 from typing import Any
 
+import torch
 from torch import nn
 
 from raylm.models.adapters import base_of
+from raylm.models.quantized_layers import decompress_layers
 
 
 def weights_as_stored(model: Any, precision: str) -> set[nn.Parameter]:
@@ -33,6 +35,7 @@ def _scales(embedding: nn.Embedding) -> bool:
 
 
 def convert_weights(model: Any, precision: str) -> None:
-    """Converts the weights of a model to fp32, except those of weights_as_stored."""
+    """Converts the weights of a model to fp32, except those of weights_as_stored. Decompresses quantized layers."""
+    decompress_layers(model, torch.bfloat16 if precision == "bf16" else torch.float32)
     stored = weights_as_stored(model, precision)
     model._apply(lambda tensor: tensor if tensor in stored or not tensor.is_floating_point() else tensor.float())

@@ -18,6 +18,22 @@ def pad(sequences: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
 
 @contextmanager
 def running_in_fp32(model: Any) -> Iterator[None]:
+    """Within the block, a model runs with `weights_in_fp32`, eager attention and no dropout."""
+    settings = base_of(model).config.get_text_config()
+    was_training = model.training
+    attention = settings._attn_implementation
+    settings._attn_implementation = "eager"
+    model.eval()
+    try:
+        with weights_in_fp32(model):
+            yield
+    finally:
+        settings._attn_implementation = attention
+        model.train(was_training)
+
+
+@contextmanager
+def weights_in_fp32(model: nn.Module) -> Iterator[None]:
     """Within the block, each module converts its weights to fp32 when it is called, and restores them afterwards.
     Hooks that are added in the block see the converted weights."""
     stored: dict[nn.Parameter, Tensor] = {}
@@ -34,14 +50,9 @@ def running_in_fp32(model: Any) -> Iterator[None]:
 
     hooks = [module.register_forward_pre_hook(convert) for module in model.modules()]
     hooks += [module.register_forward_hook(restore) for module in model.modules()]
-    settings, was_training = base_of(model).config.get_text_config(), model.training
-    attention, settings._attn_implementation = settings._attn_implementation, "eager"
-    model.eval()
     try:
         yield
     finally:
-        settings._attn_implementation = attention
-        model.train(was_training)
         for hook in hooks:
             hook.remove()
 

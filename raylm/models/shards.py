@@ -12,11 +12,51 @@ from torch import Tensor
 from raylm.errors import ModelError
 from raylm.models.adapters import base_of
 from raylm.models.blocks import decoder_blocks
-from raylm.models.folder import without_progress_bars
+from raylm.models.folder import read_json, without_progress_bars
 
 MIN_SHARD_BYTES, MAX_SHARD_BYTES = 50 * 2**20, 5 * 2**30
 NUM_SHARDS = 20
 """Number of files of a model, if their size is within the limits."""
+
+
+def weight_files(folder: Path) -> list[Path]:
+    """Returns the files of a model folder that transformers reads. Others can have the same weights in another form."""
+    if (folder / "model.safetensors").is_file():
+        return [folder / "model.safetensors"]
+    names = read_json(folder / "model.safetensors.index.json").get("weight_map", {}).values()
+    return [folder / name for name in sorted(set(names))]
+
+
+def stored_shapes(folder: Path) -> dict[str, list[int]]:
+    """Returns the shape of each tensor of a model folder, by its name in the files."""
+    from safetensors import safe_open
+
+    shapes = {}
+    for path in weight_files(folder):
+        with safe_open(path, framework="pt") as file:
+            shapes |= {key: file.get_slice(key).get_shape() for key in file.offset_keys()}
+    return shapes
+
+
+def keys_of_weights(model: Any, keys: Iterable[str]) -> dict[str, str]:
+    """Returns for the weights of a loaded model their names in its files, which transformers can have renamed.
+
+    keys: all names in the files. Omits weights that the files lack, and those that transformers has split or joined.
+    """
+    from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
+
+    conversions = model._weight_conversions or []
+    renamings = [conversion for conversion in conversions if isinstance(conversion, WeightRenaming)]
+    converters = [conversion for conversion in conversions if isinstance(conversion, WeightConverter)]
+    weights = model.state_dict()
+    keys_by_name = {}
+    for key in keys:
+        name, converter = rename_source_key(key, renamings, converters, model.base_model_prefix, weights)
+        if name in weights and converter is None:
+            keys_by_name[name] = key
+        elif key in weights and name not in weights:
+            keys_by_name[key] = key
+    return keys_by_name
 
 
 def write_model(model: Any, weights: Iterable[tuple[str, Tensor]], folder: Path, dtype: torch.dtype) -> None:

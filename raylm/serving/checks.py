@@ -5,10 +5,10 @@ import os
 import socket
 import ssl
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from raylm.config.engine import spans_nodes
 from raylm.config.serving import ModelArgs
+from raylm.engines.offline import check_cpu_kernels
 from raylm.engines.tool_parsers import refuses_chats
 from raylm.errors import ClusterError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_model_config
@@ -34,29 +34,21 @@ def check_model(args: ModelArgs, folder: str) -> None:
         logger.info("%s: chats are recorded in %s", args.model, args.record)
 
 
-_FEWER_BITS = {
-    "pack-quantized": ("4-bit weights are for few requests at a time.", "avx512f"),
-    "float-quantized": ("FP8 weights are for many requests at a time, on GPUs since Ada and Hopper.", "avx512f"),
-    "int-quantized": ("8-bit weights are for many requests at a time, on GPUs from Turing to Hopper.", "vnni"),
+_PURPOSES = {
+    "pack-quantized": "4-bit weights are for few requests at a time.",
+    "float-quantized": "FP8 weights are for many requests at a time, on GPUs since Ada and Hopper.",
+    "int-quantized": "8-bit weights are for many requests at a time, on GPUs from Turing to Hopper.",
 }
-"""For each format: what it is good for, and what a processor needs."""
+"""What each format of quantized weights is good for."""
 
 
 def check_fewer_bits(model: str, folder: str, *, use_gpu: bool) -> None:
     """Logs what the type of a quantized model is good for. Raises ModelError if this processor cannot run it."""
     form = (read_model_config(folder).get("quantization_config") or {}).get("format")
-    if form not in _FEWER_BITS:
-        return
-    purpose, needed = _FEWER_BITS[form]
-    logger.info("%s: %s", model, purpose)
-    processor = Path("/proc/cpuinfo")
-    if use_gpu or not processor.is_file() or needed in processor.read_text():
-        return
-    if form == "int-quantized":
-        logger.warning("%s: without VNNI, 8-bit answers are slow and less exact. Use the original model.", model)
-    else:
-        remedy = "Use a GPU, the original model, or a GGUF file (docs/gguf.md)."
-        raise ModelError(model, "needs a processor with AVX-512, which this one lacks.", remedy)
+    if form in _PURPOSES:
+        logger.info("%s: %s", model, _PURPOSES[form])
+    if not use_gpu:
+        check_cpu_kernels(model, folder)
 
 
 def warn_about_model(args: ModelArgs, folder: str) -> None:

@@ -28,6 +28,7 @@ from raylm.models.load import (
     stored_dtype,
 )
 from raylm.models.precision import convert_weights
+from raylm.models.quantized_layers import exact_inputs
 from raylm.training.module import LossModule, check_model, try_shared_prompts
 from raylm.training.roles import POLICY, ModelUse
 
@@ -133,13 +134,14 @@ def _check_head(use: ModelUse, model_config: Any) -> None:
 
 
 def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
-    check_model(
-        module,
-        use.section.path,
-        packing=use.packs_sequences,
-        precision=precision,
-        may_change=use.section.attention == "auto",
-        remedy=use.packing_remedy,
-    )
-    if use.shares_prompts:
-        try_shared_prompts(module, precision)
+    with exact_inputs(module.model):
+        check_model(
+            module,
+            use.section.path,
+            packing=use.packs_sequences,
+            precision=precision,
+            may_change=use.section.attention == "auto",
+            remedy=use.packing_remedy,
+        )
+        if use.shares_prompts:
+            try_shared_prompts(module, precision)

@@ -222,6 +222,8 @@ def _has_plain_output(causal: Any, input_ids: np.ndarray, tolerance: float) -> b
     ids = torch.from_numpy(input_ids.astype(np.int64))[None].to(next(causal.parameters()).device)
     logits = causal(input_ids=ids, use_cache=False).logits
     hook.remove()
+    if not states:  # OPT calls a module inside of it
+        return False
     return _close(compute_logits(states[0] * logit_scale(causal), output_layer(causal)), logits, tolerance)
 
 

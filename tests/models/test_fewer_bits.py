@@ -14,13 +14,16 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 import raylm
+from examples.vision.tiny import build_model
 from raylm.config.sections import ModelSection
 from raylm.config.serving import ServeConfig
 from raylm.engines.offline import load_engine
 from raylm.errors import ConfigError, ModelError
 from raylm.models import fewer_bits
-from raylm.models.fewer_bits import gptq, linear_layers, pack, round_weight, unpack
+from raylm.models.fewer_bits import gptq, pack, plan_layout, round_weight, unpack
 from raylm.models.load import load_for_sharding
+from raylm.models.probe import log_probs_of
+from raylm.models.quantized_layers import quantized_layers
 from raylm.quantizing import calibrate
 from raylm.serving.checks import check_fewer_bits
 from raylm.serving.engine_args import command_line
@@ -66,7 +69,6 @@ def test_gptq_has_less_than_half_of_the_error_of_rounding() -> None:
     assert error(corrected) < 0.5 * error(round_weight(weight, "int4", 32, torch.float32))
 
 
-@pytest.mark.usefixtures("ray_cluster")
 @pytest.mark.parametrize("kind", ["fp8", "int8", "int4"])
 def test_transformers_loads_what_was_written(kind: str, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", hidden_size=64)
@@ -76,7 +78,8 @@ def test_transformers_loads_what_was_written(kind: str, tmp_path: Path) -> None:
     assert result.num_bytes < 0.8 * (model / "model.safetensors").stat().st_size
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / kind, dtype=torch.float32)
     loaded(torch.arange(20)[None])  # transformers converts the weights at the latest now
-    stored, layers = load_file(tmp_path / kind / "model.safetensors"), linear_layers(loaded, kind)[0]
+    stored = load_file(tmp_path / kind / "model.safetensors")
+    layers = quantized_layers(loaded)
     assert len(layers) == 14
     for name, layer in layers.items():
         numbers, scales = stored.get(f"{name}.weight"), stored[f"{name}.weight_scale"]
@@ -92,9 +95,9 @@ from raylm.engines.offline import load_engine
 
 options = {"worker_extension_cls": "raylm.engines.cpu.CpuRepair"}
 engine = load_engine(sys.argv[1], dtype="auto", max_model_len=64, seed=0, use_gpu=False, options=options)
-prompt, params = {"prompt_token_ids": list(range(3, 33))}, SamplingParams(max_tokens=1, prompt_logprobs=0)
+prompt, params = {"prompt_token_ids": list(range(20, 50))}, SamplingParams(max_tokens=1, prompt_logprobs=0)
 (output,) = engine.generate([prompt], params, use_tqdm=False)
-print([found[token].logprob for token, found in zip(range(4, 33), output.prompt_logprobs[1:])])
+print([found[token].logprob for token, found in zip(range(21, 50), output.prompt_logprobs[1:])])
 """
 
 
@@ -103,21 +106,26 @@ NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["int8", *(pytest.param(kind, marks=NEEDS_AVX512) for kind in ("int4", "fp8"))])
+@pytest.mark.parametrize("family", ["llama", "smolvlm"])
 def test_vllm_answers_with_each_type_that_a_server_accepts(
-    kind: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    family: str, kind: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Processors without VNNI add two products of 8 bits in 16 bits. Weights up to 64 are never too large for that."""
-    model, data, folder = build_tiny_model(tmp_path / "model", hidden_size=128), tmp_path / "rows.json", tmp_path / kind
+    model = tmp_path / "model"
+    if family == "llama":
+        build_tiny_model(model, hidden_size=128)
+    else:
+        build_model(model)
+    data = tmp_path / "rows.json"
+    folder = tmp_path / kind
     data.write_text(json.dumps([{"text": f"this is row number {number}"} for number in range(40)]))
     monkeypatch.setitem(fewer_bits._LARGEST, "int8", 64.0)
     raylm.quantize(model, folder, kind, str(data))
     check_fewer_bits(kind, str(folder), use_gpu=False)
     lines = vllm.run(ASK, tmp_path, str(folder), VLLM_CPU_KVCACHE_SPACE="1").splitlines()
     found = json.loads(next(line for line in lines if line.startswith("[-")))
-    ids = torch.arange(3, 33)[None]
-    logits = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)(ids).logits[0, :-1]
-    expected = logits.log_softmax(-1).gather(1, ids[0, 1:, None])[:, 0]
-    gaps = (torch.tensor(found) - expected).abs()
+    read_back = load_for_sharding(ModelSection(path=str(folder)), torch.device("cpu"), precision="fp32")
+    gaps = (torch.tensor(found) - torch.tensor(log_probs_of(read_back, [list(range(20, 50))]))).abs()
     assert gaps.mean() < 0.05  # both round the inputs too
 
 
@@ -152,9 +160,10 @@ def test_calibration_leaves_the_weights_in_their_file(tmp_path: Path) -> None:
     """So memory does not grow with the number of blocks."""
     section = ModelSection(path=str(build_tiny_model(tmp_path / "model", hidden_size=64)))
     causal = load_for_sharding(section, torch.device("cpu"), precision="fp32")
-    layers, group = linear_layers(causal, "int4")
+    layout = plan_layout(causal, tmp_path / "model", "int4")
+    layers = layout.layers
     places = [layer.weight.data_ptr() for layer in layers.values()]
-    calibrate(causal, layers, group, [(list(range(3, 60)), [True] * 57)], tmp_path)
+    calibrate(causal, layout, [list(range(3, 60))], tmp_path)
     assert [layer.weight.data_ptr() for layer in layers.values()] == places
     assert len(list(tmp_path.glob("*.npz"))) == len(layers)
 
@@ -186,9 +195,8 @@ def test_what_cannot_be_quantized_is_refused(
         raylm.quantize(tiny_model_dir, tmp_path / "new", "int4")
     with pytest.raises(ModelError, match="exists"):
         raylm.quantize(tiny_model_dir, tiny_model_dir, "int8")
-    odd = AutoModelForCausalLM.from_pretrained(build_tiny_model(tmp_path / "odd", intermediate_size=72))
-    with pytest.raises(ModelError, match="Use type=int8"):
-        linear_layers(odd, "int4")
+    with pytest.raises(ModelError, match=r"has matrices of 72 columns.*Use type=int8"):
+        raylm.quantize(build_tiny_model(tmp_path / "odd", intermediate_size=72), tmp_path / "new", "int4")
     assert not (tmp_path / "new").exists()
     (tmp_path / "served").mkdir()
     (tmp_path / "served/config.json").write_text(json.dumps({"quantization_config": {"format": "pack-quantized"}}))

@@ -1,0 +1,83 @@
+"""The loss of a model folder as `raylm evaluate` computes it, for commands that write models.
+
+It runs on the CPU with memory-mapped files: of the decoder blocks, only one layer at a time needs memory.
+"""
+
+import itertools
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from raylm.config.evaluation import EvaluateConfig
+from raylm.config.sections import ModelSection
+from raylm.data.sources import list_files
+from raylm.errors import DataError
+from raylm.evaluation.likelihood import Scorer
+from raylm.evaluation.run import BATCH_ROWS
+from raylm.evaluation.tasks import read_raw
+from raylm.models.blocks import decoder_blocks
+from raylm.models.running import weights_in_fp32
+from raylm.training.hardware import resolve_precision
+from raylm.training.loading import FrozenModel, load_checked
+from raylm.training.module import LossModule
+from raylm.training.roles import command_model_of
+
+MAX_CHARACTERS = 100_000
+"""Approximate size of the rows that are scored, which limits the time."""
+_MIN_ROWS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class FolderLoss:
+    """nll: in nats per token. num_rows: rows that were scored. num_skipped: rows that could not be scored. limit: the
+    setting `limit` with which `raylm evaluate` reads the same rows, None for all rows."""
+
+    nll: float
+    num_rows: int
+    num_skipped: int
+    limit: int | None
+
+
+def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
+    """Returns the loss on the answers in `config.data`.
+
+    Raises DataError if no row can be scored, and ModelError if `raylm evaluate` does not support the model.
+    """
+    files = list_files(config.data)
+    rows = read_raw(files, None)
+    num_characters = sum(len(row.raw.text or "") for row in rows)
+    limit = max(_MIN_ROWS, len(rows) * MAX_CHARACTERS // max(1, num_characters))
+    is_limited = limit < len(rows)
+    if is_limited:
+        rows = read_raw(files, limit)
+    section = ModelSection(path=str(folder))
+    device = torch.device("cpu")
+    precision = resolve_precision(config.precision, device)
+    scorer = Scorer(config, files)
+    scorer.load_tokenizer(section, needs_chat=False)
+    use = replace(command_model_of(section, config.max_seq_len, scores=False), kept_rows=lambda shape: slice(None))
+    with ExitStack() as stack:
+        module = load_checked(use, device, precision, lambda model: _place(model, stack)).module
+        scorer.use(module, module, precision, device)
+        batches = (rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS))
+        lines = list(itertools.chain.from_iterable(map(scorer.score_rows, batches)))
+    scored = [line for line in lines if "error" not in line]
+    if not scored:
+        raise DataError(config.data[0].path, f"no row can be scored. The first {lines[0]['error']}")
+    nll = sum(line["nats"] for line in scored) / sum(line["tokens"] for line in scored)
+    return FolderLoss(nll, len(scored), len(lines) - len(scored), limit if is_limited else None)
+
+
+def _place(model: Any, stack: ExitStack) -> FrozenModel:
+    """Converts the weights outside of the decoder blocks to fp32. Those of the blocks are converted in each call, until
+    the stack is closed."""
+    model.requires_grad_(False)
+    blocks = decoder_blocks(model)
+    for weight in set(model.parameters()) - set(blocks.parameters()):
+        if weight.is_floating_point():
+            weight.data = weight.data.float()
+    stack.enter_context(weights_in_fp32(blocks))
+    return FrozenModel(LossModule(model).eval())

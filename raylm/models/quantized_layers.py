@@ -1,0 +1,90 @@
+"""Runs models in the format of compressed-tensors, after transformers has loaded them.
+
+transformers decompresses all layers in the first call of the full model. That needs the memory of the original model,
+and never happens if only the decoder is called, as for losses. Here, each layer decompresses its weight when it is
+called, and rounds its inputs if the configuration says so. The arithmetic is that of compressed-tensors.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+METHOD = "compressed-tensors"
+"""`quant_method` in config.json."""
+
+
+def quantized_layers(model: Any) -> dict[str, Any]:
+    """Returns the linear layers that the configuration declares as quantized, by name. Empty for other models."""
+    return {
+        name: module
+        for name, module in model.named_modules()
+        if isinstance(module, nn.Linear) and hasattr(module, "quantization_scheme")
+    }
+
+
+def decompress_on_call(model: Any) -> None:
+    """Makes each quantized layer of a loaded model decompress its weight for the time of a call."""
+    from compressed_tensors.compressors import decompress_module
+
+    model.hf_quantizer.compressor.remove_decompression_hook(model)
+    for layer in quantized_layers(model).values():
+        layer.forward = partial(_forward, layer)
+    for module in model.modules():
+        if not isinstance(module, nn.Linear) and _is_compressed(module):  # an embedding
+            decompress_module(module)
+
+
+def decompress_layers(model: Any, dtype: torch.dtype) -> None:
+    """Decompresses all quantized layers for good, which makes calls faster. dtype: that of the products."""
+    for layer in filter(_is_compressed, quantized_layers(model).values()):
+        from compressed_tensors.quantization import QuantizationStatus
+
+        layer.weight = nn.Parameter(weight_of(layer).to(dtype), requires_grad=False)
+        layer.quantization_status = QuantizationStatus.DECOMPRESSED
+        if hasattr(layer, "weight_packed"):
+            del layer.weight_packed
+
+
+def weight_of(layer: Any) -> Tensor:
+    """Returns the weight of a quantized layer, (out, in). It is fp32 unless `decompress_layers` has stored it."""
+    from compressed_tensors.compressors import BaseCompressor
+
+    if not _is_compressed(layer):
+        return layer.weight
+    scheme = layer.quantization_scheme
+    tensors = {name: tensor.data for name, tensor in layer.named_parameters(recurse=False)}
+    tensors["weight_scale"] = tensors["weight_scale"].float()  # the weight gets the data type of its scales
+    compressor = BaseCompressor.get_value_from_registry(scheme.format)
+    return compressor.decompress(tensors, scheme)["weight"]
+
+
+@contextmanager
+def exact_inputs(model: Any) -> Iterator[None]:
+    """Within the block, quantized layers do not round their inputs. Rounding turns tiny differences into large ones, so
+    two correct implementations of attention would seem to differ."""
+    layers = quantized_layers(model).values()
+    for layer in layers:
+        layer.quantization_enabled = False
+    try:
+        yield
+    finally:
+        for layer in layers:
+            layer.quantization_enabled = True
+
+
+def _is_compressed(module: nn.Module) -> bool:
+    return getattr(module, "quantization_status", None) == "compressed"
+
+
+def _forward(layer: Any, inputs: Tensor) -> Tensor:
+    from compressed_tensors.quantization.lifecycle.forward import forward_quantize
+
+    rounding = layer.quantization_scheme.input_activations
+    if rounding and getattr(layer, "quantization_enabled", True):
+        tokens = inputs.reshape(1, -1, inputs.shape[-1])  # with other shapes, tokens would share a scale
+        inputs = forward_quantize(layer, tokens, "input", rounding).view(inputs.shape)
+    return nn.functional.linear(inputs, weight_of(layer).to(inputs.dtype), layer.bias)
