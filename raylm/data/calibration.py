@@ -5,9 +5,9 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 
-from raylm.addresses import shown
 from raylm.config.data import DataSection
 from raylm.data.online_prompts import PromptReader
+from raylm.data.remote import shown
 from raylm.data.sources import list_files
 from raylm.data.store import TokenizerSource, read_files, row_tokenizer
 from raylm.errors import DataError, ModelError
