@@ -25,10 +25,8 @@ def format_value(value: Any) -> str:
     return "null" if value is None else str(value).replace("True", "true").replace("False", "false")
 
 
-def format_share(share: float | None) -> str:
-    """Formats a share of a training's change: `94 %`, `89.9 %` just below the limit of 90 %, or `unknown`."""
-    if share is None:
-        return "unknown"
+def format_share(share: float) -> str:
+    """Formats a share of a training's change: `94 %`, or `89.9 %` just below the limit of 90 %."""
     return f"{int(1000 * share) / 10} %" if 0.895 <= share < 0.9 else f"{100 * share:.0f} %"
 
 

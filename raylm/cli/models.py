@@ -68,5 +68,6 @@ def _merge(options: Any) -> None:
         return
     print(f"model           {result.output} ({result.dtype})")
     print(f"base            {result.base}")
-    print(f"change kept     {format_share(result.kept_share)}")
+    if result.kept_share is not None:
+        print(f"keeps           {format_share(result.kept_share)} of the training's change")
     print(f"largest logit difference from the unmerged model: {result.logit_difference:.3g}")

@@ -7,7 +7,7 @@ type of its base. All models here are memory-mapped, and run one decoder block a
 import logging
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -125,44 +125,22 @@ def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float
 
 
 def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
-    """Writes the verify.json of a quantized folder that was made from the export `source`.
+    """Writes the verify.json of a quantized or converted model that was made from the export `source`.
 
     model: loaded from the files in `folder`, on the CPU. Logs and returns the share of the training's change that it
     keeps: 1 is all of it, 0 is the base model. Returns None and logs the reason if the share is unknown.
     """
     (folder / PROBE_FILE).unlink(missing_ok=True)
-    probe = probe_of_source(source)
-    if probe is None:
+    probe = read_probe(source)
+    reason = probe.why_unusable() if probe else f"it has no {PROBE_FILE}"
+    if probe is None or reason:
+        logger.info("%s: the share of a training's change cannot be measured, because %s.", source, reason)
         return None
     probe = _with_log_probs(replace(probe, is_quantized=True, dtype_shares={}), model)
     probe = replace(probe, kept_share=_share_of_log_probs(probe))
     probe.write(folder)
-    _log_share("the quantized model", probe, "A type with more bits loses less.")
+    _log_share("the converted model", probe, "Choose a more precise type.")
     return probe.kept_share
-
-
-def read_back_weights(
-    probe: Probe, model: Any, weights: AbstractContextManager[None], name: str, *, limit: float, remedy: str
-) -> float | None:
-    """Logs and returns the share of the training's change that a file in another format keeps.
-
-    probe, model: of the export that it was made from. weights: `replacing_weights` with those of the file. name: of the
-    file. limit: share in the weights, which log-probabilities can only lower. remedy: for a share below MIN_SHARE.
-    """
-    probe = replace(probe, written=log_probs_of(model, probe.prompts, weights), is_quantized=True)
-    share = _share_of_log_probs(probe)
-    probe = replace(probe, kept_share=None if share is None else min(share, limit))
-    _log_share(name, probe, remedy)
-    return probe.kept_share
-
-
-def probe_of_source(source: Path) -> Probe | None:
-    """Returns the probe of an export that is converted. Logs the reason and returns None if it has no usable one."""
-    probe = read_probe(source)
-    reason = probe.why_unusable() if probe else f"it has no {PROBE_FILE}"
-    if reason:
-        logger.info("%s: the share of a training's change cannot be measured, because %s.", source, reason)
-    return None if reason else probe
 
 
 def load_mapped(section: ModelSection, scratch: Path, *, scores: bool = False) -> Any:

@@ -91,7 +91,9 @@ def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
     assert raylm.export(run, dtype="auto").kept_share > 0.9  # type: ignore[operator]
 
 
-@pytest.mark.parametrize("settings", [(), ("training.ema_decay=0.9",), ("training.method=lisa", "lisa.num_active_layers=1")])
+@pytest.mark.parametrize(
+    "settings", [(), ("training.ema_decay=0.9",), ("training.method=lisa", "lisa.num_active_layers=1")]
+)
 def test_the_trainers_values_come_from_memory_or_from_the_checkpoint(
     base: Path, tmp_path: Path, settings: tuple[str, ...]
 ) -> None:
@@ -127,7 +129,7 @@ def test_a_merge_keeps_the_change_and_knows_its_run(
     assert read(tmp_path / "auto")["started"] == read(gentle / "adapter")["started"]
     assert not caplog.text.count("WARNING")
     assert main(["adapter", "merge", str(gentle / "adapter"), f"--output={tmp_path / 'bf16'}", "--dtype=bf16"]) == 0
-    assert f"change kept     {100 * read(tmp_path / 'bf16')['kept_share']:.0f} %" in capsys.readouterr().out
+    assert f"keeps           {100 * read(tmp_path / 'bf16')['kept_share']:.0f} %" in capsys.readouterr().out
     assert "Set --dtype=auto" in caplog.text
     raylm.merge_adapter(gentle / "adapter", tmp_path / "twice", base=str(tmp_path / "auto"))
     assert "Was it trained on another model?" in caplog.text
@@ -141,7 +143,7 @@ def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pyte
     converted = load(Path(as_folder(result.file)))
     torch.testing.assert_close(converted.state_dict(), load(gentle / "export").state_dict(), rtol=0, atol=0)
     assert (raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16").kept_share or 0) < 0.5
-    assert "Set type=auto" in caplog.text
+    assert "Choose a more precise type" in caplog.text
 
 
 def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
