@@ -41,7 +41,7 @@ from raylm.models.running import running_in_fp32
 from raylm.models.shards import weight_files, write_shards
 from raylm.publishing import local_folder
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
-from raylm.words import counted
+from raylm.words import counted, format_share
 
 logger = logging.getLogger(__name__)
 
@@ -283,7 +283,7 @@ def _write_card(source: Path, folder: Path, result: QuantizeResult) -> None:
     if result.loss_before is not None:
         facts.append(f"The loss was {result.loss_before:.4g} nats per token before, and is {result.loss_after:.4g}.")
     if result.kept_share is not None:
-        facts.append(f"The model keeps {100 * result.kept_share:.0f} % of the change that the training has made.")
+        facts.append(f"The model keeps {format_share(result.kept_share)} of the training's change.")
     text = f"{header[0]}# {Path(result.folder).name}\n\n{' '.join(facts)}\n"
     if original:
         text += f"\nThe rest of this card describes the model before quantization.\n\n{original[header.end() :]}"

@@ -19,6 +19,7 @@ from raylm import quantizing
 from raylm.cli import main
 from raylm.config.load import dump_yaml
 from raylm.errors import ConfigError, ModelError
+from raylm.evaluation import folder_loss
 from raylm.models.folder import model_files
 from raylm.models.probe import read_probe
 from tests.tiny import build_tiny_model, build_tokenizer
@@ -187,8 +188,8 @@ def test_weights_that_no_loader_reads_are_not_copied(tmp_path: Path) -> None:
     assert "layers.0.attention.wq.weight" not in load_file(tmp_path / "new/int8/model.safetensors")
 
 
-def _evaluate(folder: Path, data: str) -> float:
-    settings = {"model": str(folder), "data": data, "metrics": "nll", "sample_answers": 1}
+def _evaluate(folder: Path, data: str, limit: int | None = None) -> float:
+    settings = {"model": str(folder), "data": data, "metrics": "nll", "sample_answers": 1, "limit": limit}
     lines = Path(raylm.evaluate({**settings, "output": str(folder.with_name("evals"))}).folders[folder.name])
     rows = [json.loads(line) for file in lines.glob("*.jsonl") for line in file.read_text().splitlines()]
     return sum(row["nats"] for row in rows) / sum(row["tokens"] for row in rows)
@@ -222,6 +223,14 @@ def test_one_line_says_why_there_is_no_loss(
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("loss")]
     assert "not measured" in line
     assert reason in line
+
+
+def test_of_a_large_dataset_the_line_names_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(folder_loss, "MAX_CHARACTERS", 100)
+    data = _write_rows(tmp_path / "rows.jsonl", _chats(20))
+    result = raylm.quantize(build_tiny_model(tmp_path / "model"), tmp_path / "int8", "int8", data)
+    assert result.loss_note == f"8 rows of {data}, limit=8"
+    assert result.loss_after == pytest.approx(_evaluate(tmp_path / "int8", data, limit=8), abs=1e-6)
 
 
 def _calibration_tokens(caplog: pytest.LogCaptureFixture) -> int:

@@ -58,7 +58,8 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     precision = resolve_precision(config.precision, device)
     scorer = Scorer(config, files)
     scorer.load_tokenizer(section, needs_chat=False)
-    use = replace(command_model_of(section, config.max_seq_len, scores=False), kept_rows=lambda shape: slice(None))
+    use = command_model_of(section, config.max_seq_len, scores=False)
+    use = replace(use, kept_rows=lambda shape: slice(None), shares_prompts=False)  # only questions have shared prompts
     with ExitStack() as stack:
         module = load_checked(use, device, precision, lambda model: _place(model, stack)).module
         scorer.use(module, module, precision, device)

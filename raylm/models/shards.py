@@ -31,7 +31,7 @@ def stored_shapes(folder: Path) -> dict[str, list[int]]:
     """Returns the shape of each tensor of a model folder, by its name in the files."""
     from safetensors import safe_open
 
-    shapes = {}
+    shapes: dict[str, list[int]] = {}
     for path in weight_files(folder):
         with safe_open(path, framework="pt") as file:
             shapes |= {key: file.get_slice(key).get_shape() for key in file.offset_keys()}
