@@ -7,26 +7,36 @@ from pathlib import Path
 from raylm.errors import ModelError, first_line
 from raylm.models.folder import code_files, exported_model, is_adapter, locate, model_files
 from raylm.models.gguf_export import check_file, write_gguf
+from raylm.models.probe import read_probe
 from raylm.runs.checkpoint import newest_checkpoint
 from raylm.runs.run_dir import RunDir
 
 logger = logging.getLogger(__name__)
 
+_FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
+"""llama.cpp's names of data types, in the order in which `auto` tries them -> those of `export.dtype`."""
+
 
 @dataclass(frozen=True, slots=True)
 class GgufResult:
-    """A GGUF file."""
+    """A GGUF file. kept_share: share of the training's change that its weights keep; 1 is all of it, and 0 is the base
+    model. None if it is unknown, as for a model that raylm has not exported."""
 
     file: str
     type: str
     num_bytes: int
+    kept_share: float | None
 
 
 def export_gguf(model: str, file: Path, kind: str) -> GgufResult:
     """Writes a GGUF file. See `raylm.export_gguf`."""
-    check_file(file, kind)
-    write_gguf(local_folder(model), file, kind)
-    return GgufResult(str(file), kind, file.stat().st_size)
+    check_file(file, "bf16" if kind == "auto" else kind)
+    folder = local_folder(model)
+    if kind == "auto":
+        probe = read_probe(folder)
+        kind = next(name for name, dtype in _FLOAT_TYPES.items() if not (probe and probe.loses_change_in(dtype)))
+    kept_share = write_gguf(folder, file, kind)
+    return GgufResult(str(file), kind, file.stat().st_size, kept_share)
 
 
 def push(model: str, repository: str) -> str:

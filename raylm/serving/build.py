@@ -35,7 +35,7 @@ def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> 
         from raylm.serving.replica import Replica
 
         [model] = plan.models
-        return _deployment(serve.ingress()(Replica), model).bind(model.args, plan.guard, plan=plan)
+        return _deployment(serve.ingress()(Replica), model).bind(model.args, plan.guard, model.adapters, plan=plan)
 
     from raylm.serving.gateway.gateway import EngineRoute, Gateway
     from raylm.serving.gateway.relay import EngineReplica
@@ -43,7 +43,8 @@ def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> 
     running = [*plan.models, *removed]
     with_removed = plan.model_copy(update={"models": tuple(running)})
     engines = {
-        model.deployment: _deployment(EngineReplica, model).bind(model.args, plan=with_removed) for model in running
+        model.deployment: _deployment(EngineReplica, model).bind(model.args, model.adapters, plan=with_removed)
+        for model in running
     }
     routes = [
         EngineRoute(
