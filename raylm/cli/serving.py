@@ -31,7 +31,12 @@ def add(commands: Any) -> None:
         "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
     )
     add_overrides(deploy, "serving.ServeConfig")
-    verify = add_command(commands, "verify", _verify, "check that a server runs exactly the model of a run")
+    verify = add_command(
+        commands,
+        "verify",
+        _verify,
+        "check that a server runs the model of a run (exit code 0 yes, 3 no, 4 cannot tell)",
+    )
     verify.add_argument("url", metavar="URL", help="http://… of a server; with #NAME for one of its models")
     verify.add_argument(
         "model", metavar="RUN_OR_MODEL", help="run directory, or folder of an exported model or adapter"
@@ -85,14 +90,16 @@ def _deploy(options: Any) -> None:
 
     arguments = [item for item in (options.model, *options.overrides) if item is not None]
     if options.status or options.rollback or options.delete:
-        if unknown := [item for item in arguments if not item.startswith("cluster_address=")]:
-            raise ConfigError(unknown[0], "cannot be combined with this option.", "Only cluster_address=… can.")
-        address = arguments[-1].partition("=")[2] if arguments else None
+        addresses = [item for item in arguments if item.startswith("cluster_address=")]
+        settings = [item for item in arguments if item not in addresses]
+        if settings and not options.rollback:
+            raise ConfigError(settings[0], "cannot be combined with this option.", "Only cluster_address=… can.")
+        address = addresses[-1].partition("=")[2] if addresses else None
         if options.delete:
             delete(address)
             _print({"deleted": True}, options)
         else:
-            _print(dataclasses.asdict(roll_back(address) if options.rollback else deployed(address)), options)
+            _print(dataclasses.asdict(roll_back(address, settings) if options.rollback else deployed(address)), options)
         return
     if not arguments or "=" in arguments[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status, --rollback or --delete.")
@@ -112,11 +119,13 @@ def _print(result: dict[str, Any], options: Any) -> None:
     print(text.rstrip(), flush=True)
 
 
-def _verify(options: Any) -> None:
+def _verify(options: Any) -> int:
     from raylm.serving.admission.api_key import read_api_key
 
-    found = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
-    print(json.dumps(dataclasses.asdict(found)) if options.json else f"{found.model} is {options.model}: {found.text}")
+    result = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
+    text = f"Is {result.model} the trained model of {options.model}? {result.verdict}: {result.text}."
+    print(json.dumps(dataclasses.asdict(result)) if options.json else text)
+    return {"yes": 0, "no": 3, "cannot tell": 4}[result.verdict]
 
 
 def _chat(options: Any) -> None:

@@ -2,7 +2,7 @@
 
 GGUF files are dequantized once into a Hugging Face folder in the user's cache. vLLM's GGUF reader does not support
 every processor, and training, serving and evaluation should use the same weights. The cost is two bytes of disk space
-per weight.
+per weight, or four for a file in f32.
 """
 
 import contextlib
@@ -24,6 +24,7 @@ from typing import Any, Literal
 from raylm.errors import ModelError
 from raylm.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_whole
 from raylm.locks import lock_file, work_folder
+from raylm.models.older_keys import add_config_keys, add_tokenizer_keys
 
 logger = logging.getLogger(__name__)
 
@@ -31,10 +32,11 @@ _RUNS = "runs/"
 """Folder of runs in the default of `run.dir`."""
 _EXPORTS = ("export", "best/export")
 """Folder of the exported model in the folder of a run, and in that of a sweep."""
-_CONVERSION = "v2"
+_CONVERSION = "v3"
 """Version of the GGUF conversion, which is part of the folder names. Increase it when the conversion changes, so that
 old folders are not reused."""
 _INDEX = "model.safetensors.index.json"
+_LARGE_BYTES = 32 * 2**20
 _SIGNATURE = "\n<!-- written by raylm: "
 _MODEL_FILES = (
     "*.safetensors",
@@ -86,7 +88,7 @@ def as_folder(path: str, revision: str | None = None) -> str:
     location = locate(path)
     if location.kind != "gguf":
         return location.path
-    target = user_cache() / f"{Path(location.path).stem}-{_fingerprint(Path(location.path))}-{_CONVERSION}"
+    target = user_cache() / f"{Path(location.path).stem}-{digest_file(Path(location.path))[:12]}-{_CONVERSION}"
     if not target.is_dir():
         with lock_file(user_cache() / "locks" / target.name, wait_s=math.inf):  # held while another process converts it
             if not target.is_dir():
@@ -121,12 +123,6 @@ def name_of_model(path: str) -> str:
     return Path(folder).name.removesuffix(".gguf")
 
 
-def adapter_digest(folder: Path) -> str:
-    """Returns a hash of the weights of an adapter, which does not change if the folder is copied."""
-    with (folder.expanduser() / "adapter_model.safetensors").open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()[:16]
-
-
 def downloaded_commit(path: str, revision: str | None = None) -> str | None:
     """Returns the commit of a hub model. Returns `revision` for other models, and if the model is not downloaded."""
     from transformers.utils.hub import try_to_load_from_cache
@@ -154,7 +150,7 @@ def model_content(path: str, revision: str | None = None, *, with_weights: bool 
     if location.kind == "hub":
         return f"{path} model.revision={downloaded_commit(path, revision)}" if with_weights else path
     if location.kind == "gguf":
-        return _fingerprint(Path(location.path))
+        return digest_file(Path(location.path))[:12]
     import torch
     from safetensors import safe_open
 
@@ -177,6 +173,16 @@ def model_content(path: str, revision: str | None = None, *, with_weights: bool 
 def has_score_head(architectures: Sequence[str] | None) -> bool:
     """Returns whether `architectures` of a model's config.json names a reward model or another classifier."""
     return any(name.endswith("ForSequenceClassification") for name in architectures or ())
+
+
+def is_embedding_model(model: str) -> bool:
+    """Returns whether a folder or hub model has the files of sentence-transformers, or a class without an output
+    layer."""
+    from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
+
+    if (Path(folder_with(["modules.json"], model)) / "modules.json").is_file():
+        return True
+    return any(name in MODEL_MAPPING_NAMES.values() for name in read_model_config(model).get("architectures") or ())
 
 
 def model_files(folder: Path) -> list[Path]:
@@ -292,9 +298,12 @@ def hide_deepspeed() -> Iterator[None]:
 
 
 @contextmanager
-def complete_folder(target: Path) -> Iterator[Path]:
+def complete_folder(target: Path, model_config: Any = None) -> Iterator[Path]:
     """Yields a temporary folder, which replaces `target` when the block ends without an error. Files that the user has
-    added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it."""
+    added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it.
+
+    model_config: the transformers configuration that the block writes. config.json then keeps the keys of its base.
+    """
 
     def keep_files(work: Path) -> None:
         replaced = work / "replaced"
@@ -309,7 +318,7 @@ def complete_folder(target: Path) -> Iterator[Path]:
         with hide_deepspeed():
             yield scratch
         check_weights(scratch)
-        _add_older_keys(scratch)
+        _add_older_keys(scratch, model_config)
         for file in scratch.rglob("*.safetensors"):  # created for their owner only
             file.chmod((scratch / "config.json").stat().st_mode if (scratch / "config.json").is_file() else 0o644)
         if target.exists():
@@ -317,40 +326,18 @@ def complete_folder(target: Path) -> Iterator[Path]:
         scratch.rename(target)
 
 
-def _add_older_keys(folder: Path) -> None:
-    """Adds the keys that transformers 4 reads. It would otherwise use the base 10,000 for the rotary positions of every
-    model, and could not load the tokenizer."""
+def _add_older_keys(folder: Path, model_config: Any) -> None:
+    """Adds the keys that transformers 4 reads (older_keys.py)."""
     config, tokenizer = (read_json(folder / name) for name in ("config.json", "tokenizer_config.json"))
-    _add_rope(config)
-    for key in ("backend", "is_local", "local_files_only"):
-        tokenizer.pop(key, None)
-    if isinstance(tokenizer.get("extra_special_tokens"), list):
-        tokenizer["additional_special_tokens"] = tokenizer.pop("extra_special_tokens")
-    if tokenizer.get("tokenizer_class") == "TokenizersBackend":
-        tokenizer["tokenizer_class"] = "PreTrainedTokenizerFast"
+    base = {}
+    if getattr(model_config, "name_or_path", ""):
+        with contextlib.suppress(ValueError):  # a folder that was deleted is no valid hub id
+            base = read_model_config(model_config.name_or_path)
+    add_config_keys(config, base, model_config)
+    add_tokenizer_keys(tokenizer)
     for name, tree in (("config.json", config), ("tokenizer_config.json", tokenizer)):
         if tree:
             (folder / name).write_text(json.dumps(tree, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
-
-
-def _add_rope(config: dict[str, Any]) -> None:
-    for part in config.values():
-        if isinstance(part, dict):  # such as text_config
-            _add_rope(part)
-    rope = dict(config.get("rope_parameters") or {})
-    if config.get("model_type") in ("gemma3_text", "gemma3n_text", "olmo3"):  # layers with a window have another base
-        config["rope_local_base_freq"] = rope["sliding_attention"]["rope_theta"]
-        rope = dict(rope["full_attention"])
-    if "rope_theta" not in rope:
-        return
-    is_neox = config.get("model_type", "").startswith("gpt_neox")
-    config["rotary_emb_base" if is_neox else "rope_theta"] = rope.pop("rope_theta")
-    if "partial_rotary_factor" in rope:
-        config["rotary_pct" if is_neox else "partial_rotary_factor"] = rope.pop("partial_rotary_factor")
-    if rope.get("rope_type") == "longrope":  # Phi-3 requires this form
-        rope = {"type": rope.pop("rope_type"), **{key: rope[key] for key in rope if key not in config}}
-    if rope != {"rope_type": "default"}:
-        config["rope_scaling"] = rope
 
 
 def user_cache(kind: str = "models") -> Path:
@@ -359,16 +346,20 @@ def user_cache(kind: str = "models") -> Path:
     return Path(base) / "raylm" / kind
 
 
-def _fingerprint(file: Path) -> str:
-    """Returns the first digits of the file's SHA-256. The cache stores it by path, size and modification time, because
-    every process of a run needs it, and hashing 40 GB takes minutes."""
+def digest_file(file: Path) -> str:
+    """Returns the SHA-256 of a file. The cache stores that of a large file by path, size and times, because every
+    process of a run needs it, and hashing 40 GB takes minutes."""
     state = file.stat()
-    key = hashlib.sha256(f"{file}:{state.st_size}:{state.st_mtime_ns}".encode()).hexdigest()[:24]
-    stored = user_cache() / "hashes" / key
+    if state.st_size < _LARGE_BYTES:
+        return hashlib.sha256(file.read_bytes()).hexdigest()
+    marks = f"{file.resolve()}:{state.st_size}:{state.st_mtime_ns}:{state.st_ctime_ns}"  # a copy can keep the mtime
+    stored = user_cache() / "hashes" / hashlib.sha256(marks.encode()).hexdigest()[:24]
     if stored.is_file():
         return stored.read_text()
+    if state.st_size > 2**30:
+        logger.info("computing the digest of %s, once", file)
     with file.open("rb") as handle:
-        digest = hashlib.file_digest(handle, "sha256").hexdigest()[:12]
+        digest = hashlib.file_digest(handle, "sha256").hexdigest()
     with contextlib.suppress(OSError):  # the cache may be read-only
         stored.parent.mkdir(parents=True, exist_ok=True)
         write_whole(stored, digest)
@@ -377,6 +368,7 @@ def _fingerprint(file: Path) -> str:
 
 def _convert_gguf(file: Path, target: Path) -> None:
     """Dequantizes a GGUF file into the folder `target`."""
+    import gguf
     import torch
     from transformers import AutoModelForCausalLM, GgufConfig
 
@@ -384,11 +376,14 @@ def _convert_gguf(file: Path, target: Path) -> None:
 
     tokenizer = load_gguf_tokenizer(file)
     logger.info("converting %s, once", file.name)
+    # bf16 would round away the small changes of a training for which a file has a wider type.
+    types = {tensor.tensor_type.name for tensor in gguf.GGUFReader(file).tensors if len(tensor.shape) > 1}
+    dtype = {("F32",): torch.float32, ("F16",): torch.float16}.get(tuple(types), torch.bfloat16)
     with contextlib.redirect_stderr(io.StringIO()), complete_folder(target) as scratch:  # stderr: progress bars
         model = AutoModelForCausalLM.from_pretrained(
             str(file.parent),
             gguf_file=file.name,
-            dtype=torch.bfloat16,
+            dtype=dtype,
             quantization_config=GgufConfig(dequantize=True),
         )
         model._weight_conversions = None  # `save_pretrained` would convert the weights back to GGUF

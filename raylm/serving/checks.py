@@ -5,14 +5,16 @@ import os
 import socket
 import ssl
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from raylm.config.engine import spans_nodes
 from raylm.config.serving import ModelArgs
+from raylm.engines.offline import check_cpu_kernels
+from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import refuses_chats
 from raylm.errors import ClusterError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_model_config
 from raylm.models.rope import check_lengths
+from raylm.serving.engine_check import template_warning
 from raylm.training.user_code import load_function
 from raylm.words import counted
 
@@ -34,33 +36,26 @@ def check_model(args: ModelArgs, folder: str) -> None:
         logger.info("%s: chats are recorded in %s", args.model, args.record)
 
 
-_FEWER_BITS = {
-    "pack-quantized": ("4-bit weights are for few requests at a time.", "avx512f"),
-    "float-quantized": ("FP8 weights are for many requests at a time, on GPUs since Ada and Hopper.", "avx512f"),
-    "int-quantized": ("8-bit weights are for many requests at a time, on GPUs from Turing to Hopper.", "vnni"),
+_PURPOSES = {
+    "pack-quantized": "4-bit weights are for few requests at a time.",
+    "float-quantized": "FP8 weights are for many requests at a time, on GPUs since Ada and Hopper.",
+    "int-quantized": "8-bit weights are for many requests at a time, on GPUs from Turing to Hopper.",
 }
-"""For each format: what it is good for, and what a processor needs."""
+"""What each format of quantized weights is good for."""
 
 
 def check_fewer_bits(model: str, folder: str, *, use_gpu: bool) -> None:
     """Logs what the type of a quantized model is good for. Raises ModelError if this processor cannot run it."""
     form = (read_model_config(folder).get("quantization_config") or {}).get("format")
-    if form not in _FEWER_BITS:
-        return
-    purpose, needed = _FEWER_BITS[form]
-    logger.info("%s: %s", model, purpose)
-    processor = Path("/proc/cpuinfo")
-    if use_gpu or not processor.is_file() or needed in processor.read_text():
-        return
-    if form == "int-quantized":
-        logger.warning("%s: without VNNI, 8-bit answers are slow and less exact. Use the original model.", model)
-    else:
-        remedy = "Use a GPU, the original model, or a GGUF file (docs/gguf.md)."
-        raise ModelError(model, "needs a processor with AVX-512, which this one lacks.", remedy)
+    if form in _PURPOSES:
+        logger.info("%s: %s", model, _PURPOSES[form])
+    if not use_gpu:
+        check_cpu_kernels(model, folder)
 
 
 def warn_about_model(args: ModelArgs, folder: str) -> None:
-    """Warns if the server will refuse chat requests, or will run Python files of the model.
+    """Warns if the server will refuse chat requests, has another chat template than the training, or will run Python
+    files of the model.
 
     folder: the model's folder or hub id.
     """
@@ -70,6 +65,10 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
             "To chat, set engine.chat_template to a Jinja file.",
             args.model,
         )
+    if not args.verify:
+        logger.info("%s: verify=false, so replicas do not check the weights of the model and its adapters", args.model)
+    if warning := template_warning(args, find_probe(folder, args.engine.get("revision")), args.model):
+        logger.warning("%s", warning)
     if args.engine.get("trust_remote_code"):
         logger.warning(
             "%s: engine.trust_remote_code is set, so every replica runs the model's Python files with its permissions.",
