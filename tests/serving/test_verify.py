@@ -14,7 +14,13 @@ from tests.gentle import LORA, build_bf16_model, train_and_export
 from tests.serving.servers import KEY, Running, replica_process
 from tests.vllm_programs import VllmPrograms
 
-SETTINGS = (*LORA, "optimizer.learning_rate=1e-4", "checkpoint.interval_steps=1", "checkpoint.keep_last=9")
+SETTINGS = (
+    *LORA,
+    "optimizer.learning_rate=1e-4",
+    "schedule.name=constant",
+    "checkpoint.interval_steps=1",
+    "checkpoint.keep_last=9",
+)
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +31,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     train_and_export(base, folder / "other", *SETTINGS, seed=1)
     train_and_export(base, folder / "template", *SETTINGS, "data.template=zephyr", seed=2)
     run = train_and_export(base, folder / "right", *SETTINGS)
-    raylm.export(run, 9)
+    raylm.export(run, 3)
     shutil.copytree(run / "adapter", folder / "adapters/earlier")
     raylm.export(run)
     for name in ("other", "right", "template"):
