@@ -9,7 +9,7 @@ import logging
 from pathlib import Path
 
 from raylm.models.folder import folder_with, read_model_config
-from raylm.models.probe import PROBE_FILE, Probe, read_probe
+from raylm.models.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
 from raylm.words import format_share
 
 logger = logging.getLogger(__name__)
@@ -30,8 +30,13 @@ def needs_more_than_bf16(model: str) -> bool:
 
 
 def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
-    """Warns if an engine will cast a model to a type that loses the training's change. dtype: the setting."""
+    """Warns if a model's files have lost the training's change, or an engine will cast them to a type that does. dtype:
+    the setting."""
     probe = find_probe(model)
+    if probe and probe.kept_share is not None and probe.kept_share < MIN_SHARE:
+        share = format_share(probe.kept_share)
+        remedy = "Use a more precise type" if probe.is_quantized else "Export it again with export.dtype=auto"
+        logger.warning("%s keeps only %s of the training's change. %s.", model, share, remedy)
     if probe is None or (dtype == "auto" and not use_gpu):
         return
     if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16

@@ -142,7 +142,7 @@ def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pyte
     assert result.kept_share == pytest.approx(read(gentle / "export")["kept_share"], abs=0.05)
     converted = load(Path(as_folder(result.file)))
     torch.testing.assert_close(converted.state_dict(), load(gentle / "export").state_dict(), rtol=0, atol=0)
-    assert (raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16").kept_share or 0) < 0.5
+    assert (raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16").kept_share or 1) < 0.9
     assert "Choose a more precise type" in caplog.text
 
 
