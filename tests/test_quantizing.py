@@ -311,7 +311,7 @@ def test_a_change_that_a_gguf_file_loses_is_reported(tmp_path: Path, caplog: pyt
     overrides = ["export.enabled=true", "export.dtype=fp32", "optimizer.learning_rate=2e-5"]
     config = make_config(base, tmp_path / "run", *overrides)
     run_in_process(config, Rows())
-    result = raylm.export_gguf(tmp_path / "run/export", tmp_path / "bf16.gguf")
+    result = raylm.export_gguf(tmp_path / "run/export", tmp_path / "bf16.gguf", "bf16")
     assert result.kept_share is not None
     assert result.kept_share < 0.9
     assert any(record.levelname == "WARNING" and "change" in record.message for record in caplog.records)

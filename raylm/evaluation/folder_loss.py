@@ -15,12 +15,11 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.sections import ModelSection
 from raylm.data.sources import list_files
 from raylm.errors import DataError
-from raylm.evaluation.likelihood import Scorer
+from raylm.evaluation.likelihood import Scorer, choose_precision
 from raylm.evaluation.run import BATCH_ROWS
 from raylm.evaluation.tasks import read_raw
 from raylm.models.blocks import decoder_blocks
 from raylm.models.running import weights_in_fp32
-from raylm.training.hardware import resolve_precision
 from raylm.training.loading import FrozenModel, load_checked
 from raylm.training.module import LossModule
 from raylm.training.roles import command_model_of
@@ -55,7 +54,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
         rows = read_raw(files, limit)
     section = ModelSection(path=str(folder))
     device = torch.device("cpu")
-    precision = resolve_precision(config.precision, device)
+    precision = choose_precision(config.precision, str(folder), device)
     scorer = Scorer(config, files)
     scorer.load_tokenizer(section, needs_chat=False)
     use = command_model_of(section, config.max_seq_len, scores=False)

@@ -59,20 +59,12 @@ class Scorer:
 
         Raises ModelError, if possible before reading the weights.
         """
-        from raylm.training.hardware import resolve_precision
         from raylm.training.loading import freeze_model, load_checked
         from raylm.training.roles import command_model_of
 
         section = ModelSection(path=folder)
         self.load_tokenizer(section, needs_chat)
-        precision = resolve_precision(self._config.precision, self._device)
-        probe = find_probe(folder)
-        if probe and probe.loses_change_in(precision):
-            if self._config.precision == "auto":  # the files have this type, so their weights need no more memory
-                precision = "fp16" if self._device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
-            else:
-                share = format_share(probe.dtype_shares[precision])
-                logger.warning("%s: bf16 keeps only %s of the training's change. Set precision=auto.", folder, share)
+        precision = choose_precision(self._config.precision, folder, self._device)
         self._module = None  # frees the memory of the former model
         use = command_model_of(section, self._config.max_seq_len, scores=False)
         module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
@@ -226,6 +218,21 @@ class Scorer:
             Likelihood(float(values.sum()), bool(best.all()))
             for values, best in zip(log_probs.split(counts), is_best.split(counts), strict=True)
         ]
+
+
+def choose_precision(setting: str, folder: str, device: Any) -> str:
+    """Returns the precision for scoring a model. With `auto`, it is not one that would round its training away."""
+    from raylm.training.hardware import resolve_precision
+
+    precision = resolve_precision(setting, device)
+    probe = find_probe(folder)
+    if not (probe and probe.loses_change_in(precision)):
+        return precision
+    if setting == "auto":  # the files have this type, so their weights need no more memory
+        return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
+    share = format_share(probe.dtype_shares[precision])
+    logger.warning("%s: bf16 keeps only %s of the training's change. Set precision=auto.", folder, share)
+    return precision
 
 
 def _score_tokens(causal: Any, hidden: Any, batch: Any) -> Any:
