@@ -21,7 +21,7 @@ _ADDRESS = re.compile(
 )
 _HARMLESS = re.compile(r"\?((endpoint_override|region|scheme|enable_tls|retry_limit_seconds)=[^&]*(&|$))+")
 """Options of object storage that contain no secrets."""
-_ABSOLUTE_PATH = re.compile(r"(file://)?/[^\s/]+[/.].+")
+_ABSOLUTE_PATH = re.compile(r"(?:file:/*|sqlite:/*)?(/[^\s/]+(/.+|\.\S+))")
 """Does not match a command for a model, such as /no_think."""
 _COMMANDS = ("agent", "rollout.agent")
 _SECRET_NAME = r"[\w.-]*(token|key|secret|password|passwd|pass|pwd|auth|authorization|credentials?|cookie)"
@@ -65,9 +65,10 @@ def hide_folders(value: Any) -> Any:
         return {key: hide_folders(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return type(value)(hide_folders(inner) for inner in value)
-    if not isinstance(value, str) or not _ABSOLUTE_PATH.fullmatch(value):
+    match = _ABSOLUTE_PATH.fullmatch(value) if isinstance(value, str) else None
+    if match is None:
         return value
-    path = Path(value.removeprefix("file://"))
+    path = Path(match[1])
     working = Path.cwd()
     if path.is_relative_to(working) and working not in Path.home().parents:
         return str(path.relative_to(working))

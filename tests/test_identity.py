@@ -19,6 +19,8 @@ from raylm.config.load import load_config, section_type
 from raylm.config.reference import TREES
 from raylm.config.serving import ServeConfig
 from raylm.config.tree import TrainConfig
+from raylm.data.sources import SourceFile
+from raylm.identity import UNKNOWN, File, identify
 from raylm.inference.result_log import ResultLog
 from raylm.serving.adapters.survey import open_adapters
 from raylm.serving.plan import plan_server
@@ -178,12 +180,11 @@ def identity_of_results(command: str, settings: dict[str, Any], monkeypatch: pyt
 
 
 def identity_of_training(settings: dict[str, Any]) -> Any:
-    from raylm.data.sources import version_of_rows
     from raylm.training.identity import settings_identity
     from raylm.training.resolve import resolve
 
     run = resolve(load_config(TrainConfig, settings))
-    files = [version_of_rows(file) for file in (*run.train_files, *run.eval_files)]
+    files = [identify(file) for file in (*run.train_files, *run.eval_files)]
     return settings_identity(run.config), run.code, files, run.config.deepspeed
 
 
@@ -241,6 +242,30 @@ def test_other_content_has_another_identity(
     assert identity() == before
     change(Path(row.changed), everywhere=row.command == "train")
     assert identity() != before
+
+
+def test_a_hub_dataset_has_the_identity_of_its_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    from huggingface_hub import DatasetInfo, HfApi
+
+    file = SourceFile("hf://org/rows")
+    assert identify(file) == UNKNOWN, "tests do not reach the hub"
+    monkeypatch.setattr(HfApi, "dataset_info", lambda _, name, **__: DatasetInfo(id=name, sha=COMMIT))
+    assert identify(file) == COMMIT
+
+
+def test_a_large_file_is_read_again_if_a_copy_has_kept_its_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    file = tmp_path / "large"
+    with file.open("wb") as stream:
+        stream.truncate(40 * 2**20)
+    before = identify(File(str(file)))
+    status = file.stat()
+    with file.open("r+b") as stream:
+        stream.write(b"1")
+    os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+    assert identify(File(str(file))) != before
 
 
 def settings_that_name_content(section: type[BaseModel], prefix: str = "") -> Iterator[str]:

@@ -11,6 +11,7 @@ from huggingface_hub import ModelCard
 from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.tree import TrainConfig
+from raylm.models.export import export_model
 from raylm.models.folder import model_files
 from raylm.models.probe import Probe
 from raylm.runs.attempts import Attempt, DatasetRecord
@@ -124,6 +125,19 @@ def test_a_card_has_no_folder_of_this_machine(tmp_path: Path, monkeypatch: pytes
     recipe = recipe_of(card)
     assert [source.path for source in recipe.data.train] == ["data/rows.js*", "more.jsonl"]
     assert (recipe.model.path, recipe.data.system) == ("base", "/no_think")
+
+
+@pytest.mark.parametrize("fixture", ["tiny_model_dir", "vision_model_dir"])
+def test_no_uploaded_file_has_the_path_of_the_base(
+    fixture: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    from transformers import AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
+
+    base = request.getfixturevalue(fixture)
+    loader: Any = AutoModelForCausalLM if fixture == "tiny_model_dir" else AutoModelForImageTextToText
+    model = loader.from_pretrained(base)
+    export_model(model, AutoTokenizer.from_pretrained(base), tmp_path / "export", dtype=model.dtype, end_tokens=[])
+    assert not [file for file in model_files(tmp_path / "export") if str(base).encode() in file.read_bytes()]
 
 
 def test_a_card_has_no_digest_of_unknown_data(tmp_path: Path) -> None:
