@@ -9,8 +9,8 @@ from raylm.config.load import load_config
 from raylm.config.tree import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_ROWS
-from raylm.serving.recording import Recorder
 from raylm.training.before_start import check_run
+from tests.data.traffic import Traffic
 from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
@@ -26,12 +26,10 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def _record_answers(folder: Path) -> Path:
     """Writes rated answers as a server does."""
-    recorder = Recorder(str(folder))
+    traffic = Traffic(folder)
     for number in range(12):
-        request = {"messages": [{"role": "user", "content": f"question {number}"}]}
-        answer = {"id": str(number), "index": 0, "key": "", "model": "m", "request": request, "answer": "yes"}
-        recorder.write({**answer, "is_cut": False})
-        recorder.write({"feedback": str(number), "index": 0, "key": "", "rating": 1})
+        traffic.answer(number, "yes")
+        traffic.rate(number, rating=1)
     return folder
 
 

@@ -18,6 +18,8 @@ KEYS = f"""
 - {{name: limited, key: {LIMITED_KEY}, requests_per_minute: 2, tokens_per_minute: 60000}}
 - {{name: private, key: {PRIVATE_KEY}}}
 """
+PRIVACY_FILTER = f"{Path(__file__).parents[2]}/examples/alignment/privacy.py:clean"
+"""Replaces mail addresses with `[mail]`."""
 SENTINEL = "sentinel of a prompt"
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.serving.adapter_support import build_adapter
-from tests.serving.admission_support import KEYS
+from tests.serving.admission_support import KEYS, PRIVACY_FILTER
 from tests.serving.servers import ENGINE, Running, running_server, set_default_sampling
 from tests.suites import SharedProcesses
 from tests.tiny import build_tiny_model
@@ -55,6 +55,7 @@ class SharedServer:
                 "dtype=float32",
                 f"api_key_file={folder / 'keys.yaml'}",
                 f"record={folder / 'traffic'}",
+                f"record_filter={PRIVACY_FILTER}",
                 *engine,
             ]
             server = running_server(self._model, folder, settings)

@@ -4,16 +4,20 @@ The server is shared: of its keys (admission_support.py), only `main` has `recor
 """
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 from raylm.config.data import DataSection, SourceSection
 from raylm.data.preview import preview_rows
 from raylm.data.store import TokenizerSource
 from tests.serving.admission_support import PRIVATE_KEY
-from tests.serving.servers import MODEL, Running
+from tests.serving.recording_support import MAIL, assert_rows_or_reasons, chat_requests, feedback_bodies, stored_text
+from tests.serving.servers import KEY, MODEL, Running
 
 MESSAGES: list[Any] = [{"role": "user", "content": 'who are "you"? ✓ 你好'}]
 TOOL = {"type": "function", "function": {"name": "add", "parameters": {"type": "object", "properties": {}}}}
@@ -24,6 +28,7 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "three": {"max_tokens": 5, "n": 3, "temperature": 1, "stream": True, **ENDLESS},
     "stop string": {"max_tokens": 99, "stop": "e", "allowed_token_ids": list(range(67, 76)), "seed": 1, "top_k": -1},
     "tool call": {"max_tokens": 90, "tools": [TOOL], "tool_choice": "required"},
+    "streamed tool call": {"max_tokens": 90, "tools": [TOOL], "tool_choice": TOOL, "stream": True},
 }
 
 
@@ -32,7 +37,7 @@ def folder_of(server: Running) -> Path:
 
 
 def lines_of(server: Running) -> list[dict[str, Any]]:
-    files = sorted(folder_of(server).iterdir())
+    files = sorted(folder_of(server).glob("*.traffic.jsonl"))
     assert all(file.stat().st_mode & 0o077 == 0 for file in files)
     return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
@@ -47,6 +52,10 @@ def chat(server: Running, key: str | None = None, **body: Any) -> list[dict[str,
     return [json.loads(line.removeprefix("data: ")) for line in answer.text.splitlines() if line.startswith("data: {")]
 
 
+def rate(server: Running, answer_id: str, **body: Any) -> int:
+    return server.get("/v1/feedback", "POST", json={"id": answer_id, "rating": 1, **body}).status_code
+
+
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_records_and_training_rows_have_the_served_tokens(server: Running, kind: str, served_model_dir: Path) -> None:
     events = chat(server, return_token_ids=True, **REQUESTS[kind])
@@ -56,19 +65,20 @@ def test_records_and_training_rows_have_the_served_tokens(server: Running, kind:
         message = choice.get("message") or choice["delta"]
         served.setdefault(choice["index"], []).extend(choice.get("token_ids") or [])
         texts[choice["index"]] = texts.get(choice["index"], "") + (message.get("content") or "")
-    records = {line["index"]: line for line in lines_of(server) if line.get("id") == events[0]["id"]}
-    assert {index: record["answer_ids"] for index, record in records.items()} == served
-    if kind != "tool call":
-        assert {index: record["answer"] for index, record in records.items()} == texts
+    [record] = [line for line in lines_of(server) if line.get("id") == events[0]["id"]]
+    answers = record["answers"]
+    assert {answer["index"]: answer["answer_ids"] for answer in answers} == served
+    assert {answer["index"]: answer["answer"] for answer in answers} == texts
+    if "tool call" in kind:
+        assert answers[0]["tool_calls"][0]["function"] == {"name": "add", "arguments": "{}"}
     prompt = events[0]["prompt_token_ids"]
-    for record in records.values():
-        assert (record["prompt_ids"], record["key"], record["model"]) == (prompt, "main", MODEL)
-        assert record["request"]["messages"] == MESSAGES
-        assert record["is_cut"] == (kind not in ("stop string", "tool call"))
+    assert (record["prompt_ids"], record["key"], record["model"]) == (prompt, "main", MODEL)
+    assert record["request"]["messages"] == MESSAGES
+    assert all(answer.get("is_cut", False) == (kind in ("whole", "streamed", "three")) for answer in answers)
     for index in served:
         rating = {"id": events[0]["id"], "index": index, "rating": 1}
         assert server.get("/v1/feedback", "POST", json=rating).status_code == 200
-    source = SourceSection(path=str(folder_of(server)), format="tokens")
+    source = SourceSection(path=str(folder_of(server)), format="tokens", since=record["time"])
     model = TokenizerSource(str(served_model_dir), "tiny")
     rows = list(preview_rows(DataSection(train=(source,)), model, count=100))
     assert not [row.problem for row in rows if row.problem]
@@ -86,9 +96,19 @@ def test_without_consent_nothing_is_written(server: Running) -> None:
     refused = server.get("/v1/feedback", "POST", key=PRIVATE_KEY, json=rating)
     assert (refused.status_code, refused.json()["error"]["code"]) == (403, 403)
     assert server.get("/v1/feedback", key=PRIVATE_KEY).status_code == 403
-    chat(server, max_tokens=2, store=False)
-    for route, body in (("completions", {"prompt": "hello"}), ("responses", {"input": "hello", "store": True})):
-        assert server.get(f"/v1/{route}", "POST", json={"model": MODEL, **body}).status_code == 200
+    for refusal in (False, "false", 0):
+        [answer] = chat(server, max_tokens=2, store=refusal)
+        assert rate(server, answer["id"]) == 409
+    routes = {
+        "completions": {"prompt": "hello"},
+        "responses": {"input": "hello", "store": True, "max_output_tokens": 2},
+        "messages": {"messages": MESSAGES, "max_tokens": 2},
+    }
+    for route, body in routes.items():
+        chosen = {"json": {"model": MODEL, "request_id": "mine", **body}, "headers": {"x-request-id": "mine"}}
+        answer_id = server.get(f"/v1/{route}", "POST", **chosen).json()["id"]
+        assert "mine" not in answer_id
+        assert rate(server, answer_id) == 404
     assert lines_of(server) == before
     assert server.get("/v1/feedback").json() == {"recorded": True}
 
@@ -106,3 +126,71 @@ def test_wrong_feedback_is_refused(server: Running, body: dict[str, Any], proble
     answer = server.get("/v1/feedback", "POST", json=body)
     assert answer.status_code == 400
     assert problem in answer.json()["error"]["message"]
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_client_cannot_choose_the_id(server: Running, stream: bool) -> None:
+    body = {"model": MODEL, "messages": MESSAGES, "max_tokens": 1, "n": 2, "stream": stream, "request_id": "trace-1"}
+    for headers in ({}, {"x-request-id": "trace-1"}):
+        answer = server.get("/v1/chat/completions", "POST", json=body, headers=headers)
+        assert answer.status_code == 200
+        assert "trace-1" not in answer.text
+
+
+def test_beam_search_is_recorded_as_text(server: Running) -> None:
+    [response] = chat(server, max_tokens=3, n=2, use_beam_search=True)
+    [record] = [line for line in lines_of(server) if line.get("id") == response["id"]]
+    assert [answer["answer"] for answer in record["answers"]] == [
+        choice["message"]["content"] for choice in response["choices"]
+    ]
+    assert "prompt_ids" not in record
+    assert rate(server, response["id"], index=1, better="other") == 200
+
+
+def test_the_filter_removes_its_text_from_all_answers_of_a_request(server: Running, tokenizer: Any) -> None:
+    chat(server, messages=[{"role": "user", "content": f"write to {MAIL}"}], n=3, max_tokens=2, temperature=1)
+    text = stored_text(folder_of(server), tokenizer)
+    assert "write to [mail]" in text
+    assert MAIL not in text
+
+
+@pytest.mark.parametrize("route", ["chat/completions", "completions", "responses", "messages"])
+def test_keys_do_not_share_a_prefix_cache(server: Running, route: str) -> None:
+    text = f"{route} " + "x y " * 45
+    messages = {"messages": [{"role": "user", "content": text}], "max_tokens": 1}
+    bodies = {"completions": {"prompt": text, "max_tokens": 1}, "responses": {"input": text, "max_output_tokens": 1}}
+
+    def count_hits(key: str, **salt: str) -> float:
+        """Returns the number of cached tokens of all requests so far, after one more."""
+        body = {"model": MODEL, **bodies.get(route, messages), **salt}
+        assert server.get(f"/v1/{route}", "POST", key=key, json=body).status_code == 200
+        return float(re.findall(r"^vllm:prefix_cache_hits_total\{.*\} (\S+)$", server.get("/metrics").text, re.M)[0])
+
+    hits = count_hits(KEY)
+    assert count_hits(PRIVATE_KEY) == hits
+    assert count_hits(PRIVATE_KEY, cache_salt="main") == hits
+    assert count_hits(KEY) > hits
+
+
+def test_whatever_the_server_answers_becomes_a_row_or_a_reason(
+    server: Running, served_model_dir: Path, tokenizer: Any, tmp_path: Path
+) -> None:
+    """With vLLM's own validation, template and parsers; test_recording.py has the same test with scripted answers."""
+    num_choices: dict[str, int] = {}
+
+    @settings(max_examples=60, suppress_health_check=list(HealthCheck))
+    @given(chat_requests(), feedback_bodies(), st.sampled_from([[40, 41], [2]]))
+    def ask(request: dict[str, Any], feedback: dict[str, Any], tokens: list[int]) -> None:
+        body = {"model": MODEL, "max_tokens": 3, "temperature": 1, "allowed_token_ids": tokens, **request}
+        answer = server.get("/v1/chat/completions", "POST", json=body)
+        if answer.status_code == 200 and '"error"' not in answer.text:
+            answer_id = re.findall(r"chatcmpl-\w+", answer.text)[0]
+            num_choices[answer_id] = request.get("n", 1)
+            assert server.get("/v1/feedback", "POST", json={"id": answer_id, **feedback}).status_code in (200, 422)
+
+    ask()
+    assert len(num_choices) > 15
+    lines = [line for line in lines_of(server) if line.get("id", line.get("feedback")) in num_choices]
+    (tmp_path / "own.traffic.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    assert_rows_or_reasons(tmp_path, sum(num_choices.values()), served_model_dir)
+    assert MAIL not in stored_text(folder_of(server), tokenizer)

@@ -153,14 +153,6 @@ def test_requests_whose_body_names_no_model(method: str, path: str, query: bytes
     assert answer in visit.body
 
 
-def test_feedback_reaches_an_engine_that_records() -> None:
-    """Feedback has the id of an answer, but no model."""
-    engines = [(EngineRoute(f"engine-{name}", (name,), records=name == "b"), Handle(named(name))) for name in "ab"]
-    app = GatewayApp(engines, {}).starlette()
-    for method in ("GET", "POST"):
-        assert json.loads(ask(app, "/v1/feedback", b'{"id": "1", "rating": 1}', method=method).body) == {"by": "b"}
-
-
 @pytest.mark.parametrize(("losses", "begins", "status"), [(1, False, 200), (2, False, 503), (1, True, None)])
 def test_what_a_replica_has_lost_another_is_asked(losses: int, begins: bool, status: int | None) -> None:
     """Only once, and only if the response has not begun. Otherwise, the connection closes."""

@@ -1,111 +1,221 @@
-"""The recorder of a replica: its files, the function that filters records, and the API keys that consent."""
+"""What a replica records: its files, the function that filters records, and the API keys that consent."""
 
 import asyncio
 import errno
-import json
+import logging
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 from raylm.errors import ServingError
 from raylm.serving.admission.api_key import ApiKey, digest, read_api_keys
-from raylm.serving.admission.asgi import CONSENT
+from raylm.serving.admission.asgi import CONSENT, KEY_NAME
 from raylm.serving.admission.guard import Guard, GuardSettings
 from raylm.serving.gateway.relay import request_of
 from raylm.serving.recording import Recorder
-from raylm.serving.usage import Metered, keep_content, watch
+from raylm.serving.usage import Metered, watch
+from tests.data.traffic import Traffic
+from tests.serving.admission_support import PRIVACY_FILTER
 from tests.serving.guard_support import ask
+from tests.serving.recording_support import (
+    MAIL,
+    TEXTS,
+    assert_rows_or_reasons,
+    chat_requests,
+    feedback_bodies,
+    stored_text,
+)
+from tests.serving.scripted_replica import ScriptedReplica, write_filter
 from tests.serving.test_usage import Engine
 
-FILTER = """
-def clean(record):
-    if "secret" in record.get("answer", ""):
-        return None
+ONLY_MESSAGES_AND_ANSWER = f"""
+    for message in record.get("request", {{}}).get("messages", ()):
+        message["content"] = message["content"].replace("{MAIL}", "[mail]")
     if "answer" in record:
-        record["answer"] = record["answer"].replace("Bob", "NAME")
-    return record | {"id": "changed", "index": 7}
-
-def forget(record):
-    return {"answer": ""}
+        record["answer"] = record["answer"].replace("{MAIL}", "[mail]")
+    return record | {{"id": "changed", "index": 7, "key": "other"}}
 """
+WITH_MAIL = [{"role": "user", "content": f"I am {MAIL}"}]
+CALL = {"type": "function", "id": "c", "function": {"name": "send", "arguments": f'{{"to": "{MAIL}"}}'}}
 
 
-def answer(text: str, number: int = 0) -> dict[str, Any]:
-    return {"id": f"chatcmpl-{number}", "index": 0, "key": "", "answer": text}
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param({"messages": WITH_MAIL, "answers": ["a", "b", "c"]}, id="several answers"),
+        pytest.param({"answers": ["a", MAIL]}, id="the last answer"),
+        pytest.param({"answers": [{"content": "", "tool_calls": [CALL]}], "generated": "call"}, id="tool call"),
+        pytest.param({"answers": [{"content": "a", "reasoning": MAIL}], "generated": "a"}, id="thinking"),
+        pytest.param({"answers": ["ask "], "generated": f"ask {MAIL}"}, id="stop string or hidden thinking"),
+        pytest.param({"prompt": MAIL}, id="prompt that is not the messages"),
+    ],
+)
+def test_what_the_filter_removes_is_in_no_file(script: Any, stream: bool, tokenizer: Any, tmp_path: Path) -> None:
+    replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, ONLY_MESSAGES_AND_ANSWER))
+    answer_id = replica.chat(stream=stream, **script)
+    [line] = replica.lines()
+    assert (line["id"], line["key"]) == (answer_id, "alice")
+    assert [answer["index"] for answer in line["answers"]] == list(range(len(script.get("answers", "a"))))
+    assert MAIL not in stored_text(replica.folder, tokenizer)
 
 
-def lines(folder: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for file in sorted(folder.iterdir()) for line in file.read_text().splitlines()]
+def test_a_record_that_the_filter_does_not_change_keeps_its_tokens(tokenizer: Any, tmp_path: Path) -> None:
+    replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, ONLY_MESSAGES_AND_ANSWER))
+    replica.chat(answers=["yes", "no"])
+    [line] = replica.lines()
+    assert [tokenizer.decode(answer["answer_ids"]) for answer in line["answers"]] == ["yes", "no"]
 
 
-def test_a_filter_changes_and_drops_records(tmp_path: Path) -> None:
-    """The ids of the tokens would contain what the filter has removed."""
-    (tmp_path / "privacy.py").write_text(FILTER)
-    recorder = Recorder(str(tmp_path / "traffic"), f"{tmp_path}/privacy.py:clean")
-    for text in ("Bob said yes", "a secret"):
-        recorder.write(answer(text), {"answer_ids": [1, 2]})
-    [line] = lines(tmp_path / "traffic")
-    assert line.pop("time").startswith("20")
-    assert line == answer("NAME said yes")
-    (tmp_path / "unchanged.py").write_text("def same(record):\n    return record")
-    recorder = Recorder(str(tmp_path / "other"), f"{tmp_path}/unchanged.py:same")
-    recorder.write(answer("yes"), {"answer_ids": [1, 2]})
-    assert lines(tmp_path / "other")[0]["answer_ids"] == [1, 2]
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        ("return None", "dropped_by_filter"),
+        ("raise ValueError(str(record))", "filter_failed"),
+        ("raise SystemExit(str(record))", "filter_failed"),
+        ("return True", "filter_failed"),
+        ("return str(record)", "filter_failed"),
+        ("return [record]", "filter_failed"),
+        ("return {'answer': ''}", "filter_failed"),
+        ("return record | {'answer': None}", "filter_failed"),
+        ("return record | {'request': {'messages': str(record)}}", "filter_failed"),
+        ("return record | {'answer': object()}", "filter_failed"),
+        ("return record if record['index'] == 0 else 1 / 0", "filter_failed"),
+    ],
+)
+def test_if_the_filter_drops_or_fails_only_the_reason_is_stored(
+    code: str, reason: str, tokenizer: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(logging.getLogger("ray.serve"), "handlers", [caplog.handler])
+    replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, f"    {code}"))
+    answer_id = replica.chat(messages=WITH_MAIL, answers=[MAIL, "b"])
+    assert MAIL not in stored_text(replica.folder, tokenizer) + caplog.text
+    assert ("record_filter failed" in caplog.text) == (reason == "filter_failed")
+    assert Traffic(replica.folder).unused() == {reason: 2}
+    status, message = replica.rate(answer_id)
+    assert status == 410
+    assert reason in message
 
 
-def test_a_filter_keeps_the_keys(tmp_path: Path) -> None:
-    (tmp_path / "forgetful.py").write_text(FILTER)
-    recorder = Recorder(str(tmp_path / "traffic"), f"{tmp_path}/forgetful.py:forget")
-    with pytest.raises(KeyError):
-        recorder.write({**answer("yes"), "model": "m"})
-    assert lines(tmp_path / "traffic") == []
+def test_answers_with_another_filtered_request_are_dropped(tokenizer: Any, tmp_path: Path) -> None:
+    """The request is stored once, and each answer must fit it."""
+    code = "    record.get('request', {})['user'] = record.get('answer')\n    return record"
+    replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, code))
+    answer_id = replica.chat(answers=["a", "b", "a"])
+    assert [replica.rate(answer_id, index=index)[0] for index in range(4)] == [200, 410, 200, 400]
 
 
-def test_after_a_full_disk_a_new_file_begins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An incomplete line is the last one of its file, where readers skip it."""
-    recorder, write = Recorder(str(tmp_path / "traffic")), os.write
-    recorder.write(answer("one"))
+def test_the_request_is_stored_once(tokenizer: Any, tmp_path: Path) -> None:
+    replica = ScriptedReplica(tmp_path, tokenizer)
+    replica.chat(answers=["a"] * 8, user="only once")
+    assert str(replica.lines()).count("only once") == 1
+
+
+def test_a_request_that_training_refuses_is_marked(tokenizer: Any, tmp_path: Path) -> None:
+    replica = ScriptedReplica(tmp_path, tokenizer)
+    replica.chat(messages=[*WITH_MAIL, {"role": "developer", "content": "a"}])
+    replica.chat(kv_transfer_params={"prompt_token_ids": [5]})
+    replica.chat()
+    assert [line.get("problem") for line in replica.lines()] == ["malformed", "custom_prompt", None]
+    assert Traffic(tmp_path).unused("auto") == {"malformed": 1, "custom_prompt": 1}
+
+
+@pytest.mark.parametrize(("store", "num_lines"), [("false", 0), (0, 0), ("no", 0), ([], 0), (None, 1), ("true", 1)])
+def test_store_is_read_as_vllm_reads_booleans(store: Any, num_lines: int, tokenizer: Any, tmp_path: Path) -> None:
+    replica = ScriptedReplica(tmp_path, tokenizer)
+    replica.chat(store=store)
+    assert len(replica.lines()) == num_lines
+
+
+@pytest.mark.parametrize("change", ["delete", "rotate", "remove the folder"])
+def test_a_file_that_is_gone_is_created_again(change: str, tokenizer: Any, tmp_path: Path) -> None:
+    replica = ScriptedReplica(tmp_path / "traffic", tokenizer)
+    lost_id = replica.chat()
+    [file] = replica.folder.glob("*.jsonl")
+    if change == "delete":
+        file.unlink()
+    elif change == "rotate":
+        file.rename(f"{file}.1")
+    else:
+        shutil.rmtree(replica.folder)
+    answer_id = replica.chat()
+    assert [line["id"] for line in replica.lines()] == [answer_id]
+    restarted = ScriptedReplica(replica.folder, tokenizer)
+    assert [restarted.rate(each)[0] for each in (lost_id, answer_id)] == [410, 200]
+    assert all(path.stat().st_mode & 0o077 == 0 for path in (replica.folder, *replica.folder.iterdir()))
+
+
+def test_a_full_disk_leaves_no_part_of_a_line(tokenizer: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = ScriptedReplica(tmp_path, tokenizer)
+    first_id = replica.chat()
+    write = os.write
     monkeypatch.setattr("os.write", lambda file, data: write(file, data[:9]))
-    with pytest.raises(OSError, match="full"):
-        recorder.write(answer("two"))
+    lost_id = replica.chat()
+    assert replica.rate(first_id)[0] == 503
     monkeypatch.undo()
-    recorder.write(answer("three"))
-    texts = sorted((file.read_text() for file in (tmp_path / "traffic").iterdir()), key=len)
-    assert [text.count("\n") for text in texts] == [1, 1]
-    assert {"one", "three"} == {json.loads(text.splitlines()[0])["answer"] for text in texts}
+    last_id = replica.chat()
+    assert [line["id"] for line in replica.lines()] == [first_id, last_id]
+    assert replica.rate(lost_id)[0] == 410
 
 
-def test_an_answer_is_on_disk_before_the_client_has_its_end(tokenizer: Any, tmp_path: Path) -> None:
-    """So a killed replica loses no answer that a client has seen. Answers that were aborted are not recorded."""
-    engine, recorder, seen = Engine(tokenizer), Recorder(str(tmp_path / "traffic")), list[int]()
-    watch(engine)
+def test_a_response_is_on_disk_before_the_client_has_its_end(tokenizer: Any, tmp_path: Path) -> None:
+    """So a killed replica loses no response that a client has seen. Aborted ones are not recorded."""
+    replica = ScriptedReplica(tmp_path, tokenizer)
+    num_lines: list[int] = []
+    replica.on_body = lambda body: num_lines.append(len(replica.lines())) if b'"stop"' in body else None
+    replica.chat(stream=True, answers=["a", "b"])
+    assert num_lines == [0, 1]
+    aborted_id = replica.chat(stream=True, finish_reason=None)
+    assert len(replica.lines()) == 1
+    assert replica.rate(aborted_id)[0] == 410
 
-    async def app(_scope: Any, _receive: Any, send: Any) -> None:
-        keep_content({"messages": []})
-        engine.add("a", n=2)
-        await send({"type": "http.response.start", "status": 200, "headers": []})
-        for tokens, name in ((2, "0_a"), (20, "1_a"), (18, "0_a")):
-            engine.generate(name, tokens, last=tokens > 2)
-            await send({"type": "http.response.body", "body": b"data", "more_body": tokens != 18})
-        engine.add("aborted")
-        engine.generate("aborted", 1)
-        raise asyncio.CancelledError
 
-    async def send(message: Any) -> None:
-        if message["type"] == "http.response.body":
-            seen.append(len(lines(tmp_path / "traffic")))
+def test_whatever_is_answered_becomes_a_row_or_a_reason(tokenizer: Any, tiny_model_dir: Path, tmp_path: Path) -> None:
+    """test_consent.py has the same test with a real engine."""
+    replica = ScriptedReplica(tmp_path, tokenizer, PRIVACY_FILTER)
+    calls = st.builds(lambda text: [{**CALL, "function": {"name": "f", "arguments": text}}], TEXTS) | st.just([CALL])
+    messages = st.fixed_dictionaries({"content": TEXTS}, optional={"reasoning": TEXTS, "tool_calls": calls})
+    num_answers = 0
 
-    scope = {"type": "http", "path": "/v1/chat/completions", CONSENT: "alice"}
-    with pytest.raises(asyncio.CancelledError):
-        asyncio.run(Metered(app, engine, "m", recorder.record_answers)(scope, None, send))  # type: ignore[arg-type]
-    assert seen == [0, 1, 2]
-    records = lines(tmp_path / "traffic")
-    assert [(one["index"], one["key"], len(one["answer_ids"]), one["is_cut"]) for one in records] == [
-        (1, "alice", 20, True),
-        (0, "alice", 20, True),
-    ]
+    @settings(max_examples=80, suppress_health_check=list(HealthCheck))
+    @given(chat_requests(), messages, st.sampled_from(["stop", "length"]), feedback_bodies())
+    def ask_and_rate(request: dict[str, Any], message: Any, finish_reason: str, feedback: dict[str, Any]) -> None:
+        nonlocal num_answers
+        answers = [message] * request.get("n", 1)
+        answer_id = replica.chat(answers=answers, finish_reason=finish_reason, **request)
+        num_answers += len(answers)
+        assert replica.rate(answer_id, **feedback)[0] in (200, 422)
+
+    ask_and_rate()
+    assert_rows_or_reasons(tmp_path, num_answers, tiny_model_dir)
+    assert MAIL not in stored_text(tmp_path, tokenizer)
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_no_salt_of_a_client_reaches_the_prefix_cache_of_another_key(is_shared: bool, tokenizer: Any) -> None:
+    engine = Engine(tokenizer)
+    watch(engine, share_prefix_cache=is_shared)
+
+    def salt_in_engine(key: str, salt: str | None) -> str | None:
+        async def app(*_: Any) -> None:
+            engine.add(f"r{len(engine.output_processor.request_states)}", n=2, cache_salt=salt)
+
+        async def send(_: Any) -> None:
+            pass
+
+        asyncio.run(Metered(app, engine, "m")({"type": "http", KEY_NAME: key}, None, send))  # type: ignore[arg-type]
+        return engine.last_request.cache_salt
+
+    of_alice = salt_in_engine("alice", None)
+    assert salt_in_engine("alice", None) == of_alice
+    assert salt_in_engine("alice", "mine") != of_alice
+    assert (salt_in_engine("bob", None) == of_alice) == is_shared
+    assert (salt_in_engine("bob", of_alice) == of_alice) == is_shared
 
 
 def test_a_folder_that_cannot_be_written_is_refused(tmp_path: Path) -> None:
@@ -135,6 +245,7 @@ def test_admission_control_says_whose_answers_may_be_recorded(
 
     asyncio.run(ask(Guard(app, GuardSettings(keys, access_log=False)), key=sent))
     assert scopes[0].get(CONSENT) == consent
+    assert scopes[0].get(KEY_NAME) == (keys[0].name if keys else None)
 
 
 def test_keys_of_a_list_consent_only_if_they_say_so(tmp_path: Path) -> None:

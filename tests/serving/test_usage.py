@@ -28,9 +28,9 @@ class Engine:
     async def abort(self, ids: list[str], *, internal: bool) -> None:
         self.aborted += self.output_processor.abort_requests(ids, internal)
 
-    def add(self, name: str, *, n: int = 1, lora: Any = None) -> Any:
+    def add(self, name: str, *, n: int = 1, lora: Any = None, **fields: Any) -> Any:
         """Adds a request as AsyncLLM does: with several answers, each one is a child request. Returns the queue of
-        its outputs."""
+        its outputs. fields: of the EngineCoreRequest."""
         from vllm import SamplingParams
         from vllm.sampling_params import RequestOutputKind
         from vllm.v1.engine import EngineCoreRequest
@@ -50,13 +50,16 @@ class Engine:
             data_parallel_rank=None,
             external_req_id=f"client's {name}",
         )
+        for field, value in fields.items():
+            setattr(request, field, value)
+        self.last_request = request
         queue = RequestOutputCollector(kind, name)
         if n == 1:
             self.output_processor.add_request(request, "x", None, 0, queue)
             return queue
         parent = ParentRequest(request)
         for index in range(n):
-            child = copy.copy(request)
+            child = request if index == n - 1 else copy.copy(request)
             child.request_id, child.sampling_params = parent.get_child_info(index)
             self.output_processor.add_request(child, "x", parent, index, queue)
         return queue

@@ -1,0 +1,58 @@
+"""Folders of recorded answers, written line by line in the documented format or in that of earlier versions."""
+
+import json
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from raylm.config.data import DataSection, SourceSection
+from raylm.data import sources
+from raylm.data.preview import mark_trained, preview_rows
+from raylm.data.readers import read_rows
+from raylm.data.store import TokenizerSource
+
+_ANSWER_KEYS = ("index", "answer", "is_cut", "answer_ids", "reasoning", "tool_calls")
+
+
+class Traffic:
+    """A folder that two replicas have written. is_earlier_format: whether each answer has its own line."""
+
+    def __init__(self, folder: Path, *, is_earlier_format: bool = False) -> None:
+        self.folder = folder
+        self._is_earlier_format = is_earlier_format
+        folder.mkdir(exist_ok=True)
+
+    def answer(self, number: int, text: str, *, ids: Sequence[int] = (), body: Any = None, **more: Any) -> None:
+        request = {"model": "m", "messages": [{"role": "user", "content": f"question {number}"}], **(body or {})}
+        line = {"id": f"a{number}", "index": 0, "key": "k", "model": "m", "request": request, "answer": text}
+        line |= {"is_cut": False, **more}
+        if ids:
+            line |= {"prompt_ids": [5, 6], "answer_ids": ids}
+        if not self._is_earlier_format:
+            line["answers"] = [{key: line.pop(key) for key in _ANSWER_KEYS if key in line}]
+        self._append(number % 2, line)
+
+    def rate(self, number: int, key: str = "k", **opinion: Any) -> None:
+        self._append(0, {"feedback": f"a{number}", "key": key, "index": 0, **opinion})
+
+    def source(self, form: str = "conversation", **filters: Any) -> SourceSection:
+        return SourceSection(path=str(self.folder), format=form, **filters)
+
+    def rows(self, form: str = "conversation", **filters: Any) -> list[Any]:
+        [file] = sources.list_files([self.source(form, **filters)])
+        return [json.loads(row.text) if row.text else row.problem for row in read_rows(file.path, file.options)]
+
+    def unused(self, form: str = "conversation", **filters: Any) -> dict[str, int]:
+        return sources.count_unused_records(sources.list_files([self.source(form, **filters)]))
+
+    def preview(self, form: str, model: Path) -> list[str]:
+        """Returns the text of each sequence, with brackets around the tokens that carry loss."""
+        rows = preview_rows(DataSection(train=(self.source(form),)), TokenizerSource(str(model), "tiny"), count=20)
+        marked = (mark_trained([token[1] for token in row.tokens], [token[2] for token in row.tokens]) for row in rows)
+        return [text.rstrip() for text in marked]
+
+    def _append(self, replica: int, line: dict[str, Any]) -> None:
+        time = datetime.now(UTC).isoformat(timespec="milliseconds")
+        with (self.folder / f"{replica}.traffic.jsonl").open("a") as file:
+            file.write(json.dumps({**line, "time": time}, separators=(",", ":")) + "\n")
