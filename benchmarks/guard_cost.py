@@ -20,8 +20,8 @@ from raylm.serving.admission import access_log
 from raylm.serving.admission.api_key import ApiKey, digest
 from raylm.serving.admission.asgi import CONSENT
 from raylm.serving.admission.guard import Guard, GuardSettings
-from raylm.serving.recording import Recorder
-from raylm.serving.usage import _CURRENT, Metered
+from raylm.serving.recording import Recorded, Recorder, assign_id
+from raylm.serving.usage import Metered, engine_states
 
 KEY = ApiKey("one", digest("s3cret"))
 HUNDRED = (*(ApiKey(str(number), digest(str(number))) for number in range(99)), KEY)
@@ -54,26 +54,27 @@ SCOPE = {
 RECORDED = "recorded, 300 + 200 tokens"
 
 
-def recorded_app(app: Any, record: Any) -> Any:
+def recorded_app(chunks: int, recorder: Recorder | None) -> Any:
     """Returns an app that answers a chat of 300 tokens with 200 tokens, as vLLM's app does for its middleware."""
-    question, answer = "river " * 300, "river " * 200
-    content = {"model": "m", "messages": [{"role": "user", "content": question}], "max_tokens": 400, "stream": True}
+    content = {"model": "m", "messages": [{"role": "user", "content": "river " * 300}], "max_tokens": 400}
     ids = list(range(1000, 1200))
-    detokenizer = SimpleNamespace(output_text=answer, output_token_ids=ids, num_output_tokens=lambda: len(ids))
-    state = SimpleNamespace(
-        **{"request_id": "0", "external_req_id": "chatcmpl-0f8fad5b", "request_index": 0, "lora_name": None},
-        **{"prompt_len": 300, "prompt_token_ids": list(range(2000, 2300)), "max_tokens_param": 400},
-        detokenizer=detokenizer,
-    )
+    detokenizer = SimpleNamespace(output_text="river " * 200, output_token_ids=ids, num_output_tokens=lambda: len(ids))
+    state = SimpleNamespace(request_id="0", request_index=0, lora_name=None, detokenizer=detokenizer, prompt_len=300)
+    state.prompt_token_ids = list(range(2000, 2300))
+    num_parts = max(chunks - 1, 1)
+    choices = [{"index": 0, "delta": {"content": "river " * (200 // num_parts)}} for _ in range(num_parts)]
+    choices[-1]["finish_reason"] = "stop"
+    events = [f"data: {json.dumps({'model': 'm', 'choices': [choice]})}\n\n".encode() for choice in choices]
 
-    async def answering(scope: Any, receive: Any, send: Any) -> None:
-        usage = _CURRENT.get()
-        assert usage is not None
-        usage.content, usage.states = content, [state]
-        await app(scope, receive, send)
+    async def answer(scope: Any, _receive: Any, send: Any) -> None:
+        assign_id(scope, content)
+        state.external_req_id = f"chatcmpl-{content['request_id']}"
+        engine_states().append(state)
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
+        for event in events:
+            await send({"type": "http.response.body", "body": event, "more_body": True})
 
-    engine = SimpleNamespace(output_processor=SimpleNamespace(request_states={}))
-    return Metered(answering, engine, "m", record)
+    return Metered(Recorded(answer, "m", recorder, None), None, "m")
 
 
 def app_of(chunks: int) -> Any:
@@ -126,8 +127,8 @@ def main() -> None:
                     app = app_of(chunks)
                     app = Guard(app, settings) if settings else app
                     best[kind] = min(best[kind], asyncio.run(microseconds(app, requests)))
-                for kind, record in (("not recorded", None), (RECORDED, recorder.record_answers)):
-                    app = recorded_app(app_of(chunks), record)
+                for kind, target in (("not recorded", None), (RECORDED, recorder)):
+                    app = recorded_app(chunks, target)
                     best[kind] = min(best[kind], asyncio.run(microseconds(app, requests // 4)))
             without = best.pop("not recorded")
             for kind, value in best.items():

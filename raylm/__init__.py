@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from raylm.config.sweep import SweepConfig
     from raylm.config.tree import TrainConfig
     from raylm.config.vocabulary import VocabularyConfig
+    from raylm.data.records import DeletedRecords
     from raylm.distillation import DistillResult
     from raylm.evaluation.judge import JudgeResult
     from raylm.evaluation.run import EvaluationResult
@@ -48,6 +49,7 @@ __all__ = [
     "__version__",
     "compare",
     "connect",
+    "delete_records",
     "deploy",
     "distill_draft",
     "evaluate",
@@ -279,6 +281,17 @@ def deploy(model: "str | Path | Mapping[str, Any] | ServeConfig", overrides: Ove
     from raylm.serving.deploy import deploy_app
 
     return deploy_app(resolved)
+
+
+def delete_records(folder: str | Path, key: str) -> "DeletedRecords":
+    """Deletes the recorded chats and feedback of one API key, as `raylm data delete` does (docs/feedback.md).
+
+    folder: `record` of a server, which can keep running. key: name of the key. Raises DataError if the folder has no
+    records of the key, or cannot be rewritten.
+    """
+    from raylm.data.records import delete_records as delete_from_files
+
+    return delete_from_files(Path(folder).expanduser(), key)
 
 
 def connect(address: str | None = None, num_cpus: int | None = None) -> "AbstractContextManager[Any]":

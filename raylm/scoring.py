@@ -23,7 +23,7 @@ from raylm.data.pairs import split_answers
 from raylm.data.readers import RawRow
 from raylm.data.rows import parse_text
 from raylm.data.schema import RowProblem, as_row_problem, conversation_of, load_json, parse_messages
-from raylm.data.sources import SourceFile, list_files
+from raylm.data.sources import SourceFile, count_unused_records, list_files
 from raylm.data.templates.reasoning import final_answer_of
 from raylm.inference.identity import describe
 from raylm.inference.output import check_output
@@ -55,6 +55,7 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     """Scores all rows. Raises RaylmError, if possible before a model is loaded."""
     check_output(config.output)
     files = list_files(config.data, "the setting data")
+    count_unused_records(files)
     config = config.model_copy(update={"model": exported_model(config.model)})
     folder = as_folder(config.model)
     max_seq_len = _check_model(config)

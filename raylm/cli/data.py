@@ -1,4 +1,4 @@
-"""The commands data preview, stats, convert, prepare and templates."""
+"""The commands data preview, stats, convert, prepare, delete and templates."""
 
 import dataclasses
 import json
@@ -8,9 +8,10 @@ import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import raylm
 from raylm.cli.arguments import add_command, add_group, add_overrides
 from raylm.errors import ConfigError
-from raylm.words import join_names
+from raylm.words import counted, join_names
 
 if TYPE_CHECKING:
     from raylm.data.preview import PreviewRow
@@ -38,6 +39,9 @@ def add(commands: Any) -> None:
     prepare = add_command(data, "prepare", _prepare, "tokenize the datasets into the cache")
     prepare.add_argument("config", help=_CONFIG_HELP)
     add_overrides(prepare)
+    delete = add_command(data, "delete", _delete, "delete the chats that a server has recorded for an API key")
+    delete.add_argument("folder", help="the folder `record` of the server, which can keep running")
+    delete.add_argument("--key", required=True, metavar="NAME", help="name of the API key")
     add_command(data, "templates", _templates, "list conversation templates and dataset formats")
 
 
@@ -139,6 +143,15 @@ def _prepare(options: Any) -> None:
                 print(f"{name}: {report.describe()}", file=sys.stderr)
     if options.json:
         print(json.dumps(summaries))
+
+
+def _delete(options: Any) -> None:
+    deleted = raylm.delete_records(options.folder, options.key)
+    if options.json:
+        print(json.dumps(dataclasses.asdict(deleted)))
+        return
+    print(f"deleted {counted(deleted.num_requests, 'request')} and {counted(deleted.num_feedback, 'line')} of feedback")
+    print("Token caches and run directories can contain copies (docs/feedback.md).")
 
 
 def _templates(options: Any) -> None:

@@ -51,6 +51,8 @@ class SourceSection(Section):
     """Of recorded answers, use only those from this time on, such as 2026-12-24 or 2026-12-24T18:00 (UTC)."""
     until: datetime.datetime | None = None
     """Of recorded answers and feedback, use only those before this time. Default: the first start of the run."""
+    exclude_keys: Annotated[tuple[str, ...], BeforeValidator(as_list)] = ()
+    """Of recorded answers and feedback, leave out those of the API keys with these names."""
 
 
 class EvalSourceSection(SourceSection):

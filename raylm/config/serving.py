@@ -77,8 +77,11 @@ class ModelArgs(Section):
     """Folder in which the replicas record chats and the feedback on them (docs/feedback.md). With a YAML list of API
     keys, only those of keys with `record: true`. Default: nothing is recorded."""
     record_filter: Address | None = None
-    """Your own function, as `file.py:name`. It gets each record before it is written, and returns it with other values,
-    or None to drop it."""
+    """Your own function, as `file.py:name`. It gets a copy of each record before it is written, and returns it with
+    other values, or None to drop it."""
+    share_prefix_cache: bool = False
+    """Let all API keys use one prefix cache. This saves time if they send the same system prompt, but a key can then
+    test whether another has sent a text."""
     engine: dict[str, Any] = {}
     """Further engine and server arguments under vLLM's own names, with underscores, such as `enforce_eager`."""
 

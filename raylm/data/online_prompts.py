@@ -20,7 +20,7 @@ from raylm.data.questions import QuestionReader
 from raylm.data.readers import place_in_file
 from raylm.data.report import DataReport, make_table
 from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
-from raylm.data.sources import SourceFile, list_files
+from raylm.data.sources import SourceFile, count_unused_records, list_files
 from raylm.data.store import TokenizerSource, read_files
 from raylm.data.table import TokenTable
 from raylm.data.templates.reasoning import Markers
@@ -159,6 +159,7 @@ def read_prompts(
     import ray
 
     files = files or list_files(sources)
+    count_unused_records(files)
     reader = PromptReader(files, section, source, max_tokens=max_tokens, use=use)
     blocks = [reader.table(raw) for raw in read_files(range(len(files)), files, section, seed)]
     table, report = make_table(blocks, files, sources, use)

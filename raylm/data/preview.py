@@ -9,7 +9,7 @@ from typing import Any
 from raylm.config.data import DataSection
 from raylm.config.objective import PAIRS
 from raylm.data.readers import place_in_file
-from raylm.data.sources import list_files
+from raylm.data.sources import count_unused_records, list_files
 from raylm.data.store import TokenizerSource, read_files, row_tokenizer
 
 _MAX_PENDING = 32
@@ -37,6 +37,7 @@ def preview_rows(section: DataSection, source: TokenizerSource, *, count: int) -
     ModelError."""
     limits = {"max_seq_len": 2**31 - 1, "max_rows": min(count, section.max_rows or count)}
     section, files, tokenizer = section.model_copy(update=limits), list_files(section.train), source.load()
+    count_unused_records(files)
     rows = row_tokenizer(files, section, source, tokenizer)
     for raw in read_files(range(len(files)), files, section, seed=0):
         for row in rows.table(raw.slice(0, count)).to_pylist():

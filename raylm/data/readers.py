@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 from raylm.config.data import SourceSection
 from raylm.data.files import open_bytes, suffix_of
 from raylm.data.formats import LMFLOW_TYPES
-from raylm.data.recorded import read_recorded
+from raylm.data.recorded import RecordReader
 from raylm.data.remote import as_os_error, open_random_access, reason, scheme_of, shown
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.errors import first_line, nearest
@@ -72,8 +72,8 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
             if scheme_of(path) == "hf":
                 yield from _read_hub(path, options or ReadOptions())
             elif options and options.recorded:
-                rows = enumerate(read_recorded(path, options.recorded))
-                yield from (RawRow(index, 0, text, format=form) for index, (text, form) in rows)
+                rows = enumerate(RecordReader(path, options.recorded).rows())
+                yield from (RawRow(index, 0, row.text, format=row.format) for index, row in rows)
             elif reader := READERS.get(suffix_of(path)):
                 yield from reader(path)
             else:

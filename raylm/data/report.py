@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import groupby
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import pyarrow as pa
@@ -24,7 +24,7 @@ from raylm.data.formats import describe_column
 from raylm.data.pack import Weights
 from raylm.data.readers import place_in_file
 from raylm.data.remote import shown
-from raylm.data.schema import BLANK
+from raylm.data.schema import BLANK, RECORDED
 from raylm.data.sources import SourceFile
 from raylm.data.table import TokenTable
 from raylm.data.tokenize import HEAD_SCHEMA
@@ -106,6 +106,9 @@ class DataReport:
             raise DataError(where, f"no row can be used{detail}.", first)
         if problem := describe_bad_share(self.used, self.rejected_by_reason, max_bad_share):
             raise DataError(where, problem, first)
+        if skipped := [row for row in bad_rows if row.reason.startswith(RECORDED)]:
+            count_text = counted(len(skipped), "recorded row")
+            logger.warning("%s: %s skipped. The first: %s %s", where, count_text, skipped[0].where, skipped[0].problem)
         if self.omitted:
             count = self.omitted.__getitem__
             groups = groupby(sorted(self.omitted, key=count, reverse=True), count)
@@ -170,8 +173,12 @@ class DataReport:
 
 
 def describe_bad_share(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_share: float) -> str:
-    """Returns the problem if too many rows are rejected, else "". Blank rows of plain text do not count."""
-    counts = {reason: count for reason, count in rejected_by_reason.items() if reason != BLANK}
+    """Returns the problem if too many rows are rejected, else "". Blank and recorded rows are not bad."""
+    counts = {
+        reason: count
+        for reason, count in rejected_by_reason.items()
+        if reason != BLANK and not reason.startswith(RECORDED)
+    }
     num_bad = sum(counts.values())
     num_rows = num_used + num_bad
     if num_bad <= max_bad_share * num_rows:
@@ -214,10 +221,7 @@ def make_table(
     num_tokens = np.bincount(table.weights.sources, table.lengths, len(sources)).tolist()
     report = DataReport(
         used=int(is_new.sum()),
-        rejected=tuple(
-            RejectedRow(files[row["file"]].path, row["index"], row["reason"], row["problem"], row["line"])
-            for row in unused
-        ),
+        rejected=tuple(_reject(files[row["file"]], row) for row in unused),
         tokens=int(table.lengths.sum()),
         loss_tokens=int(loss_tokens.sum()),
         sequences=len(table.lengths),
@@ -231,6 +235,11 @@ def make_table(
         unused_content=_find_unused_content(rows, files, prompts),
     )
     return table, report
+
+
+def _reject(file: SourceFile, head: Mapping[str, Any]) -> RejectedRow:
+    prefix = RECORDED if file.options.recorded and head["index"] >= 0 else ""
+    return RejectedRow(file.path, head["index"], prefix + head["reason"], head["problem"], head["line"])
 
 
 def _find_unused_content(

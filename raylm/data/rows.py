@@ -12,7 +12,7 @@ from raylm.data.formats import ParsedRow, parse_row
 from raylm.data.pairs import kind_of_row
 from raylm.data.readers import place_in_file, read_rows
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
-from raylm.data.sources import NUM_FIRST_ROWS, SourceFile, first_local_files, list_files
+from raylm.data.sources import NUM_FIRST_ROWS, SourceFile, count_unused_records, first_local_files, list_files
 from raylm.data.templates.reasoning import split_reasoning
 from raylm.errors import DataError
 
@@ -38,7 +38,9 @@ class FileRow:
 
 def iterate_rows(sources: Sequence[SourceSection], role_map: Mapping[str, str]) -> Iterator[FileRow]:
     """Yields all rows in order, including those with problems. Raises DataError if a file is missing."""
-    for file in list_files(sources):
+    files = list_files(sources)
+    count_unused_records(files)
+    for file in files:
         yield from _rows_of(file, role_map)
 
 

@@ -32,10 +32,14 @@ IMAGE_MARK = "\ufdd0"
 """Position of an image in the content of a message. Unicode reserves this character for internal use."""
 _LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
 """Keys that remove the loss of a message: in raylm, AgentInstruct, OpenAI's format and LLaMA-Factory."""
-MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id"))
+_PARTIAL_KEYS = ("prefill", "is_cut")
+MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id", *_PARTIAL_KEYS))
 """Supported keys of messages. Others are ignored and counted."""
 BLANK = "blank"
 """Reason of a plain text without text. Such rows separate paragraphs, so they are not bad rows."""
+RECORDED = "recorded_"
+"""Beginning of the reasons of rows that a server has recorded. Its clients must not be able to stop a run, so these are
+not bad rows."""
 _LIKELY_ROLES = {
     "tool": "result|respons|output|observ|python|environment",
     "tool_call": "call",
@@ -50,7 +54,9 @@ _PLAIN_ROLES = {*ROLES, *(alias for alias, role in ROLE_ALIASES.items() if role 
 
 class Message(TypedDict, total=False):
     """A message. role: one of ROLES. tool_calls: in OpenAI's format, with the arguments as an object. train: False
-    removes the loss. images: reference of the image at each IMAGE_MARK; None for the next image of the row."""
+    removes the loss. images: reference of the image at each IMAGE_MARK; None for the next image of the row.
+    Only for the last answer: prefill: the beginning of its content, which carries no loss. is_cut: it has no end token.
+    """
 
     role: str
     content: str
@@ -60,6 +66,8 @@ class Message(TypedDict, total=False):
     tool_call_id: str
     train: bool
     images: list[str | None]
+    prefill: str
+    is_cut: bool
 
 
 class Conversation(TypedDict, total=False):
@@ -289,6 +297,12 @@ def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Mes
             result[key] = check_text(message[key], f"{where}: {key}")
     if not _trains(message, where):
         result["train"] = False
+    if message.get("prefill"):
+        result["prefill"] = check_text(message["prefill"], f"{where}: prefill")
+        if not parts.text.startswith(result["prefill"]):
+            raise RowProblem(f"{where}: prefill is not the beginning of its content.")
+    if message.get("is_cut") is True:
+        result["is_cut"] = True
     return result
 
 

@@ -4,6 +4,7 @@ import hashlib
 import logging
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from difflib import get_close_matches
 from itertools import islice
@@ -14,10 +15,10 @@ from raylm.config.data import SourceSection
 from raylm.data.files import HUB_SCHEME, check_readable, expand, fingerprint
 from raylm.data.formats import check_format
 from raylm.data.readers import READERS, ReadOptions, read_rows
-from raylm.data.recorded import is_recorded
+from raylm.data.recorded import RecordReader, describe_counts, is_recorded
 from raylm.data.remote import scheme_of, shown
 from raylm.data.renaming import IMAGE_KEYS, Columns, mapped_columns
-from raylm.data.schema import from_json_text
+from raylm.data.schema import RowProblem, from_json_text
 from raylm.errors import DataError, nearest
 
 logger = logging.getLogger(__name__)
@@ -83,6 +84,27 @@ def list_files(sources: Sequence[SourceSection], setting: str = "data.train and 
     for number, source in enumerate(sources):
         _check_listed_columns(source, [file for file in files if file.source == number])
     return files
+
+
+def count_unused_records(files: Sequence[SourceFile]) -> dict[str, int]:
+    """Logs the answers in folders of recordings that give no row, by reason, and returns their numbers in all folders.
+
+    Each command calls it once, because rows are read several times, in part, or by other processes.
+    """
+    total = Counter[str]()
+    for file in files:
+        if not file.options.recorded:
+            continue
+        reader = RecordReader(file.path, file.options.recorded)
+        with suppress(RowProblem, OSError):  # reported when the rows are read
+            for _ in reader.rows():
+                pass
+        if reader.unused:
+            logger.warning("%s: recorded answers that are not used: %s", file.path, describe_counts(reader.unused))
+        for name in sorted(set(file.options.recorded.exclude_keys) - reader.keys):
+            logger.warning("%s: exclude_keys has %r, but no record has this key", file.path, name)
+        total += reader.unused
+    return dict(total)
 
 
 def first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:

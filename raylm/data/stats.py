@@ -13,7 +13,7 @@ from raylm.config.objective import LABELED, PAIRS
 from raylm.data.pack import plan_epoch
 from raylm.data.readers import place_in_file
 from raylm.data.report import RejectedRow, make_table
-from raylm.data.sources import list_files
+from raylm.data.sources import count_unused_records, list_files
 from raylm.data.store import TokenizerSource, read_files, row_tokenizer
 from raylm.data.tokenize import HEAD_SCHEMA
 from raylm.errors import DataError
@@ -29,7 +29,8 @@ def data_stats(section: DataSection, source: TokenizerSource, *, checks_columns:
     percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100 %, also of rows that are too long. padding: unused
     fraction of the packed rows of an epoch. longest: (position, tokens). duplicates: number of rows with the tokens of
     an earlier row. duplicate_examples: (position, position of the first). rejected_examples: for each problem, the
-    number of rows, the position of the first one, and its problem.
+    number of rows, the position of the first one, and its problem. unused_records: recorded answers without a row, by
+    reason, if there are some.
 
     Raises DataError and ModelError. checks_columns: whether unused content is an error, as in training.
     """
@@ -43,6 +44,8 @@ def data_stats(section: DataSection, source: TokenizerSource, *, checks_columns:
         report.check_unused_content()
     counts = {**report.summary(), "rejected_examples": _group_by_problem(report.rejected)}
     del counts["for_evaluation"]  # these statistics are computed before the split
+    if unused_records := count_unused_records(files):
+        counts["unused_records"] = unused_records
     every = pa.concat_tables(heads)
     every = every.filter(pc.greater(every["length"], 0))
     lengths = np.asarray(every["length"])

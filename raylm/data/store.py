@@ -25,7 +25,7 @@ from raylm.data.cache import Cache, cache_root
 from raylm.data.files import num_bytes
 from raylm.data.readers import RawRow, read_rows
 from raylm.data.report import DataReport, make_table
-from raylm.data.sources import SourceFile, list_files, version_of_rows
+from raylm.data.sources import SourceFile, count_unused_records, list_files, version_of_rows
 from raylm.data.table import TokenTable
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.table import AUTO, chat_template
@@ -36,7 +36,7 @@ from raylm.ray_session import uses_local_ray
 
 logger = logging.getLogger(__name__)
 
-STAGE_VERSION = 15
+STAGE_VERSION = 16
 """Part of the cache keys. Increase it with every change after which rows have other tokens."""
 READ_ROWS = 1024
 READ_BYTES = 8 * 2**20
@@ -118,6 +118,7 @@ def tokenize_files(
     import ray
 
     files = files or list_files(sources)
+    count_unused_records(files)
     tokenizer = source.load()
     cache = find_cache(files, section, source, tokenizer, seed, num_nodes=sum(node["Alive"] for node in ray.nodes()))
     blocks = None

@@ -18,7 +18,7 @@ from raylm.data.cache import Cache
 from raylm.data.files import num_bytes
 from raylm.data.remote import scheme_of
 from raylm.data.report import DataReport, make_table
-from raylm.data.sources import SourceFile, list_files
+from raylm.data.sources import SourceFile, count_unused_records, list_files
 from raylm.data.split import evaluation_sequences
 from raylm.data.store import SMALL_BYTES, TokenizerSource, find_cache, read_files, row_tokenizer
 from raylm.data.table import TokenTable
@@ -70,6 +70,7 @@ def survey(
     Raises DataError and ModelError.
     """
     files = list_files(sources)
+    count_unused_records(files)
     tokenizer = source.load()
     cache = find_cache(files, section, source, tokenizer, seed)
     cached = _read_cached_heads(cache) if cache else None

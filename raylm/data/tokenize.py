@@ -20,6 +20,7 @@ from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.literal import Literals, control_tokens, restore_tokens
+from raylm.data.templates.partial import mark_partial_answer
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.written_tokens import WrittenTokens
 
@@ -251,6 +252,7 @@ class RowTokenizer:
         sequences = rendering.sequences
         if replaced:
             sequences = [restore_tokens(sequence, replaced) for sequence in sequences]
+        sequences = [mark_partial_answer(sequence, conversation["messages"], ends) for sequence in sequences]
         sequences = _with_loss(sequences, conversation["messages"], self._section.loss_on)
         if any("images" in message for message in conversation["messages"]):
             sequences = self._images.insert(sequences, conversation["messages"], self._files[file].path)

@@ -21,7 +21,7 @@ from raylm.data.questions import QuestionReader
 from raylm.data.readers import READERS, RawRow, place_in_file, read_rows
 from raylm.data.remote import scheme_of, shown
 from raylm.data.schema import RowProblem, as_row_problem, load_json
-from raylm.data.sources import SourceFile
+from raylm.data.sources import SourceFile, count_unused_records
 from raylm.errors import ConfigError, DataError, first_line, nearest
 from raylm.evaluation.programs import runs
 from raylm.words import join_names
@@ -132,6 +132,7 @@ class SourceRow:
 def read_raw(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
     """Returns the rows of a dataset. limit: maximum number of rows. They are spread evenly over the dataset, because
     many datasets are sorted by subject. Raises DataError for a file that cannot be read."""
+    count_unused_records(files)
     raw = ((place, row) for place, file in enumerate(files) for row in read_rows(file.path, file.options))
     rows = [SourceRow(number, place, row) for number, (place, row) in enumerate(raw)]
     for row in rows:

@@ -24,7 +24,7 @@ from raylm.data.prompt_encoder import PLAIN
 from raylm.data.questions import warn_about_unused_content
 from raylm.data.readers import RawRow
 from raylm.data.remote import scheme_of
-from raylm.data.sources import SourceFile, list_files
+from raylm.data.sources import SourceFile, count_unused_records, list_files
 from raylm.data.templates.presets import read_template
 from raylm.data.templates.table import AUTO
 from raylm.data.tokenizer import load_tokenizer
@@ -76,6 +76,7 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
     check_engine_keys(config.engine, RESERVED)
     files = list_files(config.data, "the setting data")
     _check_output_is_no_input(config, files)
+    count_unused_records(files)
     warn_about_unused_content(files, config.role_map, PromptUse(frozenset()))
     config = config.model_copy(update={"model": exported_model(config.model)})
     folder = as_folder(config.model)

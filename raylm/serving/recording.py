@@ -1,149 +1,215 @@
-"""Records the answers of a replica and the feedback on them, so that a model can learn from them (docs/feedback.md).
+"""Makes the ids of chat completions and records them, so that a model can learn from them (docs/feedback.md).
 
-Each answer is one line of JSON in the folder `record`, written before the client gets the end of the answer: a killed
-replica loses no answer that a client has seen. data/recorded.py reads the folder.
+A request is one line of JSON in the folder `record`, written before the client gets the end of its last answer: a
+killed replica loses no response that a client has seen. The filter and the disk are used by one thread, so they delay
+only requests that end. data/recorded.py reads the folder.
 """
 
+import asyncio
 import json
 import logging
-import os
-import uuid
-from collections.abc import Container, Mapping
-from datetime import UTC, datetime
+import secrets
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Any, TypeVar
 
-from pydantic import Field, model_validator
+from msgspec.structs import replace
 
-from raylm.config.base import Section
-from raylm.data.recorded import ENDING, FEEDBACK, time_text
+from raylm.data.recorded import find_problem, read_flag
+from raylm.data.records import (
+    ENDING,
+    Answer,
+    ChatRecord,
+    FeedbackRecord,
+    append_record,
+    find_record,
+    open_locked,
+    time_text,
+)
 from raylm.errors import ServingError
 from raylm.serving.admission.access_log import json_line
-from raylm.serving.admission.asgi import CONSENT
-from raylm.serving.usage import RequestUsage
-from raylm.training.user_code import describe_error, load_function
+from raylm.serving.admission.asgi import CONSENT, KEY_NAME, App, Message, Receive, Send, route_of
+from raylm.serving.answer_ids import PREFIX, AnswerId, Storage, make_id
+from raylm.serving.chat_response import ChatResponse
+from raylm.serving.record_filter import RecordFilter
+from raylm.serving.usage import engine_states
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
-ROUTE = "/v1/feedback"
-_FIXED = ("id", FEEDBACK, "index", "key", "time")
-"""Keys that join feedback with its answer. A filter cannot change their values."""
-
-
-class Feedback(Section):
-    """Body of `POST /v1/feedback`. Later feedback on an answer completes earlier one."""
-
-    id: Annotated[str, Field(min_length=1)]
-    """The id of the response."""
-    index: Annotated[int, Field(ge=0)] = 0
-    """Number of the answer, if the request asked for several (`n`)."""
-    rating: Literal[1, -1] | None = None
-    """1 for a good answer, -1 for a bad one."""
-    better: Annotated[str, Field(min_length=1)] | None = None
-    """What the answer should have been."""
-    comment: str | None = None
-    """A note for the people who read the records. Training does not use it."""
-
-    @model_validator(mode="after")
-    def has_an_opinion(self) -> Self:
-        if self.rating is None and self.better is None:
-            raise ValueError("rating or better is missing")
-        return self
+CHAT_ROUTE = "/v1/chat/completions"
+SECRET_FILE = ".secret.json"
+Result = TypeVar("Result")
+_CHAT = "raylm.chat"
+_NOT_STORED = ("cache_salt", "kv_transfer_params", "mm_payload")
+"""Parameters with secrets, token ids or tensors, which a filter cannot read."""
 
 
 class Recorder:
-    """Appends lines to a file of this replica: a new one each day, and after an error, so that only the last line of a
-    file can be incomplete. There is neither a buffer nor a thread."""
+    """The folder of a model's records, with its filter. Its methods block.
+
+    secret: signs the ids of answers. writer: in the names of this replica's files.
+    """
 
     def __init__(self, folder: str, function: str | None = None) -> None:
         """function: `record_filter`. Raises ServingError if the folder cannot be written, and ConfigError."""
-        self._folder, self._day, self._file = Path(folder), "", -1
-        self._filter = load_function(function, "record_filter") if function else None
+        self.filter = RecordFilter(function) if function else None
+        self.secret = secrets.token_bytes(32)
+        self.writer = secrets.token_bytes(3)
+        self._folder = Path(folder)
+        self._thread = ThreadPoolExecutor(1, "raylm-recorder")
         try:
-            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._open(time_text(datetime.now(UTC))[:10])
+            self.share_secret()
+            with open_locked(self._path(_today(), self.writer)):
+                pass
         except OSError as error:
             problem = f"cannot be written: {error.strerror}."
             raise ServingError(f"record {folder}", problem, "Use another folder.") from None
 
-    def write(self, record: dict[str, Any], tokens: Mapping[str, Any] | None = None) -> None:
-        """Writes a record, as the filter returns it. Raises OSError, the errors of the filter, and KeyError if it has
-        removed a key.
+    async def run(self, function: Callable[[], Result]) -> Result:
+        """Calls a function in the thread of the recorder, so that the filter is never called twice at a time."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, function)
 
-        tokens: ids of the text. Left out if the filter has changed the record, because they would contain what it has
-        removed.
-        """
-        record["time"] = time_text(datetime.now(UTC))
-        if self._filter is not None:
-            original = json.dumps(record)
-            changed = self._filter(record)
-            if changed is None:
-                return
-            if json.dumps(changed) != original:
-                tokens, first = None, json.loads(original)
-                record = {key: first[key] if key in _FIXED else changed[key] for key in first}
-        data = json_line({**record, **(tokens or {})})
-        if record["time"][:10] != self._day:
-            self._open(record["time"][:10])
-        try:
-            if os.write(self._file, data) < len(data):
-                raise OSError("the disk is full")
-        except OSError:
-            self._day = ""
-            raise
-
-    def record_answers(self, usage: RequestUsage, key: str, running: Container[str]) -> None:
-        """Writes the answers of a request that have ended since the last call. key: name of the API key. running: ids
-        of the engine requests that have not ended."""
-        if usage.content is None or usage.content.get("store") is False:
-            return
-        for state in usage.states:
-            if state.request_id in running or state.request_id in usage.recorded:
-                continue
-            usage.recorded.add(state.request_id)
-            ids = state.detokenizer.output_token_ids
-            record = {
-                "id": state.external_req_id,
-                "index": state.request_index,
-                "key": key,
-                "model": usage.model,
-                "request": usage.content,
-                "answer": state.detokenizer.output_text,
-                "is_cut": len(ids) == state.max_tokens_param,
-            }
+    def share_secret(self) -> None:
+        """Reads the secret of the folder, or writes this one if it has none, also after a deletion. Raises OSError."""
+        with open_locked(self._folder / SECRET_FILE) as file:
+            file.seek(0)
             try:
-                self.write(record, {"prompt_ids": state.prompt_token_ids, "answer_ids": ids})
-            except Exception as error:  # a full disk or a faulty filter must not keep the answer from the client
-                logger.error("the answer %s is not recorded: %s", state.external_req_id, describe_error(error))
+                self.secret = bytes.fromhex(json.loads(file.read())["secret"])
+            except (ValueError, KeyError, TypeError):
+                file.truncate(0)
+                file.write(json_line({"secret": self.secret.hex()}))
 
-    def _open(self, day: str) -> None:
-        if self._file >= 0:
-            former, self._file = self._file, -1
-            os.close(former)
-        path = self._folder / f"{day}-{uuid.uuid4().hex[:8]}{ENDING}"
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600)
-        self._day = day
+    def write_chat(self, answer_id: AnswerId, record: ChatRecord, decoded: Mapping[tuple[int, ...], str]) -> None:
+        """Filters, validates and writes a record. decoded: see `RecordFilter.filter_chat`. Raises OSError."""
+        problem = find_problem(record.request)
+        request = {name: value for name, value in record.request.items() if name not in _NOT_STORED}
+        record = replace(record, request=request, time=time_text(datetime.now(UTC)))
+        if self.filter is not None:
+            record = self.filter.filter_chat(record, decoded)
+            if problem != "custom_prompt" and record.request != request:
+                problem = find_problem(record.request)
+        self.share_secret()
+        record = replace(record, problem=problem if record.answers else "")
+        append_record(self._path(answer_id.day, answer_id.writer), record)
+
+    def write_feedback(self, record: FeedbackRecord) -> None:
+        """Writes feedback that has passed the filter. Raises OSError."""
+        append_record(self._path(_today(), self.writer), record)
+
+    def find_chat(self, answer_id: AnswerId) -> ChatRecord | None:
+        """Returns the record of a signed id, from the file that the id names. Raises OSError."""
+        return find_record(self._path(answer_id.day, answer_id.writer), PREFIX + answer_id.encode())
+
+    def _path(self, day: int, writer: bytes) -> Path:
+        return self._folder / f"{date.fromordinal(day)}-{writer.hex()}{ENDING}"
 
 
-def add_feedback_route(app: Any, recorder: Recorder) -> None:
-    """Adds `POST /v1/feedback`, and `GET`, which answers whether the answers to an API key are recorded. app: vLLM's
-    FastAPI app, which converts errors to OpenAI's format."""
-    from fastapi import HTTPException, Request
+@dataclass(slots=True)
+class _Chat:
+    """A chat request. id: set when its body is parsed. request: the body as JSON, if it is to be recorded."""
 
-    def key_of(request: Request) -> str:
-        key = request.scope.get(CONSENT)
-        if key is None:
-            raise HTTPException(403, "The answers to this API key are not recorded, so they cannot be rated.")
-        return str(key)
+    model: str
+    key: str
+    has_consent: bool
+    recorder: Recorder | None
+    id: AnswerId | None = None
+    request: bytes = b""
 
-    async def is_recorded(request: Request) -> dict[str, bool]:
-        key_of(request)
-        return {"recorded": True}
+    def begin(self, content: Mapping[str, Any]) -> AnswerId:
+        if self.recorder is None:  # there is no feedback to check
+            self.id = make_id(self.model, self.key, Storage.NO_FOLDER, day=0, writer=b"", secret=b"")
+            return self.id
+        if not self.has_consent:
+            storage = Storage.NO_CONSENT
+        elif not read_flag(content, "store", default=True):
+            storage = Storage.NOT_STORED
+        else:
+            storage = Storage.RECORDED
+            self.request = json_line(content)  # a copy, because vLLM changes the body
+        recorder = self.recorder
+        self.id = make_id(self.model, self.key, storage, day=_today(), writer=recorder.writer, secret=recorder.secret)
+        return self.id
 
-    async def rate(feedback: Feedback, request: Request) -> dict[str, str]:
-        given = feedback.model_dump(exclude={"id"}, exclude_none=True)
-        recorder.write({FEEDBACK: feedback.id, "key": key_of(request), **given})
-        return {"id": feedback.id}
 
-    app.add_api_route(ROUTE, is_recorded, methods=["GET"])
-    app.add_api_route(ROUTE, rate, methods=["POST"])
+def assign_id(scope: Message, content: MutableMapping[str, Any]) -> None:
+    """Replaces the id that a client has chosen in the parsed body of a request. vLLM makes those of other routes than
+    chat completions."""
+    content.pop("request_id", None)
+    if chat := scope.get(_CHAT):
+        content["request_id"] = chat.begin(content).encode()
+
+
+class Recorded:
+    """ASGI middleware around vLLM's app and inside `Metered`. Hides the header from which vLLM would take the id of a
+    response, and records chat completions.
+
+    model: the served name, without an adapter. recorder: None if the model has no `record`. tokenizer: of the engine.
+    """
+
+    def __init__(self, app: App, model: str, recorder: Recorder | None, tokenizer: Any) -> None:
+        self._app = app
+        self._model = model
+        self._recorder = recorder
+        self._tokenizer = tokenizer
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await self._app(scope, receive, send)
+            return
+        scope = {**scope, "headers": [header for header in scope["headers"] if header[0].lower() != b"x-request-id"]}
+        if route_of(scope) != CHAT_ROUTE:
+            await self._app(scope, receive, send)
+            return
+        chat = _Chat(self._model, scope.get(KEY_NAME, ""), CONSENT in scope, self._recorder)
+        response = ChatResponse()
+
+        async def record_and_send(message: Message) -> None:
+            try:
+                if chat.request and response.add(message):
+                    await self._record(chat, response)
+                    chat.request = b""
+            except Exception as error:  # a full disk must not keep the answer from the client
+                chat.request = b""
+                reason = error if isinstance(error, OSError) else type(error).__name__  # others can quote the request
+                logger.error("the answer %s%s is not recorded: %s", PREFIX, chat.id and chat.id.encode(), reason)
+            await send(message)
+
+        await self._app({**scope, _CHAT: chat}, receive, record_and_send if self._recorder else send)
+
+    async def _record(self, chat: _Chat, response: ChatResponse) -> None:
+        recorder = self._recorder
+        answer_id = chat.id
+        assert recorder is not None
+        assert answer_id is not None
+        request = json.loads(chat.request, parse_constant=lambda _: None)  # vLLM accepts NaN, which is not JSON
+        record = ChatRecord(PREFIX + answer_id.encode(), chat.key, response.model, "", request, response.answers())
+        record = _with_tokens(record, engine_states())
+        decoded = {}
+        if recorder.filter is not None and record.prompt_ids:
+            sequences = (record.prompt_ids, *(answer.answer_ids for answer in record.answers))
+            decoded = {ids: self._tokenizer.decode(list(ids), skip_special_tokens=False) for ids in sequences}
+        await recorder.run(lambda: recorder.write_chat(answer_id, record, decoded))
+
+
+def _with_tokens(record: ChatRecord, states: Sequence[Any]) -> ChatRecord:
+    """Returns a record with the token ids of its engine requests. Beam search has none: it makes one request for each
+    token, under other ids. states: see usage.py."""
+    by_index = {state.request_index: state for state in states if state.external_req_id == record.id}
+    if by_index.keys() != {answer.index for answer in record.answers} or not by_index[0].prompt_token_ids:
+        return record
+
+    def add_tokens(answer: Answer) -> Answer:
+        detokenizer = by_index[answer.index].detokenizer
+        text = getattr(detokenizer, "output_text", "")  # missing if the engine has no tokenizer
+        generated = "" if text == answer.answer else text
+        return replace(answer, answer_ids=tuple(detokenizer.output_token_ids), generated=generated)
+
+    answers = tuple(map(add_tokens, record.answers))
+    return replace(record, answers=answers, prompt_ids=tuple(by_index[0].prompt_token_ids))
+
+
+def _today() -> int:
+    return datetime.now(UTC).toordinal()

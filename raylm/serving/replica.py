@@ -24,9 +24,10 @@ from raylm.serving.admission.api_key import KEY_VARIABLE, ONLY_KEY, ApiKey, dige
 from raylm.serving.admission.guard import Guard, GuardSettings
 from raylm.serving.counters import export_engine_metrics, request_counters
 from raylm.serving.engine_args import command_line, model_name
+from raylm.serving.feedback import add_feedback_route
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
-from raylm.serving.recording import Recorder, add_feedback_route
+from raylm.serving.recording import Recorded, Recorder
 from raylm.serving.request_checks import check_requests, refuse_impossible_structures
 from raylm.serving.usage import Metered, watch
 from raylm.serving.verify import check_engine
@@ -82,8 +83,9 @@ class Replica:
     async def __serve_build_asgi_app__(self) -> Any:
         """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan.
 
-        A request passes admission control (guard.py), the token counts (usage.py), vLLM's middleware, and the checks of
-        its content (request_checks.py), which also load its adapter. Then it reaches vLLM's route.
+        A request passes admission control (guard.py), the token counts (usage.py), the recording (recording.py), vLLM's
+        middleware, and the checks of its content (request_checks.py), which also load its adapter. Then it reaches
+        vLLM's route.
         """
         from vllm.entrypoints.launchers.api_server.app_state import init_app_state
         from vllm.entrypoints.launchers.app import build_app
@@ -95,14 +97,14 @@ class Replica:
         load_adapter = await serve_adapters(app.state.openai_serving_models, self._engine, self._args, self._exit_stack)
         check_requests(app, model_may_choose=self._model_may_choose, load_adapter=load_adapter)
         refuse_impossible_structures(self._engine)
-        watch(self._engine)
-        if self._recorder:
-            add_feedback_route(app, self._recorder)
+        watch(self._engine, share_prefix_cache=self._args.share_prefix_cache)
+        name = model_name(self._args)
+        add_feedback_route(app, self._recorder, [name, *self._args.aliases])
         app.state.server = ReplicaProcess()
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
         vllm_app: Any = app.middleware_stack or app.build_middleware_stack()
-        record = self._recorder.record_answers if self._recorder else None
-        app.middleware_stack = Metered(vllm_app, self._engine, model_name(self._args), record)
+        recorded_app = Recorded(vllm_app, name, self._recorder, self._engine.output_processor.tokenizer)
+        app.middleware_stack = Metered(recorded_app, self._engine, name)
         if self._guard is not None:
             if self._guard.access_log:
                 write_beside_the_replica_log()

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from typing import Any
 
-from raylm.serving.usage import keep_content
+from raylm.serving.recording import assign_id
 
 MAX_ENTRIES = 2048
 """Maximum number of prompts in a request, as in OpenAI's API, and of answers to all of them together.
@@ -43,7 +43,7 @@ def check_requests(
         if problem := too_many(content) or check_tools(content, may_choose) or costly_schema(content):
             parameter, message = problem
             raise VLLMValidationError(message, parameter=parameter)
-        keep_content(content)
+        assign_id(raw_request.scope, content)
         if load_adapter is not None:
             await load_adapter(content.get("model"))
 

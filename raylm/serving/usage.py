@@ -1,4 +1,4 @@
-"""Counts the tokens of each HTTP request, has its answers recorded, and aborts its engine requests if it is cancelled.
+"""Counts the tokens of each HTTP request, salts its prefix cache, and aborts its engine requests if it is cancelled.
 
 vLLM's output processor keeps one state per engine request, with the length of the prompt and the tokens generated so
 far. Reading these states is cheap and counts all processed tokens, whether the response is streamed, complete or
@@ -6,11 +6,12 @@ aborted. The states are internals of vLLM 0.32.
 """
 
 import asyncio
-from collections.abc import Callable, Container, Mapping
+import hashlib
+import json
 from contextvars import ContextVar
 from typing import Any
 
-from raylm.serving.admission.asgi import CONSENT, App, Message, Receive, Send, route_of
+from raylm.serving.admission.asgi import KEY_NAME, App, Message, Receive, Send
 
 USAGE = "raylm.usage"
 
@@ -18,12 +19,10 @@ USAGE = "raylm.usage"
 class RequestUsage:
     """The engine requests of one HTTP request, and the tokens reported so far."""
 
-    def __init__(self, send: Send, base: str) -> None:
+    def __init__(self, send: Send, base: str, key: str | None) -> None:
         self.states: list[Any] = []
-        self.content: Mapping[str, Any] | None = None
-        """The parsed body of the request."""
-        self.recorded: set[str] = set()
-        """Ids of the engine requests whose answers have been recorded (recording.py)."""
+        self.key = key
+        """Name of the API key; None if the server has no keys."""
         self.is_cancelled = False
         self.first_report: asyncio.Future[None] | None = None
         self._send, self._base = send, base
@@ -49,14 +48,18 @@ class RequestUsage:
 _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", default=None)
 
 
-def keep_content(content: Mapping[str, Any]) -> None:
-    """Keeps the parsed body of the current HTTP request for its record."""
-    if current := _CURRENT.get():
-        current.content = content
+def engine_states() -> list[Any]:
+    """Returns the states of the engine requests of the current HTTP request, also of those that have ended."""
+    current = _CURRENT.get()
+    return current.states if current else []
 
 
-def watch(engine: Any) -> None:
-    """Records from now on which HTTP request has created each engine request. engine: an AsyncLLM."""
+def watch(engine: Any, *, share_prefix_cache: bool = False) -> None:
+    """Records from now on which HTTP request has created each engine request. engine: an AsyncLLM.
+
+    Unless share_prefix_cache is set, the `cache_salt` of a request is combined with the name of its API key. Every
+    route passes here before the engine, so no client can reach the cached prefixes of another key.
+    """
     processor = engine.output_processor
     add_request = processor.add_request
 
@@ -64,6 +67,8 @@ def watch(engine: Any) -> None:
         current = _CURRENT.get()
         if current is not None and current.is_cancelled:
             raise asyncio.CancelledError  # a handler of vLLM that still runs after its request
+        if current is not None and current.key is not None and not share_prefix_cache:
+            request.cache_salt = hashlib.sha256(json.dumps([current.key, request.cache_salt]).encode()).hexdigest()
         is_known = request.request_id in processor.request_states  # more input of a request that streams its input
         add_request(request, *args, **options)
         if current is not None and not is_known:
@@ -81,33 +86,24 @@ class Metered:
     control (guard.py), which does not forward it to the client. If a request is cancelled, its engine requests are
     aborted, because vLLM's non-streaming routes would let the engine finish the answer.
 
-    model: the served name, without an adapter. record: called before each part of a chat that may be recorded, with
-    the request, the name of its API key, and the engine requests that have not ended.
+    model: the served name, without an adapter.
     """
 
-    def __init__(
-        self,
-        app: App,
-        engine: Any,
-        model: str,
-        record: Callable[[RequestUsage, str, Container[str]], None] | None = None,
-    ) -> None:
-        self._app, self._engine, self._model, self._record = app, engine, model, record
+    def __init__(self, app: App, engine: Any, model: str) -> None:
+        self._app = app
+        self._engine = engine
+        self._model = model
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
-        current = RequestUsage(send, self._model)
+        current = RequestUsage(send, self._model, scope.get(KEY_NAME))
         token = _CURRENT.set(current)
-        may_record = self._record is not None and route_of(scope) == "/v1/chat/completions"
-        key = scope.get(CONSENT) if may_record else None
 
         async def report_and_send(message: Message) -> None:
             if message["type"] == "http.response.body":
                 await current.report()
-                if self._record is not None and key is not None and len(current.recorded) < len(current.states):
-                    self._record(current, key, self._engine.output_processor.request_states)
             await send(message)
 
         try:

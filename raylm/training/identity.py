@@ -13,7 +13,8 @@ from typing import Any
 from raylm.addresses import hide_secrets
 from raylm.config.objective import ANSWERS
 from raylm.config.tree import TrainConfig
-from raylm.data.recorded import is_recorded, time_text
+from raylm.data.recorded import is_recorded
+from raylm.data.records import time_text
 from raylm.data.table import TokenTable
 from raylm.models.folder import adapter_digest, model_content
 from raylm.runs.checkpoint import CONTENT, ROWS, SESSION, TOKENS, check_identity, read_meta, sha256_of

@@ -92,7 +92,7 @@ class Renderer:
 
 def _as_served(message: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the message in the form in which vLLM passes it to templates: with its thinking under two keys."""
-    shown = {key: value for key, value in message.items() if key not in ("train", "images")}
+    shown = {key: value for key, value in message.items() if key not in ("train", "images", "prefill", "is_cut")}
     if thinking := message.get("reasoning"):
         shown["reasoning_content"] = thinking
     return shown

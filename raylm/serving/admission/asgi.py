@@ -11,6 +11,8 @@ App = Callable[[Message, Receive, Send], Awaitable[None]]
 Headers = Iterable[tuple[bytes, bytes]]
 
 DISCONNECT: Message = {"type": "http.disconnect"}
+KEY_NAME = "raylm.key"
+"""Key of a scope in which admission control sets the name of the API key, if the server has keys."""
 CONSENT = "raylm.consent"
 """Key of a scope in which admission control sets the name of the API key, if its answers may be recorded. It is empty
 for a server without keys."""

@@ -20,6 +20,7 @@ from raylm.serving.admission.api_key import ApiKey, find_key, read_api_keys
 from raylm.serving.admission.asgi import (
     CONSENT,
     DISCONNECT,
+    KEY_NAME,
     App,
     Message,
     Receive,
@@ -171,6 +172,8 @@ class Guard:
         if key is None and self._settings.keys:
             return False
         exchange.log["key"] = key.name if key else None
+        if key is not None:
+            exchange.scope[KEY_NAME] = key.name
         if key is None or key.record:
             exchange.scope[CONSENT] = key.name if key else ""
         exchange.allowance = self._allowances[exchange.log["key"]]

@@ -25,6 +25,7 @@ from raylm.serving.admission.access_log import write_beside_the_replica_log
 from raylm.serving.admission.api_key import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
 from raylm.serving.admission.asgi import App, Message, Receive, Send, error_body, is_preflight, route_of, send_json
 from raylm.serving.admission.guard import Guard, GuardSettings
+from raylm.serving.answer_ids import parse_id, tag_model
 from raylm.serving.cached import Cached
 from raylm.serving.counters import request_counters
 from raylm.serving.gateway.relay import relay, request_of
@@ -102,6 +103,7 @@ class GatewayApp:
     def __init__(self, engines: list[tuple[EngineRoute, Any]], cors: Mapping[str, Any]) -> None:
         self._engines = engines
         self._by_name = {name: engine for engine in engines for name in engine[0].names}
+        self._by_tag = {tag_model(name): engine for name, engine in self._by_name.items()}
         self._default = next((engine for engine in engines if engine[0].records), engines[0])
         self._cors = CORSMiddleware(self, **cors)
         self._are_up = Cached(self._check, _HEALTH_S)
@@ -121,7 +123,11 @@ class GatewayApp:
         name = content.get("model") or _form_value(body) or _query_value(scope)  # /metrics?model=NAME
         engine = self._find(name)
         needs_name = scope["method"] == "POST" or route_of(scope) == "/metrics"
-        if engine is None and not name and (not needs_name or route_of(scope) == "/v1/feedback"):
+        if scope["method"] == "POST" and route_of(scope) == "/v1/feedback":
+            answer_id = parse_id(content.get("id"))
+            # Any other engine than the answer's refuses the id.
+            engine = self._by_tag.get(answer_id.model_tag, self._default) if answer_id else self._default
+        elif engine is None and not name and not needs_name:
             engine = self._default  # for routes such as /version, which all engines answer alike
         if engine is not None:
             await _while_connected(_forward(engine, scope, body, content, send), receive)

@@ -9,12 +9,13 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from raylm.config.serving import ModelArgs
-from raylm.serving.admission.asgi import CONSENT, DISCONNECT, App, Message, Send
+from raylm.serving.admission.asgi import CONSENT, DISCONNECT, KEY_NAME, App, Message, Send
 from raylm.serving.replica import Replica
 
 _FORWARDED = (
     *("type", "http_version", "method", "scheme", "path", "raw_path", "query_string", "client", "server"),
     CONSENT,
+    KEY_NAME,
 )
 
 
