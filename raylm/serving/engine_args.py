@@ -9,7 +9,7 @@ from raylm.engines.drafts import engine_options
 from raylm.engines.offline import cpu_dtype
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.engines.tool_parsers import tool_settings
-from raylm.models.folder import name_of_model
+from raylm.models.folder import has_score_head, is_embedding_model, name_of_model, read_model_config
 from raylm.serving.adapters.survey import engine_settings
 
 # Arguments that users cannot set in `engine`, and the options that set them instead.
@@ -30,6 +30,14 @@ JSON_LISTS = ("allowed_origins", "allowed_methods", "allowed_headers")
 NO_DOMAIN = "none (the server's engine.allowed_media_domains is not set)"
 """Entry of `allowed_media_domains` that matches no host. With an empty list, vLLM would fetch media from every host.
 vLLM's error message shows the list."""
+
+
+def is_pooling(args: ModelArgs) -> bool:
+    """Returns whether the engine computes embeddings or scores instead of text, by its settings or the model's
+    files."""
+    if args.engine.get("runner", "auto") != "auto":
+        return bool(args.engine["runner"] == "pooling")
+    return is_embedding_model(args.model) or has_score_head(read_model_config(args.model).get("architectures"))
 
 
 def model_name(args: ModelArgs) -> str:

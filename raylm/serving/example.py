@@ -9,9 +9,10 @@ from typing import Any
 from raylm.config.load import read_yaml
 from raylm.config.serving import ModelArgs
 from raylm.engines.tool_parsers import refuses_chats
-from raylm.models.folder import as_folder, has_score_head, is_embedding_model, read_model_config
+from raylm.models.folder import as_folder, has_score_head, read_model_config
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.serving.admission.api_key import KEY_VARIABLE
+from raylm.serving.engine_args import is_pooling
 
 
 def curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
@@ -25,7 +26,7 @@ def curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) ->
     if has_score_head(read_model_config(args.model).get("architectures")):
         messages.append({"role": "assistant", "content": "An assistant."})
         path, body = "classify", {"model": model, "messages": messages}
-    elif _embeds(args):
+    elif is_pooling(args):
         path, body = "v1/embeddings", {"model": model, "input": "Who are you?"}
     # Without max_tokens, curl could wait for minutes on a small machine before it prints the answer.
     elif refuses_chats(as_folder(args.model), args.engine):
@@ -45,10 +46,3 @@ def _system_message(model: str) -> list[dict[str, str]]:
     config = Path(model).parent / CONFIG_FILE
     system = read_yaml(config).get("data", {}).get("system") if config.is_file() else None
     return [{"role": "system", "content": system}] if system else []
-
-
-def _embeds(args: ModelArgs) -> bool:
-    """Returns whether the engine's settings or the model's files make this an embedding model."""
-    if "runner" in args.engine:
-        return bool(args.engine["runner"] == "pooling")
-    return is_embedding_model(args.model)

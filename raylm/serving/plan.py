@@ -32,7 +32,7 @@ from raylm.models.folder import as_folder, exported_model, locate
 from raylm.serving.adapters.survey import open_adapters, resolve_adapters
 from raylm.serving.admission.guard import GuardSettings, guard_settings
 from raylm.serving.checks import check_cluster, check_fewer_bits, check_model, check_tls, warn_about_model
-from raylm.serving.engine_args import RESERVED, command_line, model_name
+from raylm.serving.engine_args import RESERVED, command_line, is_pooling, model_name
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
@@ -158,8 +158,9 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
     """Returns the arguments of each model, with its name and absolute paths.
 
     Keys next to `models` are the defaults of its entries. The two `engine` mappings are merged. If an entry has
-    `adapter` or `adapters`, it replaces the defaults of both. Raises ConfigError if an entry contradicts its defaults
-    or a name is not unique, and ModelError if a path contains no model.
+    `adapter` or `adapters`, it replaces the defaults of both. A default for `record` applies only to chat models.
+    Raises ConfigError if an entry contradicts its defaults or a name is not unique, and ModelError if a path contains
+    no model.
     """
     shared = config.model_dump(include=_MODEL_KEYS - _KEYS_OF_ONE_ENTRY, exclude_unset=True)
     models: list[ModelArgs] = []
@@ -172,6 +173,11 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
         with _errors_of_entry(config, index, entry):
             settings["model"] = locate(exported_model(entry.model)).path
             model = load_config(ModelArgs, settings)
+            if model.record and is_pooling(model):
+                if "record" in explicit:
+                    problem = "stores chats, but this model computes embeddings or scores."
+                    raise ConfigError("record", problem, "Remove record and record_filter from its settings.")
+                model = model.model_copy(update={"record": None, "record_filter": None})
             if model.speculation:
                 model = model.model_copy(update={"speculation": portable(model.speculation)})
             for name in (model_name(model), *model.aliases):

@@ -80,7 +80,7 @@ MODELS = {
         "full",
         "full",
         {"engine": {"runner": "pooling", "convert": "embed"}},
-        refusals={"record": "computes embeddings", "evaluate": "does not generate text"},
+        refusals={"record": "computes embeddings", "evaluate": "An embedding model"},
     ),
 }
 
