@@ -2,8 +2,8 @@
 
 Exit codes: 0 success; 1 a bug (with traceback); 2 an error that the user can fix, in one line; 3 finished, but some
 rows could not be answered or scored, a planned run does not fit into memory, a repeated step differs, or a server has
-another model; 4 `raylm verify` cannot tell. With --json, stdout contains one JSON object, and everything else goes to
-stderr.
+another model; 4 `raylm verify` or `--fail-if` cannot tell. With --json, stdout contains one JSON object, and everything
+else goes to stderr.
 """
 
 import argparse

@@ -137,7 +137,8 @@ class EvaluateConfig(Section):
     api_key_env: str = "OPENAI_API_KEY"
     """Environment variable with the API key, if the model is the address of a server."""
     request_options: dict[str, Any] = {"temperature": 0}
-    """Parameters of the requests to a server. null omits one, as in {temperature: null}."""
+    """Parameters of the requests to a server. Set {} if it does not support a temperature. null omits a parameter that
+    raylm would send."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
 

@@ -98,13 +98,12 @@ class Client:
         import openai
 
         # raylm's server would record the questions of a test, and a later run could train on them.
-        body = {"store": False} if self.is_vllm else {}
+        body: dict[str, Any] = {"store": False} if self.is_vllm and not isinstance(prompt, str) else {}
         body |= {**options, **(options.get("extra_body") or {}), "extra_body": None}
         arguments = {key: body.pop(key) for key in _CLIENT_OPTIONS if key in body}
         arguments["extra_body"] = {key: value for key, value in body.items() if value is not None}
         try:
             if isinstance(prompt, str):
-                arguments["extra_body"].pop("store", None)  # only chat completions have it
                 response: Any = self._openai.completions.create(model=model, prompt=prompt, **arguments)
             else:
                 response = self._openai.chat.completions.create(model=model, messages=prompt, **arguments)

@@ -43,8 +43,13 @@ def main() -> None:
     program = types.ModuleType("__main__")
     sys.modules["__main__"] = program
     sys.argv = ["program"]
+
+    def run_program() -> object:
+        exec(compile(sys.stdin.buffer.read().decode(), "program", "exec"), vars(program))
+        return program
+
     # A variable with the token would be visible to the program.
-    report(os.read(0, TOKEN_BYTES), exec(compile(sys.stdin.buffer.read().decode(), "program", "exec"), vars(program)))
+    report(os.read(0, TOKEN_BYTES), run_program())
 
 
 def _make_files_read_only() -> None:

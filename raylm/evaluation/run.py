@@ -27,6 +27,7 @@ from raylm.data.questions import warn_about_unused_content
 from raylm.data.rows import check_first_rows
 from raylm.data.sources import SourceFile, list_files
 from raylm.data.split import HELD_OUT
+from raylm.engines.offline import check_cpu_kernels
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
 from raylm.evaluation.client import is_address, without_secrets
 from raylm.evaluation.endpoint import check_settings, with_name
@@ -251,11 +252,20 @@ def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job])
         raise ModelError(model, "is a reward model, which has no output layer.", "Use it with raylm score.")
     if is_embedding_model(folder):
         raise ModelError(model, "is an embedding model, which predicts no tokens.", "Use a language model.")
+    if any(job.is_written for job in jobs) and _runs_on_this_cpu(config):
+        check_cpu_kernels(model, folder)
     if not all(job.is_written for job in jobs):
         from raylm.training.loading import check_config
         from raylm.training.roles import command_model_of
 
         check_config(command_model_of(ModelSection(path=folder), config.max_seq_len, scores=False))
+
+
+def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
+    """Returns whether local models run on this machine, and it has no GPU."""
+    import torch
+
+    return (is_local(config.cluster_address) or uses_local_ray()) and not torch.cuda.is_available()
 
 
 def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
@@ -292,11 +302,8 @@ def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:
     Without a GPU, a single copy on this machine runs in this process, which saves the time to start a worker. On a GPU,
     only the end of a worker releases all memory.
     """
-    import torch
-
     files = [file for source in config.data for file in list_files([source])]
-    is_here = is_local(config.cluster_address) or uses_local_ray()
-    if config.num_replicas == 1 and is_here and not torch.cuda.is_available():
+    if config.num_replicas == 1 and _runs_on_this_cpu(config):
         scorer = Scorer(config, files)
         _score_models(work, scorer.load, lambda batches: itertools.starmap(scorer.score, batches))
         return

@@ -187,3 +187,17 @@ def test_folders_without_a_language_model_are_refused_before_anything_is_written
     with pytest.raises(ModelError, match=problem):
         raylm.evaluate(config, {"output": str(tmp_path / "evals")})
     assert not (tmp_path / "evals").exists()
+
+
+def test_int4_without_its_kernels_is_refused_before_anything_is_written(
+    tiny_model_dir: Path, task: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if "avx512f" in Path("/proc/cpuinfo").read_text():
+        pytest.skip("this processor has AVX-512")
+    monkeypatch.setattr("raylm.evaluation.run.is_local", lambda address: True)  # other tests may have connected to Ray
+    file = shutil.copytree(tiny_model_dir, tmp_path / "int4") / "config.json"
+    file.write_text(json.dumps(read_json(file) | {"quantization_config": {"format": "pack-quantized"}}))
+    task.write_text(task.read_text().replace("choices: c,", ""))
+    with pytest.raises(ModelError, match="needs a processor with AVX-512"):
+        raylm.evaluate({"model": str(file.parent), "tasks": str(task), "output": str(tmp_path / "evals")})
+    assert not (tmp_path / "evals").exists()
