@@ -214,7 +214,7 @@ def _rewrite(path: Path, is_kept: Callable[[bytes], bool]) -> None:
                 if is_kept(line):
                     target.write(line)
             fcntl.flock(source, fcntl.LOCK_EX)
-            target.writelines(filter(is_kept, source))
+            target.writelines(line for line in source if is_kept(line))
             target.flush()
             status = os.fstat(source.fileno())
             if target.tell() < status.st_size and _has_name(source, path):

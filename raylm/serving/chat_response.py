@@ -3,10 +3,12 @@
 The engine knows only the generated text. Thinking and tool calls exist only in the response, after vLLM's parsers.
 """
 
-import json
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
+
+import msgspec
 
 from raylm.data.records import Answer
 from raylm.serving.admission.asgi import Message
@@ -43,7 +45,7 @@ class ChatResponse:
         self._is_success = False
         self._is_stream = False
         self._pending = b""
-        self._choices: dict[int, _Choice] = {}
+        self._choices = defaultdict[int, _Choice](_Choice)
 
     def add(self, message: Message) -> bool:
         """Reads a message. Returns whether all answers have ended; a stream names all of them before the first ends."""
@@ -57,9 +59,9 @@ class ChatResponse:
             *lines, self._pending = self._pending.split(b"\n")
             for line in lines:
                 if line.startswith(_EVENT):
-                    self._add_event(json.loads(line[len(_EVENT) - 1 :]))
+                    self._add_event(msgspec.json.decode(line[len(_EVENT) - 1 :]))
         elif not message.get("more_body"):
-            self._add_event(json.loads(self._pending) or {})  # null if the client has disconnected
+            self._add_event(msgspec.json.decode(self._pending) or {})  # null if the client has disconnected
         return bool(self._choices) and all(choice.finish_reason for choice in self._choices.values())
 
     def answers(self) -> tuple[Answer, ...]:
@@ -78,4 +80,4 @@ class ChatResponse:
     def _add_event(self, event: Mapping[str, Any]) -> None:
         self.model = event.get("model") or self.model
         for choice in event.get("choices") or ():
-            self._choices.setdefault(choice["index"], _Choice()).add(choice)
+            self._choices[choice["index"]].add(choice)
