@@ -65,16 +65,18 @@ def check_cpu_kernels(model: str, folder: str) -> None:
     """Raises ModelError if vLLM cannot multiply the quantized weights of a model on this processor, and warns if it
     does so badly. model: name for the messages."""
     settings = read_model_config(folder).get("quantization_config") or {}
-    processor = Path("/proc/cpuinfo")
-    if not settings or not processor.is_file():
-        return
-    flags = processor.read_text()
     formats = {settings.get("format"), settings.get("quant_method")}
-    if formats & {"pack-quantized", "float-quantized", "awq", "gptq", "fp8"} and "avx512f" not in flags:
+    if formats & {"pack-quantized", "float-quantized", "awq", "gptq", "fp8"} and cpu_lacks("avx512f"):
         remedy = "Use a GPU, the original model, or a GGUF file (docs/gguf.md)."
         raise ModelError(model, "needs a processor with AVX-512, which this one lacks.", remedy)
-    if "int-quantized" in formats and "vnni" not in flags:
+    if "int-quantized" in formats and cpu_lacks("vnni"):
         logger.warning("%s: without VNNI, 8-bit answers are slow and less exact. Use the original model.", model)
+
+
+def cpu_lacks(instructions: str) -> bool:
+    """Returns whether Linux lists the instruction sets of this processor, and none has this text in its name."""
+    processor = Path("/proc/cpuinfo")
+    return processor.is_file() and instructions not in processor.read_text()
 
 
 def check_vllm(model: str) -> None:

@@ -21,6 +21,9 @@ _MIN_CHANGE = 1e-3
 """Distance in nats below which a change has no measurable direction."""
 _MAX_RELATIVE_DISTANCE = 0.25
 """Distance, as a fraction of the training's change, above which another run could be as near."""
+_MAX_KERNEL_ERROR = 0.1
+"""Distance, as a fraction of the training's change, that an inexact kernel for quantized weights may have caused. INT8
+on a processor without VNNI was five times as far from its files as they were from the trainer."""
 _MIN_ROUNDING = 0.004
 """Lower limit for `Probe.rounding`, which is only an estimate of what an engine does."""
 
@@ -131,7 +134,8 @@ def _limits(probe: Probe, *, is_fp32: bool) -> _Limits:
     rounding = max(probe.rounding, _MIN_ROUNDING)
     if probe.is_quantized:  # kernels round activations in different ways, or not at all
         quantization = distance(probe.written, probe.trained)
-        return _Limits(2.5 * rounding, max(6 * rounding, 2 * quantization), 0.05, 0.25)
+        kernel_error = _MAX_KERNEL_ERROR * distance(probe.trained, probe.base)
+        return _Limits(2.5 * rounding, max(6 * rounding, 2 * quantization, kernel_error), 0.05, 0.25)
     if is_fp32:  # GPUs may multiply fp32 with the precision of fp16
         return _Limits(_EXACT, rounding / 2, 0.01, 0.02)
     return _Limits(2.5 * rounding, 6 * rounding, 0.03, 0.25)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.serving import ModelArgs
+from raylm.engines.offline import cpu_lacks
 from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.tool_parsers import chat_template, tokenizer_folder
 from raylm.errors import ModelError, first_line
@@ -123,6 +124,9 @@ class EngineCheck:
             return f"engine.{option} is set"
         if bool(self._engine.model_config.quantization) != probe.is_quantized:
             return f"only one of the served model and the model of {PROBE_FILE} is quantized"
+        is_on_cpu = self._engine.vllm_config.device_config.device_type == "cpu"
+        if probe.is_quantized and is_on_cpu and cpu_lacks("vnni"):
+            return "this processor has no VNNI, so sums of 8-bit products can overflow"
         if probe.loses_change_in(self._dtype()):
             return f"the engine casts them to {self._dtype()}, which loses the training's change. Set dtype=float32"
         if is_adapter and probe.is_quantized:
