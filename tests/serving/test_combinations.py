@@ -73,7 +73,7 @@ MODELS = {
     "plain": Model("full", "full"),
     "adapter": Model("lora", "lora/adapter", {"model": "FOLDER/full", "adapter": "FOLDER/lora/adapter"}, "adapter"),
     "int8": Model("full", "int8"),
-    "int4": Model("full", "int4", refusals=INT4_REFUSALS),
+    "int4": Model("full", "int4", {"dtype": "bfloat16"}, refusals=INT4_REFUSALS),
     "images": Model("vision", "vision"),
     "embeddings": Model(
         "full",
@@ -154,8 +154,8 @@ def configure(runs: Path, layout: Layout, *, force: str = "") -> dict[str, Any]:
         if name == force or "serve" not in model.refusals:
             entries.append(entry)
     config = {"models": entries, "gateway": "always"} if layout.route == "gateway" else entries[0]
-    config |= {"port": free_port(), "api_key_file": "FOLDER/key", "kv_cache_gib": 0.1, "dtype": "float32"}
-    return json.loads(json.dumps(config).replace("FOLDER", str(runs)))
+    defaults = {"port": free_port(), "api_key_file": "FOLDER/key", "kv_cache_gib": 0.1, "dtype": "float32"}
+    return json.loads(json.dumps(defaults | config).replace("FOLDER", str(runs)))
 
 
 class Servers:
