@@ -75,7 +75,7 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
         TrainedModel(model, partial(unique_tensors, model), base_weights, probe, max(peaks)),
         tokenizer,
         output,
-        dtype=storage_dtype(dtype, section),
+        dtype=storage_dtype(dtype, section, scores=is_scorer),
         may_widen=dtype == "auto",
         setting="--dtype=",
         end_tokens=ends,
@@ -105,4 +105,5 @@ def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[flo
         probe = Probe(prompts, trained, log_probs_of(adapted, prompts))
     if saved:  # trained on the quantized version of this base
         probe = replace(probe, run=saved.run, started=saved.started, step=saved.step)
-    return with_tokenizer(probe, tokenizer, prompt_renderer(tokenizer))
+    num_rows = base_of(adapted).config.get_text_config().vocab_size
+    return with_tokenizer(probe, tokenizer, prompt_renderer(tokenizer), num_rows)

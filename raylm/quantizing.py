@@ -178,11 +178,13 @@ def _data_of(run: RunDir | None, data: str | None) -> DataSection | None:
 def _calibration_rows(folder: Path, section: DataSection | None, run: RunDir | None) -> list[list[int]]:
     """Returns token ids from the rounds of the run, or else from the training data. Raises ConfigError."""
     remedy = "Add a dataset: data=FILE. Or use type=int8, which needs none."
-    if section is None:
-        raise ConfigError(str(folder), "has no training data, which 4-bit weights need.", remedy)
     rows = read_round_rows(run.rounds) if run else []
+    if rows:
+        return rows
+    if section is None or not section.train:
+        raise ConfigError(str(folder), "has no training data, which 4-bit weights need.", remedy)
     try:
-        return rows or read_dataset_rows(section, TokenizerSource(str(folder), str(folder)))
+        return read_dataset_rows(section, TokenizerSource(str(folder), str(folder)))
     except DataError as error:
         raise ConfigError(error.where, f"cannot calibrate 4-bit weights: {error.problem}", remedy) from None
 

@@ -6,7 +6,7 @@ noise, because it adds up over the tokens.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
@@ -108,21 +108,38 @@ def compare_with_files(
 
 def compare_with_trainer(probe: Probe, log_probs: Sequence[float], *, is_fp32: bool) -> Comparison:
     """Says whether log-probabilities are those of the trained model: the engine has the files of the probe, these files
-    have what the training has changed, and the change is large enough to be recognized."""
+    have what the training has changed, and the change is large enough to be recognized.
+
+    If the training has continued an adapter, this must hold for the change since then too.
+    """
+    comparison = _compare_with_change(probe, log_probs, is_fp32=is_fp32)
+    if comparison.verdict == "no" or not probe.start:
+        return comparison
+    since_start = _compare_with_change(replace(probe, base=probe.start), log_probs, is_fp32=is_fp32)
+    return comparison if since_start.verdict == "yes" else since_start
+
+
+def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: bool) -> Comparison:
+    """See `compare_with_trainer`. The change is that from `probe.base`."""
     comparison = compare_with_files(probe, log_probs, probe.written, is_fp32=is_fp32)
     difference = comparison.difference
     if comparison.verdict == "no" or difference is None:
         return comparison
     share = measure_share(probe, log_probs, probe.base)
     if share and share.value < min(0.5, 1 - 2 * share.error):
-        return Comparison("no", difference, "the log-probabilities are nearer to the base than to the trained model")
-    if not probe.is_quantized and probe.kept_share is not None and probe.kept_share < MIN_SHARE:
-        text = f"the exported files keep only {probe.kept_share:.0%} of the training's change. Set export.dtype=auto"
-        return Comparison("no", difference, text)
+        return Comparison("no", difference, "the log-probabilities are nearer to the training's start than to its end")
+    if probe.kept_share is not None and probe.kept_share < MIN_SHARE:
+        text = f"the exported files keep only {probe.kept_share:.0%} of the training's change"
+        if not probe.is_quantized:
+            return Comparison("no", difference, f"{text}. Set export.dtype=auto")
+        is_certain = share is not None and probe.kept_share + 2 * share.error < MIN_SHARE  # quantization adds noise
+        return Comparison("no" if is_certain else "cannot tell", difference, f"{text}. Choose a more precise type")
     if not probe.is_quantized and not is_rounded(probe, probe.written, probe.trained):
         return Comparison("no", difference, "the exported files give other log-probabilities than the trainer")
     if share is None:
         return Comparison("cannot tell", difference, "the training has not changed the log-probabilities of the probe")
+    if probe.kept_share is None:
+        return Comparison("cannot tell", difference, "the rounding of the exported files hides the training's change")
     change = distance(probe.trained, probe.base)
     if difference > _MAX_RELATIVE_DISTANCE * change:
         text = f"the server rounds by {difference:.2g} nats, and the training has changed only {change:.2g}"

@@ -85,10 +85,12 @@ def check_files(name: str, *writers: Callable[[Path], Any]) -> None:
                 raise ModelError(name, problem, "Correct the file in the model's folder.") from None
 
 
-def storage_dtype(name: str, section: ModelSection) -> torch.dtype:
-    """Returns the data type for `export.dtype`. `auto`: that of the base model."""
+def storage_dtype(name: str, section: ModelSection, *, scores: bool = False) -> torch.dtype:
+    """Returns the data type for `export.dtype`. `auto`: that of the base model. scores: it is for a reward model."""
     if name != "auto":
         return DTYPES[name]
+    if scores:  # rounding to bf16 would change scores noticeably
+        return torch.float32
     configured = load_config(section).dtype  # GPT-2 and other old models have none
     return configured if isinstance(configured, torch.dtype) else stored_dtype(section)
 

@@ -73,7 +73,9 @@ class Probe:
     trained: list[float]
     """Log-probabilities of the trained weights, before they were merged, rounded or written."""
     base: list[float]
-    """Log-probabilities of the model before the training."""
+    """Log-probabilities of the base model, without an adapter."""
+    start: list[float] = field(default_factory=list)
+    """Log-probabilities with the adapter that the training has continued. Empty if it has started from the base."""
     run: str = ""
     """Name of the run directory."""
     started: float = 0.0
@@ -116,6 +118,7 @@ class Probe:
             prompts=prompts,
             trained=[self.trained[index] for index in kept],
             base=[self.base[index] for index in kept],
+            start=[self.start[index] for index in kept] if self.start else [],
             written=[self.written[index] for index in kept],
         )
 
@@ -142,6 +145,11 @@ def parse_probe(content: bytes) -> Probe:
         return Probe([], [], [], version=0)
 
 
+def probe_digest(probe: Probe | None) -> str:
+    """Returns a digest that changes with each export of other weights. Empty for None."""
+    return hashlib.sha256(repr((probe.base, probe.trained)).encode()).hexdigest()[:16] if probe else ""
+
+
 def template_digest(template: object) -> str:
     """Returns a digest of the text of a chat template. Empty if there is none, or several named ones."""
     return hashlib.sha256(template.strip().encode()).hexdigest()[:16] if isinstance(template, str) else ""
@@ -158,17 +166,21 @@ def make_prompts(tokenizer: Any) -> list[list[int]]:
     return [tokenizer.apply_chat_template(chat, return_dict=False) for chat in chats]
 
 
-def with_tokenizer(probe: Probe, tokenizer: Any, render: Render | None) -> Probe:
-    """Returns the probe with what identifies a tokenizer and its chat template. render: None without a template."""
-    return replace(probe, encodings=_encode(tokenizer, render), template=template_digest(tokenizer.chat_template))
+def with_tokenizer(probe: Probe, tokenizer: Any, render: Render | None, num_rows: int) -> Probe:
+    """Returns the probe with what identifies a tokenizer and its chat template.
+
+    render: None without a template. num_rows: of the model's embedding.
+    """
+    encodings = _encode(tokenizer, render, num_rows)
+    return replace(probe, encodings=encodings, template=template_digest(tokenizer.chat_template))
 
 
-def _encode(tokenizer: Any, render: Render | None) -> list[Encoding]:
+def _encode(tokenizer: Any, render: Render | None, num_rows: int) -> list[Encoding]:
     """Returns the token ids of a text and of a few chats.
 
     The text has tokens from the full range of the vocabulary, and the last ones, which a training may have added.
     """
-    size = len(tokenizer)
+    size = min(len(tokenizer), num_rows)  # a token without a row, as in Gemma 3 1B, would kill vLLM's engine
     sampled = [*range(0, size, max(1, size // _NUM_SAMPLED_TOKENS)), *range(size)[-_NUM_SAMPLED_TOKENS:]]
     text = " ".join(tokenizer.decode([token]) for token in sampled)
     encodings = [Encoding(text, tokenizer(text)["input_ids"])]

@@ -4,7 +4,9 @@ A change below half a step of bf16 is rounded away, so a short or gentle trainin
 type of its base. All models here are memory-mapped, and run one decoder block at a time.
 """
 
+import copy
 import logging
+import shutil
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -17,7 +19,7 @@ from torch import Tensor
 
 from raylm.config.sections import ModelSection
 from raylm.dtypes import DTYPES
-from raylm.errors import first_line
+from raylm.errors import ModelError, first_line
 from raylm.models.comparison import distance, is_rounded, measure_share
 from raylm.models.export import export_model
 from raylm.models.folder import complete_folder
@@ -25,6 +27,7 @@ from raylm.models.load import load_for_sharding
 from raylm.models.log_probs import log_probs_of, rounding_outputs
 from raylm.models.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
 from raylm.models.saved_adapters import read_peft_config
+from raylm.models.vision import accepts_images
 from raylm.models.weight_change import measure_weight_shares
 from raylm.words import format_share
 
@@ -76,7 +79,8 @@ def export_and_read_back(
     """Writes a model with its verify.json, and logs the share of the training's change that it keeps.
 
     may_widen: write the smallest wider type if `dtype` keeps less than MIN_SHARE. setting: what selects the type, up to
-    its value, for messages. For the other arguments and for errors, see `export_model`.
+    its value, for messages. For the other arguments and for errors, see `export_model`. Also raises ModelError, and
+    does not replace `target`, if transformers cannot load the written files.
     """
     first = next(name for name, known in DTYPES.items() if known == dtype)
     shares = _predict_shares(trained, first)
@@ -90,7 +94,7 @@ def export_and_read_back(
             probe = _read_back(trained, scratch, target)
             if probe.kept_share is None or probe.kept_share >= MIN_SHARE:
                 break
-            if name in shares:
+            if name != "fp32":
                 shares[name] = probe.kept_share
         replace(probe, dtype_shares=shares).write(scratch)
     size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
@@ -105,23 +109,30 @@ def export_and_read_back(
 def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float | None:
     """Writes the verify.json of an adapter folder. Logs and returns the share of the training's change that it keeps.
 
-    probe: has the log-probabilities of the trainer. base: the adapter is loaded into it. name: for messages.
+    probe: has the log-probabilities of the trainer. base: the model without the adapter. name: for messages.
     """
-    from peft import get_peft_model
-
     with warn_if_unreadable(name):
         if probe.prompts:
-            with warnings.catch_warnings(action="ignore"):  # of tied layers, and of another path of the base
-                adapted = get_peft_model(base, read_peft_config(folder))
-                for key, weight in adapted.named_parameters():
-                    if ".modules_to_save." in key or ".trainable_tokens_" in key:  # they have the type of the base
-                        weight.data = weight.data.float()
-                adapted.load_adapter(str(folder), "default", torch_device="cpu")
-            probe = _with_log_probs(probe, adapted)
+            probe = _with_log_probs(probe, with_adapter(base, folder))
             probe = replace(probe, kept_share=_share_of_log_probs(probe))
             _log_share(name, probe)
     probe.write(folder)
     return probe.kept_share
+
+
+def with_adapter(base: Any, folder: Path) -> Any:
+    """Returns a PEFT model with the adapter of a folder, in fp32. It shares the weights of `base`, which stays as it
+    is."""
+    from peft import get_peft_model
+
+    structure = copy.deepcopy(base, {id(weight): weight for weight in base.parameters()})
+    with warnings.catch_warnings(action="ignore"):  # of tied layers, and of another path of the base
+        adapted = get_peft_model(structure, read_peft_config(folder))
+        for key, weight in adapted.named_parameters():
+            if ".modules_to_save." in key or ".trainable_tokens_" in key:  # they have the type of the base
+                weight.data = weight.data.float()
+        adapted.load_adapter(str(folder), "default", torch_device="cpu")
+    return adapted
 
 
 def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
@@ -143,10 +154,18 @@ def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
     return probe.kept_share
 
 
-def load_mapped(section: ModelSection, scratch: Path, *, scores: bool = False) -> Any:
-    """Loads a memory-mapped model for the CPU. scratch: folder for temporary files with the joined experts."""
+def load_mapped(section: ModelSection, scratch: Path | None, *, scores: bool = False) -> Any:
+    """Loads a memory-mapped model for the CPU. scratch: folder for temporary files with the joined experts. With None,
+    the weights of experts are undefined."""
     section = section.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
-    return load_for_sharding(section, torch.device("cpu"), precision="fp32", scores=scores, experts_folder=scratch)
+    return load_for_sharding(
+        section,
+        torch.device("cpu"),
+        precision="fp32",
+        scores=scores,
+        rows=lambda shape: slice(None if scratch else 0),
+        experts_folder=scratch,
+    )
 
 
 @contextmanager
@@ -167,26 +186,51 @@ def _predict_shares(trained: TrainedModel, dtype: str) -> dict[str, float]:
     shares = measure_weight_shares(trained.base, trained.weights(), casts)
     if shares is None:
         return {}
-    needs_range = trained.peak > _MAX_FP16_PEAK or trained.causal.config.model_type.startswith(_WITHOUT_FP16)
-    return {"bf16": shares[0], "fp16": 0.0 if needs_range and dtype != "fp16" else shares[1]}
+    return {"bf16": shares[0], "fp16": shares[1] if dtype == "fp16" or _runs_in_fp16(trained) else 0.0}
+
+
+def _runs_in_fp16(trained: TrainedModel) -> bool:
+    """Returns whether the probe has shown that the activations fit into fp16. It does not reach a vision tower."""
+    config = trained.causal.config
+    is_measured = bool(trained.probe.prompts) and not accepts_images(config)
+    return is_measured and trained.peak <= _MAX_FP16_PEAK and not config.model_type.startswith(_WITHOUT_FP16)
 
 
 def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
     """Returns the probe with the log-probabilities and the share of the files in `folder`."""
     probe = trained.probe
+    section = ModelSection(path=str(folder), trust_remote_code=trained.trust_remote_code)
+    scores = not trained.causal.can_generate()
+    model = None
     with warn_if_unreadable(target):
-        section = ModelSection(path=str(folder), trust_remote_code=trained.trust_remote_code)
-        model = load_mapped(section, folder.parent, scores=not trained.causal.can_generate())
+        model = load_mapped(section, folder.parent, scores=scores)
         stored = model.state_dict()
         shares = measure_weight_shares(trained.base, trained.weights(), [lambda name, _: stored[name]])
         probe = replace(probe, kept_share=shares[0] if shares else None)
         if probe.prompts:
             probe = _with_log_probs(probe, model)
+    if model is None:
+        _check_loadable(section, target, scores=scores)
     # A few weights can matter much, so the log-probabilities count where they show a loss beyond their noise.
     share = measure_share(probe, probe.written, probe.base) if probe.written else None
     if share and (probe.kept_share is None or share.value + 3 * share.error < probe.kept_share):
         return replace(probe, kept_share=min(max(share.value, 0.0), 1.0))
     return probe
+
+
+def _check_loadable(section: ModelSection, target: Path, *, scores: bool) -> None:
+    """Raises ModelError if a written folder cannot be loaded even without its experts, which may not fit on the disk.
+
+    The files are then moved next to `target`, because another program may be able to use them.
+    """
+    try:
+        load_mapped(section, None, scores=scores)
+    except Exception as error:  # each class reads its own files
+        kept = target.with_name(f"{target.name}.unreadable")
+        shutil.rmtree(kept, ignore_errors=True)
+        Path(section.path).rename(kept)
+        problem = f"is not written, because transformers cannot load the new files: {first_line(error)}"
+        raise ModelError(str(target), problem, f"They are in {kept}.") from None
 
 
 def _with_log_probs(probe: Probe, model: Any) -> Probe:
@@ -209,7 +253,7 @@ def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
     numbers = f"differs from the trainer by {error:.2g} nats per token, and the base by {change:.2g}"
     if probe.kept_share is None:
         details = f": it {numbers}" if probe.written else ""
-        logger.warning("%s: no change by the training can be measured%s.", name, details)
+        logger.warning("%s: its share of the training's change cannot be measured%s.", name, details)
     elif probe.kept_share < MIN_SHARE:
         logger.warning("%s", f"{name} keeps only {_describe(probe.kept_share)}. {remedy}".strip())
     else:

@@ -29,7 +29,7 @@ from raylm.engines.tool_parsers import tokenizer_folder
 from raylm.errors import ConfigError, RaylmError
 from raylm.identity import Code, Model, identify, identify_engine_files
 from raylm.models.folder import as_folder, exported_model, locate
-from raylm.serving.adapters.survey import open_adapters, resolve_adapters
+from raylm.serving.adapters.survey import resolve_adapters
 from raylm.serving.admission.guard import GuardSettings, guard_settings
 from raylm.serving.checks import check_cluster, check_fewer_bits, check_model, check_tls, warn_about_model
 from raylm.serving.engine_args import RESERVED, command_line, is_pooling, model_name
@@ -54,8 +54,8 @@ class PlannedModel(Section):
     """Name of its Serve deployment."""
     num_gpus: float
     """Number of GPUs of one replica."""
-    adapters: tuple[str, ...]
-    """Names of the adapters that exist when the server starts."""
+    adapters: dict[str, str]
+    """Name -> `probe_digest` of the adapters that can be served when the server starts."""
     is_alone: bool
     """Whether the application has no other model, so that its engine can use all CPU cores."""
     version: str
@@ -233,13 +233,13 @@ def _plan_model(entry: ModelArgs, guard: GuardSettings | None, has_gpus: bool, *
     check_set_once(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
     if entry.speculation:
         speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=entry.max_model_len)
-    args = entry.model_copy(update=resolve_adapters(entry))
-    root = open_adapters(args)
+    survey = resolve_adapters(entry)
+    args = entry.model_copy(update=survey.settings)
     return PlannedModel(
         args=args,
         deployment=DIRECT if guard else deployment_name(args),
         num_gpus=num_gpus,
-        adapters=tuple(root.names()) if root else (),
+        adapters=survey.accepted,
         is_alone=is_alone,
         version=version_of(args, guard),
     )

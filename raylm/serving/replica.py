@@ -9,7 +9,7 @@ import logging
 import os
 import re
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
@@ -31,7 +31,7 @@ from raylm.serving.feedback import add_feedback_route
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
 from raylm.serving.recording import Recorded, Recorder
-from raylm.serving.request_checks import check_requests, refuse_impossible_structures
+from raylm.serving.request_checks import check_requests, refuse_impossible_structures, refuse_tokens_without_rows
 from raylm.serving.usage import Metered, watch
 
 logger = logging.getLogger("ray.serve")  # the replica's log
@@ -44,13 +44,17 @@ _CLOSED_ROUTES = ("/scale_elastic_ep", "/is_scaling_elastic_ep")
 class Replica:
     """Holds the engine for the life of a Serve replica.
 
-    guard: settings of admission control; None if the gateway does it. adapters: names of those that existed when the
-    server was planned. The replica does not start if one of them was trained on another model. Later ones cannot
-    prevent a restart.
+    guard: settings of admission control; None if the gateway does it. adapters: `PlannedModel.adapters`. The
+    replica does not start if one of them was trained on another model. Later adapters and later exports cannot prevent
+    a restart.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
-        self, args: ModelArgs, guard: GuardSettings | None, adapters: Sequence[str] = (), plan: object = None
+        self,
+        args: ModelArgs,
+        guard: GuardSettings | None,
+        adapters: Mapping[str, str] | None = None,
+        plan: object = None,
     ) -> None:
         """Starts the engine. Raises ServingError with vLLM's reason if it does not start."""
         node_key = os.environ.pop(KEY_VARIABLE, None)  # vLLM would protect only /v1 with it; Guard protects all routes
@@ -65,7 +69,7 @@ class Replica:
             with suppress(OSError):  # a folder of another user, in a Serve that raylm has not started
                 make_private(os.path.dirname(socket))
         self._args = args
-        self._adapters = adapters
+        self._adapters = adapters or {}
         self._plan = plan
         self._recorder = Recorder(args.record, args.record_filter) if args.record else None
         check_vllm(args.model)
@@ -103,9 +107,12 @@ class Replica:
         await init_app_state(self._engine, app.state, self._namespace, tasks)
         await check_bases(self._check, self._args, self._adapters)
         models = app.state.openai_serving_models
-        load_adapter = await serve_adapters(models, self._engine, self._args, self._exit_stack, self._check)
+        load_adapter = await serve_adapters(
+            models, self._engine, self._args, self._exit_stack, self._check, self._adapters
+        )
         check_requests(app, model_may_choose=self._model_may_choose, load_adapter=load_adapter)
         refuse_impossible_structures(self._engine)
+        refuse_tokens_without_rows(self._engine.renderer)
         watch(self._engine, share_prefix_cache=self._args.share_prefix_cache)
         name = model_name(self._args)
         add_feedback_route(app, self._recorder, [name, *self._args.aliases])

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import Any
 
@@ -76,6 +76,27 @@ def refuse_impossible_structures(engine: Any) -> None:
         return checked(outputs) if sampling_params.structured_outputs is not None else outputs
 
     engine.generate = generate_checked
+
+
+def refuse_tokens_without_rows(renderer: Any) -> None:
+    """Makes the engine answer 400 if a prompt has a token that the tokenizer knows and the model does not, such as
+    `<image_soft_token>` in Gemma 3 1B.
+
+    vLLM accepts these tokens because multimodal models replace them. In other models they kill the engine. renderer:
+    that of an AsyncLLM.
+    """
+    from vllm.exceptions import VLLMValidationError
+
+    num_rows = renderer.model_config.get_vocab_size()
+    validate = renderer.validate_token_ids
+
+    def validate_rows(token_ids: Sequence[int], *, parameter: str | None = None) -> None:
+        validate(token_ids, parameter=parameter)
+        if token_ids and max(token_ids) >= num_rows:
+            raise VLLMValidationError(f"Token id {max(token_ids)} is out of vocabulary", parameter=parameter)
+
+    if num_rows and not renderer.model_config.is_multimodal_model:
+        renderer.validate_token_ids = validate_rows
 
 
 def too_many(content: Mapping[str, Any]) -> tuple[str, str] | None:

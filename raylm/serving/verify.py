@@ -49,8 +49,7 @@ def verify(address: str, model: Path, api_key: str | None) -> Verification:
         raise ModelError(str(model), "is not a folder.", "Use a run directory, or an exported model or adapter.")
     url, _, wanted = address.partition("#")
     client, first_name = connect(url, api_key, wanted or None)
-    folders = (model, Path(exported_model(str(model))), RunDir(model).adapter)
-    probes = [probe for folder in dict.fromkeys(map(Path.resolve, folders)) if (probe := read_probe(folder))]
+    probes = find_probes(model)
     if not probes:
         return Verification("cannot tell", first_name, None, f"it has no {PROBE_FILE}, which `raylm export` writes")
     results = []
@@ -66,6 +65,12 @@ def verify(address: str, model: Path, api_key: str | None) -> Verification:
                 if result:
                     return results[-1]
     return min(results, key=_rank)
+
+
+def find_probes(model: Path) -> list[Probe]:
+    """Returns the probe of a model or adapter, or those of the model and the adapter of a run or a sweep's best run."""
+    folders = (model, Path(exported_model(str(model))), RunDir(model).adapter, RunDir(model / "best").adapter)
+    return [probe for folder in dict.fromkeys(map(Path.resolve, folders)) if (probe := read_probe(folder))]
 
 
 def _rank(result: Verification) -> tuple[bool, bool, float]:

@@ -1,6 +1,7 @@
 """Exports the model of a run."""
 
 import logging
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,12 +15,12 @@ from raylm.config.training import ExportSection
 from raylm.config.tree import TrainConfig
 from raylm.data.templates.table import AUTO, chat_template, end_tokens, prompt_renderer
 from raylm.data.tokenizer import load_tokenizer
-from raylm.errors import CheckpointError
+from raylm.errors import CheckpointError, ModelError
 from raylm.files import write_whole
 from raylm.models.adapters import base_of
 from raylm.models.export import export_adapter, storage_dtype
 from raylm.models.folder import as_folder, complete_folder
-from raylm.models.load import load_for_sharding
+from raylm.models.load import load_for_sharding, stored_dtype
 from raylm.models.log_probs import log_probs_of, recording_peaks, replacing_weights
 from raylm.models.probe import Probe, make_prompts, with_tokenizer
 from raylm.models.quantize import use_4bit
@@ -29,6 +30,7 @@ from raylm.models.read_back import (
     load_mapped,
     read_back_adapter,
     warn_if_unreadable,
+    with_adapter,
 )
 from raylm.models.shards import merged_tensors, unique_tensors
 from raylm.runs.card import write_card
@@ -150,11 +152,13 @@ def export(
 ) -> ExportResult:
     """Writes a model, and its adapter if the method has one. meta: describes its weights. state: checkpoint with
     weights that replace those of the model."""
-    is_scorer = config.objective.row.scores  # rounding to bf16 would change scores noticeably
     is_quantized = bool(getattr(base_of(model).config, "quantization_config", None))
     tokenizer, end_tokens = tokenizer_and_end(config)
-    base = load_mapped(config.model, run.path, scores=is_scorer)
-    if is_quantized:
+    base = None
+    with warn_if_unreadable("the exported model"):
+        _check_disk_space(config, run, model)
+        base = load_mapped(config.model, run.path, scores=config.objective.row.scores)
+    if is_quantized and base is not None:
         for loaded in (model, base):
             use_4bit(loaded, torch.device("cpu"), compute_dtype=torch.float32)
     trained = _measure_trainer(config, model, base, state or {}, tokenizer)
@@ -168,13 +172,12 @@ def export(
         if config.method.adapter:
             _export_adapter(config, run, model, meta, tokenizer, probe, base)
     finally:  # the merged model is written even if the adapter cannot be written
-        dtype = "fp32" if is_scorer and config.export.dtype == "auto" else config.export.dtype
         written = export_and_read_back(
             replace(trained, probe=probe),
             tokenizer,
             run.export,
-            dtype=storage_dtype(dtype, config.model),
-            may_widen=dtype == "auto",
+            dtype=storage_dtype(config.export.dtype, config.model, scores=config.objective.row.scores),
+            may_widen=config.export.dtype == "auto",
             setting="export.dtype=",
             end_tokens=end_tokens,
         )
@@ -184,10 +187,20 @@ def export(
     return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_share)
 
 
+def _check_disk_space(config: TrainConfig, run: RunDir, model: Any) -> None:
+    """Raises ModelError if the temporary files with the experts of the base would leave no room for the export."""
+    num_in_experts = sum(weight.numel() for weight in model.parameters() if weight.ndim == 3)
+    num_weights = sum(weight.numel() for weight in model.parameters())
+    num_bytes = (num_in_experts + num_weights) * stored_dtype(config.model).itemsize
+    if num_in_experts and shutil.disk_usage(run.path).free < num_bytes:
+        problem = f"has less than the {num_bytes / 1e9:,.1f} GB of free space for a copy of the experts and the export."
+        raise ModelError(str(run.path), problem, "Make room, and run raylm export.")
+
+
 def _export_adapter(
     config: TrainConfig, run: RunDir, model: Any, meta: CheckpointMeta, tokenizer: Any, probe: Probe, base: Any
 ) -> float | None:
-    """Writes the adapter, and returns the share of the training's change that it keeps. It is read back into `base`."""
+    """Writes the adapter, and returns the share of the training's change that it keeps."""
     with complete_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
         export_adapter(model, tokenizer, scratch)
         share = read_back_adapter(probe, base, scratch, str(run.adapter))
@@ -199,6 +212,7 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
     """Computes the log-probabilities of the trained weights and of the base, without the code that merges and writes.
 
     Adapters run as in training. Other weights, from the checkpoint or from any device, run in the memory-mapped base.
+    base: None if it cannot be loaded. Nothing is measured then.
     """
     causal = base_of(model)
     in_memory = dict(unique_tensors(causal))
@@ -211,7 +225,7 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
 
     probe = Probe([], [], [])
     peaks = [0.0]
-    if not config.objective.row.scores:
+    if base is not None and not config.objective.row.scores:
         with warn_if_unreadable("the exported model"):
             prompts = make_prompts(tokenizer)
             if config.method.merges:
@@ -220,6 +234,10 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
                 trained = log_probs_of(
                     base, prompts, replacing_weights(base, read_weight), recording_peaks(base, peaks)
                 )
-            probe = Probe(prompts, trained, log_probs_of(base, prompts))
-            probe = with_tokenizer(probe, tokenizer, prompt_renderer(tokenizer, config.data.template_kwargs))
-    return TrainedModel(causal, weights, base.state_dict(), probe, max(peaks), config.model.trust_remote_code)
+            continued = config.lora_or_default.adapter if config.method.adapter else None
+            start = log_probs_of(with_adapter(base, Path(continued).expanduser()), prompts) if continued else []
+            probe = Probe(prompts, trained, log_probs_of(base, prompts), start)
+            render = prompt_renderer(tokenizer, config.data.template_kwargs)
+            probe = with_tokenizer(probe, tokenizer, render, causal.config.get_text_config().vocab_size)
+    base_weights = {} if base is None else base.state_dict()
+    return TrainedModel(causal, weights, base_weights, probe, max(peaks), config.model.trust_remote_code)

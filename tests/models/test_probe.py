@@ -66,7 +66,7 @@ def probe(models: dict[str, Any], tokenizer: Any) -> Probe:
     trained = log_probs_of(models["trained"], prompts)
     rounding = distance(trained, log_probs_of(models["trained"], prompts, rounding_outputs(models["trained"])))
     probe = Probe(prompts, trained, log_probs_of(models["base"], prompts), written=trained, rounding=rounding)
-    return with_tokenizer(replace(probe, kept_share=1.0), tokenizer, prompt_renderer(tokenizer))
+    return with_tokenizer(replace(probe, kept_share=1.0), tokenizer, prompt_renderer(tokenizer), len(tokenizer))
 
 
 @torch.no_grad()
@@ -121,6 +121,35 @@ def test_files_that_lost_the_change_can_start_but_are_not_the_trained_model(prob
     assert compare_with_trainer(lossy, written, is_fp32=True).verdict == "no"
 
 
+@pytest.mark.parametrize(
+    ("share", "noise", "kept_share", "verdict"),
+    [
+        (0.6, 0.0, 0.6, "no"),
+        (0.85, 1.0, 0.85, "cannot tell"),
+        (0.7, 5.0, None, "cannot tell"),
+        (0.95, 0.0, 0.95, "yes"),
+    ],
+)
+def test_quantized_files_must_keep_the_change_too(
+    probe: Probe, share: float, noise: float, kept_share: float | None, verdict: str
+) -> None:
+    change = np.subtract(probe.trained, probe.base)
+    errors = np.random.default_rng(0).normal(0, noise * distance(probe.trained, probe.base), len(change))
+    written = list(probe.base + share * change + errors)
+    quantized = replace(probe, written=written, kept_share=kept_share, is_quantized=True)
+    assert compare_with_trainer(quantized, written, is_fp32=False).verdict == verdict
+
+
+@pytest.mark.parametrize(("size", "verdict"), [(0.02, "cannot tell"), (0.2, "yes")])
+def test_the_adapter_that_a_run_has_continued_is_not_its_result(probe: Probe, size: float, verdict: str) -> None:
+    generator = np.random.default_rng(0)
+    start = probe.trained + generator.normal(0, size, len(probe.trained))
+    noise = generator.normal(0, 0.02, len(start))
+    continued = replace(probe, start=list(start), rounding=0.02).shorten(1000)
+    assert compare_with_trainer(continued, list(start + noise), is_fp32=False).verdict == "no"
+    assert compare_with_trainer(continued, list(probe.trained + noise), is_fp32=False).verdict == verdict
+
+
 def test_a_quantized_folder_is_compared_with_its_own_values(
     models: dict[str, Any], probe: Probe, tmp_path: Path
 ) -> None:
@@ -140,7 +169,7 @@ def test_a_quantized_folder_is_compared_with_its_own_values(
 def test_a_template_with_the_date_matches_on_any_day(probe: Probe, tokenizer: Any) -> None:
     dated = copy.deepcopy(tokenizer)
     dated.chat_template = "Today: {{ strftime_now('%d %b %Y') }}\n" + tokenizer.chat_template
-    chat = with_tokenizer(probe, dated, prompt_renderer(dated)).encodings[-1]
+    chat = with_tokenizer(probe, dated, prompt_renderer(dated), len(dated)).encodings[-1]
     assert chat.matches(dated.apply_chat_template(chat.prompt, add_generation_prompt=True, return_dict=False))
     assert not chat.matches(dated.apply_chat_template(chat.prompt, return_dict=False))
     assert not chat.matches(probe.encodings[-1].ids)

@@ -2,21 +2,28 @@
 
 import json
 import logging
+import shutil
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+import yaml
 from peft import PeftModel
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
 
 import raylm
 from raylm.cli import main
 from raylm.config.serving import ServeArgs, ServeConfig
+from raylm.errors import ConfigError, ModelError
+from raylm.models import export, read_back
 from raylm.models.folder import as_folder
 from raylm.runs.checkpoint import newest_checkpoint
 from raylm.serving.engine_args import command_line
 from raylm.serving.plan import plan_server
+from raylm.serving.verify import find_probes
+from raylm.training import finish
 from tests.gentle import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.training.support import read_checkpoint
 
@@ -173,8 +180,116 @@ def test_a_server_with_another_chat_template_is_announced(
 
 
 def test_adapters_of_which_none_fits_the_model_stop_the_server(gentle: Path, tmp_path: Path) -> None:
-    from raylm.errors import ModelError
-
     other = build_bf16_model(tmp_path, hidden_size=64)
     with pytest.raises(ModelError, match="none of them fits"):
         plan_server(ServeConfig(model=str(other), adapters=str(gentle)), [{"CPU": 4}])
+
+
+def test_an_adapter_that_is_refused_is_not_planned(base: Path, gentle: Path, tmp_path: Path) -> None:
+    """A replica does not start if a planned adapter belongs to another model."""
+    other = train_and_export(build_bf16_model(tmp_path / "base", hidden_size=64), tmp_path / "run", *LORA)
+    shutil.copytree(gentle / "adapter", tmp_path / "root/fits")
+    shutil.copytree(other / "adapter", tmp_path / "root/foreign")
+    plan = plan_server(ServeConfig(model=str(base), name="m", adapters=str(tmp_path / "root")), [{"CPU": 4}])
+    assert plan.names == ["m", "m:fits"]
+
+
+def test_verify_sends_no_token_that_the_model_lacks(base: Path, tmp_path: Path) -> None:
+    model = shutil.copytree(base, tmp_path / "base")
+    num_rows = read(base, "config.json")["vocab_size"]
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    tokenizer.add_tokens([f"<extra_{number}>" for number in range(len(tokenizer), num_rows + 1)])
+    tokenizer.save_pretrained(model)
+    run = train_and_export(model, tmp_path / "run", *LORA)
+    assert max(read(run / "export")["encodings"][0]["ids"]) == num_rows - 1
+
+
+def test_a_continued_adapter_is_the_start_of_the_training(base: Path, gentle: Path, tmp_path: Path) -> None:
+    run = train_and_export(base, tmp_path, "training.method=lora", f"lora.adapter={gentle / 'adapter'}")
+    assert not read(gentle / "export")["start"]
+    for folder in ("adapter", "export"):
+        np.testing.assert_allclose(read(run / folder)["start"], read(gentle / "adapter")["trained"], atol=3e-5)
+        assert read(run / folder)["base"] == read(gentle / folder)["base"]
+
+
+def test_verify_finds_the_adapter_of_a_sweep(gentle: Path, tmp_path: Path) -> None:
+    (tmp_path / "best").symlink_to(gentle)
+    assert len(find_probes(tmp_path)) == 2
+    assert len(find_probes(gentle / "export")) == 1
+
+
+def test_fp16_is_not_chosen_for_a_model_that_has_not_run(
+    base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: Any) -> None:
+        raise RuntimeError("needs a GPU")
+
+    monkeypatch.setattr(finish, "log_probs_of", fail)
+    train_and_export(base, tmp_path, *FULL, "optimizer.learning_rate=6e-5")
+    assert read(tmp_path / "export", "config.json")["dtype"] == "float32"
+
+
+def test_fp16_is_not_chosen_for_a_vision_tower(vision_model_dir: Path, tmp_path: Path) -> None:
+    model = shutil.copytree(vision_model_dir, tmp_path / "base")
+    AutoModelForImageTextToText.from_pretrained(vision_model_dir, dtype=torch.bfloat16).save_pretrained(model)
+    run = train_and_export(model, tmp_path / "run", *FULL, "optimizer.learning_rate=6e-5")
+    assert read(run / "export")["written"]
+    assert read(run / "export")["dtype_shares"]["fp16"] == 0
+
+
+def test_files_that_cannot_be_loaded_do_not_replace_an_export(
+    gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write_wrong_size(model: Any, tokenizer: Any, folder: Path, **options: Any) -> None:
+        export.export_model(model, tokenizer, folder, **options)
+        (folder / "config.json").write_text(json.dumps({**read(folder, "config.json"), "intermediate_size": 8}))
+
+    run = shutil.copytree(gentle, tmp_path / "run")
+    monkeypatch.setattr(read_back, "export_model", write_wrong_size)
+    with pytest.raises(ModelError, match=r"cannot load the new files.*export\.unreadable"):
+        raylm.export(run)
+    assert read(run / "export", "config.json") == read(gentle / "export", "config.json")
+    assert list(run.glob("export.unreadable/*.safetensors"))
+
+
+def test_experts_are_exported_without_room_for_their_copies(
+    base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(*_: Any) -> None:
+        raise OSError(28, "No space left on device")
+
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2, "num_key_value_heads": 2}
+    num_rows = read(base, "config.json")["vocab_size"]
+    config = AutoConfig.for_model("mixtral", vocab_size=num_rows, num_hidden_layers=1, num_local_experts=2, **sizes)
+    AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "base")
+    AutoTokenizer.from_pretrained(base).save_pretrained(tmp_path / "base")
+    run = train_and_export(tmp_path / "base", tmp_path / "run", *FULL)
+    assert read(run / "export")["kept_share"] > 0.9
+    expected = load(run / "export").state_dict()
+    usage = shutil.disk_usage(run)._replace(free=(run / "export/model.safetensors").stat().st_size)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr("os.posix_fallocate", fail)
+    assert raylm.export(run).kept_share is None
+    assert "Make room, and run raylm export" in caplog.text
+    torch.testing.assert_close(load(run / "export").state_dict(), expected)
+
+
+def test_a_merged_reward_model_is_not_rounded(base: Path, tmp_path: Path) -> None:
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForSequenceClassification
+
+    scorer = AutoModelForSequenceClassification.from_pretrained(base, num_labels=1, dtype=torch.float32)
+    config = LoraConfig(task_type="SEQ_CLS", target_modules=["q_proj"], init_lora_weights=False)
+    get_peft_model(scorer, config).save_pretrained(tmp_path / "adapter")
+    assert raylm.merge_adapter(tmp_path / "adapter", tmp_path / "merged").dtype == "fp32"
+
+
+def test_4_bits_ask_for_data_if_the_run_has_none(tmp_path: Path) -> None:
+    run = train_and_export(
+        build_bf16_model(tmp_path / "base", hidden_size=128, intermediate_size=256), tmp_path / "run"
+    )
+    config = yaml.safe_load((run / "config.yaml").read_text())
+    config["data"].pop("train")
+    (run / "config.yaml").write_text(yaml.safe_dump(config))
+    with pytest.raises(ConfigError, match="Add a dataset"):
+        raylm.quantize(run, tmp_path / "int4", "int4")

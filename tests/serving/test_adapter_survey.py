@@ -1,11 +1,14 @@
 """Settings of the engine for adapters, and errors before it starts."""
 
+import asyncio
 import json
 import logging
 import re
 import shutil
+from contextlib import AsyncExitStack
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,18 +18,21 @@ from raylm.cli import main
 from raylm.config.serving import ServeArgs
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.adapter_files import servable_rank
+from raylm.models.probe import Probe
+from raylm.serving.adapters.requests import serve_adapters
 from raylm.serving.adapters.survey import CPU_EXTENSION, engine_settings, resolve_adapters
 from raylm.serving.engine_args import command_line
+from raylm.serving.engine_check import EngineCheck
 from tests.serving.adapter_support import edit_config
 
 
 def test_room_is_made_for_the_highest_rank_that_is_there(adapter_root: Path, served_model_dir: Path) -> None:
     args = ServeArgs(model=str(served_model_dir), adapters=str(adapter_root))
-    assert resolve_adapters(args) == {"max_adapter_rank": 16}
+    assert resolve_adapters(args).settings == {"max_adapter_rank": 16}
     shutil.rmtree(adapter_root / "two")
-    assert resolve_adapters(args)["max_adapter_rank"] == 8
+    assert resolve_adapters(args).settings["max_adapter_rank"] == 8
     shutil.rmtree(adapter_root / "one")
-    assert resolve_adapters(args)["max_adapter_rank"] == 64
+    assert resolve_adapters(args).settings["max_adapter_rank"] == 64
     assert [servable_rank(rank) for rank in (1, 2, 65, 512, 513)] == [1, 8, 128, 512, None]
 
 
@@ -36,9 +42,29 @@ def test_a_refused_adapter_is_a_warning_and_the_others_go_on(
     edit_config(use_dora=True)(adapter_root / "one")
     args = ServeArgs(model=str(served_model_dir), adapters=str(adapter_root), max_adapter_rank=8)
     with caplog.at_level(logging.WARNING):
-        assert resolve_adapters(args)["max_adapter_rank"] == 8
+        assert resolve_adapters(args).settings["max_adapter_rank"] == 8
     assert "adapter one: uses DoRA" in caplog.text
     assert "adapter two: its rank 12 is above the 8 that the server was started with" in caplog.text
+
+
+def test_a_later_export_of_the_single_adapter_does_not_prevent_a_restart(
+    adapter_root: Path, served_model_dir: Path
+) -> None:
+    folder = adapter_root / "one"
+    Probe([[1, 2]], [-1.0], [-2.0]).write(folder)
+    args = ServeArgs(model=str(served_model_dir), adapter=str(folder))
+    planned = resolve_adapters(args).accepted
+
+    async def start() -> None:
+        models = SimpleNamespace(base_model_paths=[SimpleNamespace(name="m")])
+        async with AsyncExitStack() as stack:
+            await serve_adapters(models, None, args, stack, EngineCheck(None, args), planned)
+
+    edit_config(use_dora=True)(folder)  # refused before it reaches an engine
+    with pytest.raises(ServingError, match="did not start"):
+        asyncio.run(start())
+    Probe([[1, 2]], [-1.0], [-3.0]).write(folder)
+    asyncio.run(start())
 
 
 def test_the_engine_is_told_ranks_and_numbers(served_model_dir: Path) -> None:

@@ -18,7 +18,7 @@ import pytest
 
 from raylm.config.serving import ModelArgs
 from raylm.errors import ModelError, ServingError
-from raylm.models.probe import read_probe
+from raylm.models.probe import probe_digest, read_probe
 from raylm.serving.adapters.requests import check_bases
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.replica import Replica
@@ -38,8 +38,10 @@ async def main(run, runner):
         of_base = replace(probe, written=probe.base)
         with pytest.raises(ModelError, match="other weights.*verify=false"):
             await check.check_model(of_base)
+        with_adapters = args.model_copy(update={"adapters": str(run)})
         with pytest.raises(ServingError, match="adapter adapter: was trained on another model"):
-            await check_bases(check, args.model_copy(update={"adapters": str(run)}), ["adapter"])
+            await check_bases(check, with_adapters, {"adapter": probe_digest(read_probe(run / "adapter"))})
+        await check_bases(check, with_adapters, {"adapter": probe_digest(replace(probe, base=probe.trained))})
         for settings in ({"verify": False}, {"engine": {"kv_cache_dtype": "fp8"}}):
             await EngineCheck(replica._engine, args.model_copy(update=settings)).check_model(of_base)
         await check.check_model(replace(of_base, version=1))

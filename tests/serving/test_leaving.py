@@ -146,7 +146,7 @@ def test_a_replica_that_cannot_start_is_reported_once(port: int, tmp_path: Path)
             raise ServingError("m", "the engine did not start: no luck")
 
     args = ModelArgs(model="m")
-    model = PlannedModel(args=args, deployment=DIRECT, num_gpus=0, adapters=(), is_alone=True, version="1")
+    model = PlannedModel(args=args, deployment=DIRECT, num_gpus=0, adapters={}, is_alone=True, version="1")
     plan = ServePlan(config=ServeConfig(model="m"), models=(model,), guard=GuardSettings(), has_gateway=False)
     with pytest.raises(ServingError, match=r"^m: the engine did not start: no luck$"):
         run_application(_deployment(Broken, model).bind(), plan, f"http://127.0.0.1:{port}")

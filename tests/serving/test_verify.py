@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from transformers import AutoTokenizer
 
 import raylm
 from raylm.cli import main
@@ -28,6 +29,9 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the base, runs, and `adapters`."""
     folder = tmp_path_factory.mktemp("runs")
     base = build_bf16_model(folder / "base", hidden_size=128)
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    tokenizer.add_tokens(["<without_row>"])
+    tokenizer.save_pretrained(base)
     train_and_export(base, folder / "other", *SETTINGS, seed=1)
     train_and_export(base, folder / "template", *SETTINGS, "data.template=zephyr", seed=2)
     run = train_and_export(base, folder / "right", *SETTINGS)
@@ -83,3 +87,9 @@ def test_an_adapter_with_the_weights_of_another_run_is_refused(server: Running) 
     assert refused.status_code == 400
     assert "the engine has other weights" in refused.text
     assert "verify=false" in refused.text
+
+
+def test_a_token_that_only_the_tokenizer_has_does_not_kill_the_engine(server: Running) -> None:
+    for prompt, status in (("<without_row>", 400), ("a", 200)):
+        body = {"model": "base", "prompt": prompt, "max_tokens": 1}
+        assert server.get("/v1/completions", "POST", json=body).status_code == status

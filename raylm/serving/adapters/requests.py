@@ -6,8 +6,9 @@ versions, and give no reason if they refuse an adapter.
 """
 
 import asyncio
+import logging
 import tempfile
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -16,30 +17,48 @@ from raylm.config.serving import ModelArgs
 from raylm.errors import ModelError, RaylmError, ServingError
 from raylm.models.adapter_files import linear_shapes
 from raylm.models.folder import as_folder
+from raylm.models.probe import Probe, probe_digest
 from raylm.serving.adapters.pool import AdapterPool, UnknownAdapterError
 from raylm.serving.adapters.survey import DEFAULT_RANK, open_adapters
 from raylm.serving.engine_check import EngineCheck
 
+logger = logging.getLogger("ray.serve")  # the replica's log
 
-async def check_bases(check: EngineCheck, args: ModelArgs, names: Sequence[str]) -> None:
-    """Raises ServingError if one of these adapters was trained on another model, so that an upgrade to it fails."""
+
+async def check_bases(check: EngineCheck, args: ModelArgs, planned: Mapping[str, str]) -> None:
+    """Raises ServingError if a planned adapter was trained on another model, so that an upgrade to it fails.
+
+    planned: `PlannedModel.adapters`. Versions that were exported since then are checked only when they are loaded.
+    """
     root = open_adapters(args)
     if root is None:
         return
-    probes = await asyncio.gather(*(asyncio.to_thread(root.probe, name) for name in names))
+    probes = await asyncio.gather(*(asyncio.to_thread(root.probe, name) for name in planned))
     try:
-        for name, probe in zip(names, probes, strict=True):
-            await check.check_base(name, probe)
+        for name, probe in zip(planned, probes, strict=True):
+            if not _is_replaced(name, probe, planned):
+                await check.check_base(name, probe)
     except ModelError as error:
         raise ServingError(args.model, f"the engine did not start: {error}") from None
 
 
+def _is_replaced(name: str, probe: Probe | None, planned: Mapping[str, str]) -> bool:
+    """Returns whether another export has replaced a planned adapter. It must not keep a replica from restarting."""
+    return probe is not None and name in planned and planned[name] != probe_digest(probe)
+
+
 async def serve_adapters(
-    models: Any, engine: Any, args: ModelArgs, exit_stack: AsyncExitStack, check: EngineCheck
+    models: Any,
+    engine: Any,
+    args: ModelArgs,
+    exit_stack: AsyncExitStack,
+    check: EngineCheck,
+    planned: Mapping[str, str],
 ) -> Callable[[Any], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
 
-    models: vLLM's OpenAIServingModels. A single `adapter` is loaded immediately. Raises ServingError if that fails.
+    models: vLLM's OpenAIServingModels. planned: see `check_bases`. A single `adapter` is loaded immediately. Raises
+    ServingError if that fails, unless another export has replaced it.
     """
     root = open_adapters(args)
     if root is None:
@@ -49,10 +68,13 @@ async def serve_adapters(
     max_rank = args.max_adapter_rank or DEFAULT_RANK
     pool = AdapterPool(root, engine, Path(folder), linear=linear, max_rank=max_rank, verify=check.check_adapter)
     if args.adapter is not None:
+        [name] = root.names()
         try:
-            await pool.get(root.names()[0])
+            await pool.get(name)
         except RaylmError as error:
-            raise ServingError(args.model, f"the engine did not start: {error}") from None
+            if not _is_replaced(name, await asyncio.to_thread(root.probe, name), planned):
+                raise ServingError(args.model, f"the engine did not start: {error}") from None
+            logger.warning("%s Only the base model is served until the adapter is replaced again.", error)
     return AdapterModels(models, pool).resolve
 
 

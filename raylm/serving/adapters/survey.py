@@ -2,6 +2,7 @@
 
 import logging
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from typing import Any
 
 from raylm.config.serving import ModelArgs
@@ -9,6 +10,7 @@ from raylm.data.remote import reason, shown
 from raylm.errors import ConfigError, DataError, ModelError, ServingError
 from raylm.models.adapter_files import Shape, check_base, check_not_merged, linear_shapes, servable_rank
 from raylm.models.folder import as_folder
+from raylm.models.probe import probe_digest
 from raylm.serving.adapters.root import AdapterRoot
 from raylm.serving.engine_check import template_warning
 
@@ -26,6 +28,15 @@ _ENGINE_KEYS = {
 }
 
 
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """settings: those of ModelArgs that depend on the adapters. accepted: name -> `probe_digest` of each adapter that
+    can be served."""
+
+    settings: dict[str, Any]
+    accepted: dict[str, str]
+
+
 def open_adapters(args: ModelArgs) -> AdapterRoot | None:
     """Returns the configured root of adapters, or None if there is none. Raises ServingError."""
     if args.adapter is not None:
@@ -33,8 +44,8 @@ def open_adapters(args: ModelArgs) -> AdapterRoot | None:
     return AdapterRoot(args.adapters) if args.adapters is not None else None
 
 
-def resolve_adapters(args: ModelArgs) -> dict[str, Any]:
-    """Checks the adapters, and returns the settings that depend on them.
+def resolve_adapters(args: ModelArgs) -> Survey:
+    """Checks the adapters.
 
     A single `adapter` that cannot be served is an error. In `adapters` it is a warning, and the others are served,
     unless none has the shapes of the model. `max_adapter_rank` is set to the rank that engines reserve memory for, so
@@ -42,7 +53,7 @@ def resolve_adapters(args: ModelArgs) -> dict[str, Any]:
     """
     root = open_adapters(args)
     if root is None:
-        return {}
+        return Survey({}, {})
     for key, remedy in _ENGINE_KEYS.items():
         if key in args.engine:
             raise ConfigError(f"engine.{key}", "excludes adapter and adapters.", remedy)
@@ -78,7 +89,12 @@ def resolve_adapters(args: ModelArgs) -> dict[str, Any]:
     for item in refused:
         logger.warning("%s Other adapters are served.", item)
     highest = max((item for item in results if isinstance(item, int)), default=DEFAULT_RANK)
-    return {"max_adapter_rank": limit or servable_rank(highest)}
+    accepted = {
+        name: probe_digest(probe)
+        for name, result, probe in zip(names, results, probes, strict=True)
+        if isinstance(result, int)
+    }
+    return Survey({"max_adapter_rank": limit or servable_rank(highest)}, accepted)
 
 
 def engine_settings(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:

@@ -5,7 +5,7 @@ sends while the previous list is in transit go into one list. The first message 
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
 from raylm.config.serving import ModelArgs
@@ -67,7 +67,7 @@ class EngineReplica(Replica):
     """A replica behind a gateway. Clients cannot reach it directly, so the gateway can check keys and limits."""
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
-        self, args: ModelArgs, adapters: Sequence[str] = (), plan: object = None
+        self, args: ModelArgs, adapters: Mapping[str, str] | None = None, plan: object = None
     ) -> None:
         """Starts the engine and the app. Raises ServingError with vLLM's reason if the engine does not start."""
         from uvicorn import Config
