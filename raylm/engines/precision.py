@@ -43,11 +43,25 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
         dtype = "float16" if read_model_config(model).get("dtype") == "float16" else "bfloat16"
     if not probe.loses_change_in(SHORT_NAMES[dtype]):
         return
-    remedy = "dtype=float32 (`raylm evaluate`: precision=fp32), which needs twice the memory"
-    if not probe.loses_change_in("fp16"):
-        remedy = "dtype=float16"
-    if (adapter := Path(model).with_name("adapter")).is_dir():
-        remedy += f", or use the base model with adapter={adapter}"
+    remedy = _advise_dtype(probe)
+    adapter = Path(model).with_name("adapter")
+    if (adapter_probe := read_probe(adapter)) and not adapter_probe.loses_change_in("fp16"):
+        remedy += f", or use the base model with adapter={adapter} dtype=float16"
     share = format_share(probe.dtype_shares[SHORT_NAMES[dtype]])
     message = "%s: the engine casts the weights to %s, which keeps only %s of the training's change. Set %s."
     logger.warning(message, model, dtype, share, remedy)
+
+
+def warn_if_adapter_is_lost(name: str, probe: Probe | None, dtype: str) -> None:
+    """Warns if an engine may compute in a type that rounds away the change of an adapter. dtype: the setting."""
+    used = "bfloat16" if dtype == "auto" else dtype
+    if probe and probe.loses_change_in(SHORT_NAMES[used]):
+        share = format_share(probe.dtype_shares[SHORT_NAMES[used]])
+        message = "%s: an engine that computes in %s keeps only about %s of its change. Set %s."
+        logger.warning(message, name, used, share, _advise_dtype(probe))
+
+
+def _advise_dtype(probe: Probe) -> str:
+    if probe.loses_change_in("fp16"):
+        return "dtype=float32 (`raylm evaluate`: precision=fp32), which needs twice the memory"
+    return "dtype=float16"

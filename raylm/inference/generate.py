@@ -29,7 +29,7 @@ from raylm.data.templates.presets import read_template
 from raylm.data.templates.table import AUTO
 from raylm.data.tokenizer import load_tokenizer
 from raylm.engines.offline import RESERVED, engine_environment
-from raylm.engines.precision import warn_if_change_is_lost
+from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.inference.identity import describe
 from raylm.inference.output import check_output
@@ -85,6 +85,7 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
         config = config.model_copy(update={"adapter": str(Path(config.adapter).expanduser().absolute())})
         check_base(folder, config.engine)
         check_folder(str(config.adapter), folder)
+        warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
     check_lengths(folder, config.max_model_len, config.engine, max_tokens=config.max_tokens)
     numbers = [*([PROMPTS] if config.prompts else []), *range(len(files))]
     with ResultLog(

@@ -15,6 +15,8 @@ from raylm.models.probe import MIN_SHARE, Probe
 
 Verdict = Literal["yes", "no", "cannot tell"]
 
+SAME_ROUNDINGS = 2.5
+"""Distance up to which an engine with 16 bits gives the same log-probabilities, in multiples of `Probe.rounding`."""
 _EXACT = 5e-4
 """Distance in nats that another order of operations in fp32 can cause."""
 _MIN_CHANGE = 1e-3
@@ -131,7 +133,11 @@ def _limits(probe: Probe, *, is_fp32: bool) -> _Limits:
     rounding = max(probe.rounding, _MIN_ROUNDING)
     if probe.is_quantized:  # kernels round activations in different ways, or not at all
         quantization = distance(probe.written, probe.trained)
-        return _Limits(2.5 * rounding, max(6 * rounding, 2 * quantization), 0.05, 0.25)
-    if is_fp32:  # GPUs may multiply fp32 with the precision of fp16
+        other_distance = max(6 * rounding, 2 * quantization)
+    elif is_fp32:  # GPUs may multiply fp32 with the precision of fp16
         return _Limits(_EXACT, rounding / 2, 0.01, 0.02)
-    return _Limits(2.5 * rounding, 6 * rounding, 0.03, 0.25)
+    else:
+        other_distance = 6 * rounding
+    # Rounding and training both act most on the same tokens, so a part of the noise points along the change.
+    noise_share = rounding / max(distance(probe.trained, probe.base), _MIN_CHANGE)
+    return _Limits(SAME_ROUNDINGS * rounding, other_distance, max(0.03, noise_share / 2), max(0.25, noise_share))

@@ -58,9 +58,9 @@ def replacing_weights(model: Any, read_weight: Callable[[str], Tensor]) -> Abstr
     return hooks()
 
 
-def rounding_outputs(model: Any) -> AbstractContextManager[None]:
-    """Returns a context in which each module rounds its result to bf16, as an engine with 16 bits does."""
-    return _after_each_module(model, lambda output: output.bfloat16().to(output.dtype))
+def rounding_outputs(model: Any, dtype: torch.dtype = torch.bfloat16) -> AbstractContextManager[None]:
+    """Returns a context in which each module rounds its result, as an engine with 16 bits does."""
+    return _after_each_module(model, lambda output: output.to(dtype).to(output.dtype))
 
 
 def recording_peaks(model: Any, peaks: list[float]) -> AbstractContextManager[None]:

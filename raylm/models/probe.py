@@ -84,7 +84,8 @@ class Probe:
     kept_share: float | None = None
     """Share of the training's change that these files keep, from 0 to 1. None if it is unknown."""
     dtype_shares: dict[str, float] = field(default_factory=dict)
-    """Share that remains if the trained weights are cast to `bf16` or `fp16`. 0 if the model cannot run in the type."""
+    """Share that remains if the trained weights are cast to `bf16` or `fp16`, or an adapter is computed in it. 0 if the
+    model cannot run in the type."""
     rounding: float = 0.0
     """Root mean square of the change of `written` if the model computes in bf16, in nats."""
     is_quantized: bool = False

@@ -117,7 +117,7 @@ def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float
                     if ".modules_to_save." in key or ".trainable_tokens_" in key:  # they have the type of the base
                         weight.data = weight.data.float()
                 adapted.load_adapter(str(folder), "default", torch_device="cpu")
-            probe = _with_log_probs(probe, adapted)
+            probe = _with_adapter_log_probs(probe, adapted)
             probe = replace(probe, kept_share=_share_of_log_probs(probe))
             _log_share(name, probe)
     probe.write(folder)
@@ -193,6 +193,24 @@ def _with_log_probs(probe: Probe, model: Any) -> Probe:
     written = log_probs_of(model, probe.prompts)
     rounded = log_probs_of(model, probe.prompts, rounding_outputs(model))
     return replace(probe, written=written, rounding=distance(rounded, written))
+
+
+def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
+    """Also measures `dtype_shares`. An engine adds the result of an adapter to that of the base after it has rounded
+    this, so it loses a small change as a merge does."""
+    probe = replace(probe, written=log_probs_of(adapted, probe.prompts))
+    shares = {}
+    for name in ("bf16", "fp16"):
+        rounded = log_probs_of(adapted, probe.prompts, rounding_outputs(adapted, DTYPES[name]))
+        if name == "bf16":
+            probe = replace(probe, rounding=distance(rounded, probe.written))
+        share = measure_share(probe, rounded, probe.base)
+        if share is None or share.value + 2 * share.error >= MIN_SHARE:
+            break
+        shares[name] = share.value if share.value > 0 else 0.0  # also for NaN after an overflow
+    if shares and adapted.config.model_type.startswith(_WITHOUT_FP16):
+        shares["fp16"] = 0.0
+    return replace(probe, dtype_shares=shares)
 
 
 def _share_of_log_probs(probe: Probe) -> float | None:

@@ -15,7 +15,7 @@ from raylm.config.serving import ModelArgs
 from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.tool_parsers import chat_template, tokenizer_folder
 from raylm.errors import ModelError, first_line
-from raylm.models.comparison import Comparison, compare_with_files
+from raylm.models.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
 from raylm.models.folder import as_folder
 from raylm.models.probe import PROBE_FILE, Probe, read_probe, template_digest
 
@@ -62,6 +62,10 @@ class EngineCheck:
         if probe := await self._usable(probe, f"adapter {name}"):
             remedy = "Serve it with the model that it was trained on, and copy all of its files from one export."
             comparison = await self._compare(probe, probe.written, request)
+            is_near = comparison.difference is not None and comparison.difference <= SAME_ROUNDINGS * probe.rounding
+            if comparison.verdict == "no" and is_near and self._dtype() != "fp32":
+                text = f"{comparison.text}. 16 bits can round away a small change of an adapter: set dtype=float32"
+                comparison = Comparison("cannot tell", comparison.difference, text)
             self._report(f"adapter {name}", probe, comparison, "the engine has other weights", remedy, is_adapter=True)
 
     async def _usable(self, probe: Probe | None, where: str) -> Probe | None:
@@ -123,7 +127,7 @@ class EngineCheck:
             return f"engine.{option} is set"
         if bool(self._engine.model_config.quantization) != probe.is_quantized:
             return f"only one of the served model and the model of {PROBE_FILE} is quantized"
-        if probe.loses_change_in(self._dtype()):
+        if not is_adapter and probe.loses_change_in(self._dtype()):
             return f"the engine casts them to {self._dtype()}, which loses the training's change. Set dtype=float32"
         if is_adapter and probe.is_quantized:
             return "the base is quantized"

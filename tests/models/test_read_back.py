@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from peft import PeftModel
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.cli import main
@@ -157,7 +158,8 @@ def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog:
     assert plan.models[0].args.dtype == "auto"
     assert "casts the weights to bfloat16, which keeps only" in caplog.text
     assert "Set dtype=float32" in caplog.text
-    assert f"adapter={tmp_path / 'adapter'}" in caplog.text
+    plan_server(ServeConfig(model=str(base), adapter=str(tmp_path / "adapter")), gpu)
+    assert "adapter adapter: an engine that computes in bfloat16 keeps only" in caplog.text
 
 
 def test_a_server_with_another_chat_template_is_announced(
@@ -178,3 +180,34 @@ def test_adapters_of_which_none_fits_the_model_stop_the_server(gentle: Path, tmp
     other = build_bf16_model(tmp_path, hidden_size=64)
     with pytest.raises(ModelError, match="none of them fits"):
         plan_server(ServeConfig(model=str(other), adapters=str(gentle)), [{"CPU": 4}])
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        ("gemma2", FULL),
+        ("gpt2", LORA),
+        ("mixtral", FULL),
+        ("mistral", (*LORA, "lora.use_dora=true", "lora.modules_to_save=[norm]", "lora.trainable_token_indices=[5]")),
+    ],
+)
+def test_other_architectures_are_read_back(
+    base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str, settings: tuple[str, ...]
+) -> None:
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    tokens = {"vocab_size": 287, "bos_token_id": 0, "eos_token_id": 0}
+    config = AutoConfig.for_model(kind, **sizes, **tokens, num_key_value_heads=2, head_dim=16)
+    torch.manual_seed(0)
+    AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(tmp_path / "base")
+    AutoTokenizer.from_pretrained(base).save_pretrained(tmp_path / "base")
+    run = train_and_export(tmp_path / "base", tmp_path / "run", *settings, "optimizer.learning_rate=2e-5")
+    assert [
+        record.message
+        for record in caplog.records
+        if record.name.endswith("read_back") and record.levelno > logging.INFO
+    ] == []
+    for file in run.glob("*/verify.json"):
+        probe = read(file.parent)
+        assert probe["kept_share"] > 0.9
+        np.testing.assert_allclose(probe["written"], probe["trained"], atol=2e-3)
+    assert kind != "gemma2" or read(run / "export", "config.json")["dtype"] == "float32"

@@ -6,6 +6,7 @@ from typing import Any
 
 from raylm.config.serving import ModelArgs
 from raylm.data.remote import reason, shown
+from raylm.engines.precision import warn_if_adapter_is_lost
 from raylm.errors import ConfigError, DataError, ModelError, ServingError
 from raylm.models.adapter_files import Shape, check_base, check_not_merged, linear_shapes, servable_rank
 from raylm.models.folder import as_folder
@@ -73,6 +74,7 @@ def resolve_adapters(args: ModelArgs) -> dict[str, Any]:
         problem = f"none of them fits {args.model}: {refused[0].where} {refused[0].problem}"
         raise ModelError(f"adapters {shown(address)}", problem, "Serve the model that they were trained on.")
     for name, probe in zip(names, probes, strict=True):
+        warn_if_adapter_is_lost(f"adapter {name}", probe, args.dtype)
         if warning := template_warning(args, probe, f"adapter {name}"):
             logger.warning("%s", warning)
     for item in refused:
