@@ -8,6 +8,7 @@ weights and of the KV cache.
 import logging
 from pathlib import Path
 
+from raylm.models.comparison import distance
 from raylm.models.folder import folder_with, read_model_config
 from raylm.models.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
 from raylm.words import format_share
@@ -45,7 +46,7 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
         return
     remedy = _advise_dtype(probe)
     adapter = Path(model).with_name("adapter")
-    if (adapter_probe := read_probe(adapter)) and not adapter_probe.loses_change_in("fp16"):
+    if _works_in_fp16(read_probe(adapter)):
         remedy += f", or use the base model with adapter={adapter} dtype=float16"
     share = format_share(probe.dtype_shares[SHORT_NAMES[dtype]])
     message = "%s: the engine casts the weights to %s, which keeps only %s of the training's change. Set %s."
@@ -59,6 +60,13 @@ def warn_if_adapter_is_lost(name: str, probe: Probe | None, dtype: str) -> None:
         share = format_share(probe.dtype_shares[SHORT_NAMES[used]])
         message = "%s: an engine that computes in %s keeps only about %s of its change. Set %s."
         logger.warning(message, name, used, share, _advise_dtype(probe))
+
+
+def _works_in_fp16(adapter: Probe | None) -> bool:
+    """Returns whether the change of an adapter is well above the rounding of fp16, which is an eighth of bf16's."""
+    if adapter is None or adapter.why_unusable() or adapter.loses_change_in("fp16"):
+        return False
+    return distance(adapter.trained, adapter.base) > adapter.rounding / 2
 
 
 def _advise_dtype(probe: Probe) -> str:

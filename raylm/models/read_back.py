@@ -118,7 +118,8 @@ def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float
                         weight.data = weight.data.float()
                 adapted.load_adapter(str(folder), "default", torch_device="cpu")
             probe = _with_adapter_log_probs(probe, adapted)
-            probe = replace(probe, kept_share=_share_of_log_probs(probe))
+            is_exact = probe.written == probe.trained != probe.base  # also for a change that is too small to measure
+            probe = replace(probe, kept_share=1.0 if is_exact else _share_of_log_probs(probe))
             _log_share(name, probe)
     probe.write(folder)
     return probe.kept_share

@@ -158,8 +158,11 @@ def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog:
     assert plan.models[0].args.dtype == "auto"
     assert "casts the weights to bfloat16, which keeps only" in caplog.text
     assert "Set dtype=float32" in caplog.text
+    assert "adapter=" not in caplog.text  # 16 bits would hide its change too
+    lossy = {**read(tmp_path / "adapter"), "dtype_shares": {"bf16": 0.5}}
+    (tmp_path / "adapter/verify.json").write_text(json.dumps(lossy))
     plan_server(ServeConfig(model=str(base), adapter=str(tmp_path / "adapter")), gpu)
-    assert "adapter adapter: an engine that computes in bfloat16 keeps only" in caplog.text
+    assert "adapter adapter: an engine that computes in bfloat16 keeps only about 50 %" in caplog.text
 
 
 def test_a_server_with_another_chat_template_is_announced(
