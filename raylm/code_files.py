@@ -62,14 +62,14 @@ def _imported_files(file: Path, folders: list[Path]) -> Iterator[Path]:
         for alias in node.names:
             module = f"{package}.{alias.name}" if package else alias.name
             candidates = (_module_files(folder, module) for folder in searched)
-            yield from next(filter(None, candidates), [])
+            yield from (path for path in next(filter(None, candidates), []) if is_user_file(str(path)))
 
 
 def _module_files(folder: Path, module: str) -> list[Path]:
-    """Returns the files of the user in a folder that run when a module is imported: those of its packages, and its own.
+    """Returns the files in a folder that run when a module is imported: those of its packages, and its own.
     The last parts of `module` may be names in a module."""
     files = []
     for part in module.split("."):
         folder /= part
         files += [file.resolve() for file in (folder / "__init__.py", folder.with_suffix(".py")) if file.is_file()]
-    return [file for file in files if is_user_file(str(file))]
+    return files

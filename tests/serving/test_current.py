@@ -63,7 +63,10 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
     stored = history.revisions()
     models = [{"model": model, "name": "m"}, {"model": model, "name": "other"}]
     start(
-        build_app(ServeArgs.model_validate({"models": models, "api_key_file": key_file, "num_cpus": 99})), "DEPLOYING"
+        build_app(
+            ServeArgs.model_validate({"models": models, "api_key_file": key_file, "num_cpus": 99, "drain_timeout_s": 0})
+        ),
+        "DEPLOYING",
     )
     with pytest.raises(ServingError, match=r"(?s)its API keys.*the model other"):
         deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
@@ -100,7 +103,8 @@ def test_after_a_failed_upgrade_the_replicas_that_answer_count(url: str, served_
 def test_an_unknown_application_is_not_replaced(url: str, served_model_dir: Path, name: str, message: str) -> None:
     from ray import serve
 
-    start(serve.deployment(name="engine", ray_actor_options={"num_cpus": 99})(lambda: None).bind(), "DEPLOYING", name)
+    waiting = serve.deployment(name="engine", ray_actor_options={"num_cpus": 99}, graceful_shutdown_timeout_s=0)
+    start(waiting(lambda: None).bind(), "DEPLOYING", name)
     with pytest.raises(ServingError, match=message):
         deploy_app(ServeConfig(model=str(served_model_dir), start_timeout_s=1))
 
