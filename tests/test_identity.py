@@ -141,7 +141,7 @@ WITHOUT_ROW = {
 SETTINGS: dict[str, dict[str, Any]] = {
     "train": {"model.path": "model", "data.train": "rows.jsonl"},
     "serve": {"model": "model"},
-    "generate": {"model": "model", "data": "rows.jsonl"},
+    "generate": {"model": "model", "data": "rows.jsonl", "max_tokens": 4},
     "score": {"model": "second", "data": "rows.jsonl"},
     "evaluate": {"model": "model", "data": "rows.jsonl"},
     "judge": {"old": "answers.jsonl", "new": "newer.jsonl", "model": "judge"},
