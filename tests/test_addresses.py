@@ -2,11 +2,12 @@ from pathlib import Path
 
 import pytest
 
+import raylm
 from raylm.addresses import has_hidden_part, hide_secrets
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.tree import TrainConfig
 from raylm.data.sources import list_files
-from raylm.errors import ConfigError, DataError
+from raylm.errors import ConfigError, DataError, ServingError
 
 
 @pytest.mark.parametrize(
@@ -83,3 +84,10 @@ def test_a_configuration_read_back_asks_for_the_full_address(tmp_path: Path) -> 
 def test_the_command_of_an_agent_is_stored_without_secrets(command: str, stored: str) -> None:
     assert hide_secrets({"rollout": {"agent": command}}) == {"rollout": {"agent": stored}}
     assert hide_secrets({"rollout.agent": command, "data.system": command})["rollout.agent"] == stored
+
+
+@pytest.mark.parametrize("suffix", ["", "/v1#tuned", "/v1?token=s3cret"])
+def test_errors_of_verify_do_not_show_the_password_of_an_address(suffix: str, tmp_path: Path) -> None:
+    with pytest.raises(ServingError, match=r"http://REMOVED@127\.0\.0\.1:1.*does not answer") as raised:
+        raylm.verify(f"http://ann:s3cret@127.0.0.1:1{suffix}", tmp_path)
+    assert "s3cret" not in str(raised.value)

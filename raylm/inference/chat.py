@@ -7,7 +7,7 @@ ctrl-c stops the current answer.
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from raylm.addresses import LOOPBACK
+from raylm.addresses import LOOPBACK, hide_secrets
 from raylm.data.images import as_data_url
 from raylm.data.schema import RowProblem
 from raylm.errors import ServingError, nearest
@@ -44,7 +44,7 @@ def chat_in_terminal(
         write("\n")
         return
     history, shown = list(beginning), list(images)
-    write(f"{model} at {url}. {HELP}\n")
+    write(f"{model} at {hide_secrets(url)}. {HELP}\n")
     while True:
         try:
             line = read("> ").strip()
@@ -124,18 +124,19 @@ def connect(url: str, api_key: str | None, wanted: str | None) -> tuple[Any, str
     # A server on this machine has a certificate for its public name.
     http = openai.DefaultHttpxClient(verify=httpx.URL(base).host not in LOOPBACK)
     client = openai.OpenAI(base_url=base, api_key=api_key or "none", max_retries=0, http_client=http)
+    where = hide_secrets(url)
     try:
         served = [model.id for model in client.models.list()]
     except openai.AuthenticationError:
-        raise ServingError(url, "requires an API key.", "Set it with --api-key-file.") from None
+        raise ServingError(where, "requires an API key.", "Set it with --api-key-file.") from None
     except openai.APIConnectionError:
-        raise ServingError(url, "does not answer.", "Start it with: raylm serve MODEL") from None
+        raise ServingError(where, "does not answer.", "Start it with: raylm serve MODEL") from None
     except openai.APIError as error:
-        raise ServingError(url, f"does not list its models: {error.message}", "Try again in a moment.") from None
+        raise ServingError(where, f"does not list its models: {error.message}", "Try again in a moment.") from None
     exact = [name for name in served if wanted in (None, name)]
     matches = exact or [name for name in served if name.endswith(f":{wanted}")]
     if not matches:
-        raise ServingError(url, f"does not serve {wanted}.", nearest(str(wanted), served))
+        raise ServingError(where, f"does not serve {wanted}.", nearest(str(wanted), served))
     return client, matches[0]
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import openai
 
+from raylm.addresses import hide_secrets
 from raylm.errors import ModelError, ServingError, first_line
 from raylm.inference.chat import connect
 from raylm.models.comparison import Comparison, Verdict, compare_with_trainer
@@ -60,7 +61,7 @@ def verify(address: str, model: Path, api_key: str | None) -> Verification:
             if wanted and card.id != first_name:
                 continue
             for probe in probes:
-                comparison = _compare(client, card, probe, address)
+                comparison = _compare(client, card, probe, hide_secrets(url))
                 result = Verification(comparison.verdict, card.id, comparison.difference, comparison.text)
                 results.append(replace(result, kept_share=probe.kept_share))
                 if result:
