@@ -113,8 +113,9 @@ def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float
     """
     with warn_if_unreadable(name):
         if probe.prompts:
-            probe = _with_log_probs(probe, with_adapter(base, folder))
-            probe = replace(probe, kept_share=_share_of_log_probs(probe))
+            probe = _with_adapter_log_probs(probe, with_adapter(base, folder))
+            is_exact = probe.written == probe.trained != probe.base  # also for a change that is too small to measure
+            probe = replace(probe, kept_share=1.0 if is_exact else _share_of_log_probs(probe))
             _log_share(name, probe)
     probe.write(folder)
     return probe.kept_share
@@ -186,14 +187,14 @@ def _predict_shares(trained: TrainedModel, dtype: str) -> dict[str, float]:
     shares = measure_weight_shares(trained.base, trained.weights(), casts)
     if shares is None:
         return {}
-    return {"bf16": shares[0], "fp16": shares[1] if dtype == "fp16" or _runs_in_fp16(trained) else 0.0}
+    has_small_peak = bool(trained.probe.prompts) and trained.peak <= _MAX_FP16_PEAK  # without prompts it is unknown
+    runs_in_fp16 = has_small_peak and not _avoids_fp16(trained.causal.config)
+    return {"bf16": shares[0], "fp16": shares[1] if runs_in_fp16 or dtype == "fp16" else 0.0}
 
 
-def _runs_in_fp16(trained: TrainedModel) -> bool:
-    """Returns whether the probe has shown that the activations fit into fp16. It does not reach a vision tower."""
-    config = trained.causal.config
-    is_measured = bool(trained.probe.prompts) and not accepts_images(config)
-    return is_measured and trained.peak <= _MAX_FP16_PEAK and not config.model_type.startswith(_WITHOUT_FP16)
+def _avoids_fp16(model_config: Any) -> bool:
+    """Returns whether vLLM refuses fp16, or the model has a vision tower, which can overflow and gets no prompt."""
+    return model_config.model_type.startswith(_WITHOUT_FP16) or accepts_images(model_config)
 
 
 def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
@@ -237,6 +238,24 @@ def _with_log_probs(probe: Probe, model: Any) -> Probe:
     written = log_probs_of(model, probe.prompts)
     rounded = log_probs_of(model, probe.prompts, rounding_outputs(model))
     return replace(probe, written=written, rounding=distance(rounded, written))
+
+
+def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
+    """Also measures `dtype_shares`. An engine adds the result of an adapter to that of the base after it has rounded
+    this, so it loses a small change as a merge does."""
+    probe = replace(probe, written=log_probs_of(adapted, probe.prompts))
+    shares = {}
+    for name in ("bf16", "fp16"):
+        rounded = log_probs_of(adapted, probe.prompts, rounding_outputs(adapted, DTYPES[name]))
+        if name == "bf16":
+            probe = replace(probe, rounding=distance(rounded, probe.written))
+        share = measure_share(probe, rounded, probe.base)
+        if share is None or share.value + 2 * share.error >= MIN_SHARE:
+            break
+        shares[name] = share.value if share.value > 0 else 0.0  # also for NaN after an overflow
+    if shares and _avoids_fp16(adapted.config):
+        shares["fp16"] = 0.0
+    return replace(probe, dtype_shares=shares)
 
 
 def _share_of_log_probs(probe: Probe) -> float | None:
