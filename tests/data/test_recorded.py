@@ -13,6 +13,7 @@ from raylm.config.objective import ANSWERS, LABELED, PAIRS, PROMPTS
 from raylm.data.online_prompts import PromptReader
 from raylm.data.preview import preview_rows
 from raylm.data.recorded import for_objective
+from raylm.data.records import Answer, ChatRecord, append_record
 from raylm.data.report import make_table
 from raylm.data.sources import list_files
 from raylm.data.store import TokenizerSource, read_files
@@ -193,6 +194,42 @@ def test_one_client_cannot_stop_a_training(kind: str, tmp_path: Path, tiny_model
     assert report.used == 1
 
 
+def test_the_token_of_an_image_is_not_trained_without_its_image(tmp_path: Path, vision_model_dir: Path) -> None:
+    """The model would fail in a batch that has other images. A client can write the token as text."""
+    model = TokenizerSource(str(vision_model_dir), "tiny")
+    traffic = Traffic(tmp_path / "traffic")
+    for number, text in enumerate(("<image>", "image")):
+        traffic.answer(number, text, ids=model.load().encode(text, add_special_tokens=False))
+        traffic.rate(number, rating=1)
+    section = DataSection(train=(traffic.source("tokens"),), cache=False)
+    assert survey(section.train, section, model, seed=0, where="data.train").report.used == 1
+
+
+def test_one_client_cannot_stop_an_evaluation(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    from raylm.config.evaluation import EvaluateConfig
+    from raylm.evaluation.tasks import questions_of, read_raw
+
+    traffic = Traffic(tmp_path / "traffic")
+    traffic.answer(0, "a cat", body=UNTRAINABLE["image"])
+    files = list_files([traffic.source("auto")])
+    config = EvaluateConfig.model_construct()
+    with pytest.raises(DataError, match="has images"):
+        questions_of(config, files, read_raw(files, None))
+    traffic.answer(1, "yes")
+    assert len(questions_of(config, files, read_raw(files, None))) == 1
+    assert "1 recorded question" in caplog.text
+
+
+def test_the_answers_of_a_request_share_its_question(tmp_path: Path) -> None:
+    traffic = Traffic(tmp_path / "traffic")
+    answers = tuple(Answer(index, "a") for index in range(3))
+    for name, body in (("a0", {"messages": [USER]}), ("a1", UNTRAINABLE["unknown role"])):
+        append_record(traffic.folder / "0.traffic.jsonl", ChatRecord(name, "k", "m", "2026", body, answers))
+    traffic.rate(0, index=2, rating=1)
+    assert traffic.rows("auto") == traffic.rows("auto", rating=1) == [{"messages": [USER]}]
+    assert traffic.unused("auto") == {"duplicate": 2, "malformed": 3}
+
+
 def test_the_same_row_in_a_file_of_the_operator_stops_a_training(tmp_path: Path, tiny_model_dir: Path) -> None:
     rows = [[*UNTRAINABLE["second system message"]["messages"]], [USER]]
     lines = [json.dumps({"messages": [*messages, {"role": "assistant", "content": "a"}]}) for messages in rows]
@@ -287,6 +324,7 @@ def test_earlier_records_do_not_return_tokens_that_a_filter_has_removed(tmp_path
     [
         ({"documents": [{"text": "a"}]}, "custom_prompt"),
         ({"add_generation_prompt": False}, "custom_prompt"),
+        ({"store": "false"}, "not_stored"),
         ({"messages": [USER], "continue_final_message": True}, "custom_prompt"),
         ({"messages": [{"role": "user", "content": [{"type": "image", "path": "/etc/a.png"}]}]}, "linked_media"),
     ],

@@ -44,9 +44,12 @@ def call(app: Any, path: str, body: Any, key: str = "alice", keys: tuple[ApiKey,
 
 
 class ScriptedReplica:
-    """folder: `record`, or None. function: `record_filter`. names: name and aliases of the model."""
+    """folder: `record`, or None. function: `record_filter`. names: name and aliases of the model. options: of
+    `Recorded`."""
 
-    def __init__(self, folder: Any, tokenizer: Any, function: str | None = None, names: Sequence[str] = ("m",)) -> None:
+    def __init__(
+        self, folder: Any, tokenizer: Any, function: str | None = None, names: Sequence[str] = ("m",), **options: Any
+    ) -> None:
         from vllm.entrypoints.serve.exception_handling.register import init_exception_handler
         from vllm.entrypoints.serve.utils.api_utils import validate_json_request
 
@@ -66,7 +69,7 @@ class ScriptedReplica:
         init_exception_handler(app)
         check_requests(app, model_may_choose=True)
         add_feedback_route(app, recorder, names)
-        self._app = Metered(Recorded(app, self._name, recorder, tokenizer), self._engine, self._name)
+        self._app = Metered(Recorded(app, self._name, recorder, tokenizer, **options), self._engine, self._name)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         async def observe(message: Any) -> None:

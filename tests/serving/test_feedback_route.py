@@ -41,7 +41,9 @@ def test_equal_requests_get_their_own_feedback(replica: ScriptedReplica) -> None
         ({}, {"better": "\ud800"}, 400, "surrogate"),
         ({}, {"rating": -1, "better": "yes "}, 422, "equals the answer"),
         ({"messages": TWO_SYSTEMS}, {"better": "no"}, 422, "system message after the first"),
+        ({"messages": TWO_SYSTEMS}, {"rating": -1}, 422, "system message after the first"),
         ({"documents": [{"text": "a"}]}, {}, 422, "custom_prompt"),
+        ({"messages": [{"role": "narrator", "content": "a"}], "truncate_prompt_tokens": 2}, {}, 422, "custom_prompt"),
     ],
 )
 def test_feedback_that_cannot_be_used_is_refused(
@@ -68,6 +70,11 @@ def test_similar_feedback_becomes_a_row(replica: ScriptedReplica, request_option
     assert replica.rate(replica.chat(**request_options), **feedback)[0] == 200
     [row] = Traffic(replica.folder).rows("tokens")
     assert isinstance(row, dict)
+
+
+def test_the_rating_of_a_cut_answer_selects_its_question(replica: ScriptedReplica) -> None:
+    assert replica.rate(replica.chat(finish_reason="length"), rating=-1)[0] == 200
+    assert Traffic(replica.folder).rows("auto", rating=-1) == [{"messages": [{"role": "user", "content": "hello"}]}]
 
 
 def test_an_id_cannot_be_changed(replica: ScriptedReplica, tokenizer: Any, tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import json
 import logging
 import os
 import shutil
@@ -108,6 +109,87 @@ def test_answers_with_another_filtered_request_are_dropped(tokenizer: Any, tmp_p
     replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, code))
     answer_id = replica.chat(answers=["a", "b", "a"])
     assert [replica.rate(answer_id, index=index)[0] for index in range(4)] == [200, 410, 200, 400]
+
+
+@pytest.mark.parametrize(
+    ("answers", "num_kept"),
+    [
+        pytest.param(["a"] * 5, 5, id="within the limit"),
+        pytest.param(["a"] * 40, 5, id="many answers"),
+        pytest.param([{"content": "a", "tool_calls": [CALL] * 20}], 0, id="many tool calls"),
+    ],
+)
+def test_the_filter_gets_a_large_request_only_a_few_times(
+    answers: Any, num_kept: int, tokenizer: Any, tmp_path: Path
+) -> None:
+    """The answers of all other clients wait for it."""
+    calls = tmp_path / "calls"
+    calls.touch()
+    code = f"    with open({str(calls)!r}, 'a') as file:\n        file.write('.')\n    return record"
+    replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, code))
+    replica.chat(answers=answers, padding="a" * 4_000_000)
+    assert len(calls.read_text()) <= 10
+    [line] = replica.lines()
+    assert len(line["answers"]) == num_kept
+    assert Traffic(replica.folder).unused("auto").get("too_large", 0) == len(answers) - num_kept
+
+
+@pytest.mark.parametrize(
+    ("text", "cleaned"),
+    [
+        ("anna@müller.de", "[mail]"),
+        (f"Contact:\n{MAIL}\n  ü", "Contact:\n[mail]\n  ü"),
+        (f'C:\\new \\u00fc "😀"\t{MAIL}', 'C:\\new \\u00fc "😀"\t[mail]'),
+        ("nothing\nfür you", "nothing\nfür you"),
+    ],
+)
+def test_escapes_in_json_hide_nothing_from_the_filter(text: str, cleaned: str, tokenizer: Any, tmp_path: Path) -> None:
+    replica = ScriptedReplica(tmp_path, tokenizer, PRIVACY_FILTER)
+    sent = json.dumps({"body": text})
+    call = {**CALL, "function": {"name": "send", "arguments": sent}}
+    history = [{"role": "assistant", "tool_calls": [call]}, {"role": "tool", "content": sent}]
+    answer = {"content": "a", "tool_calls": [call]}
+    replica.rate(replica.chat(messages=[{"role": "user", "content": "a"}, *history], answers=[answer]), better=sent)
+    chat, feedback = replica.lines()
+    _, called, result = chat["request"]["messages"]
+    arguments = [message["tool_calls"][0]["function"]["arguments"] for message in (called, chat["answers"][0])]
+    for stored in (*arguments, result["content"], feedback["better"]):
+        assert json.loads(stored) == {"body": cleaned}
+        assert (stored == sent) == (text == cleaned)
+    assert ("prompt_ids" in chat) == (text == cleaned)
+
+
+@pytest.mark.parametrize(
+    ("body", "variables"),
+    [
+        ({}, {"enable_thinking": False}),
+        ({"chat_template_kwargs": {"enable_thinking": None, "style": "a"}}, {"enable_thinking": False, "style": "a"}),
+        ({"chat_template_kwargs": {"enable_thinking": True}}, {"enable_thinking": True}),
+        ({"reasoning_effort": "low"}, {"enable_thinking": True, "reasoning_effort": "low"}),
+    ],
+)
+def test_rows_have_the_template_variables_of_the_server(
+    body: Any, variables: Any, tokenizer: Any, tmp_path: Path
+) -> None:
+    ScriptedReplica(tmp_path, tokenizer, template_defaults={"enable_thinking": False}).chat(**body)
+    [row] = Traffic(tmp_path).rows("auto")
+    assert row["chat_template_kwargs"] == variables
+
+
+@pytest.mark.parametrize(("num_tokens", "is_cut"), [(19, False), (20, True)])
+def test_a_tool_call_at_max_tokens_is_cut(num_tokens: int, is_cut: bool, tokenizer: Any, tmp_path: Path) -> None:
+    replica = ScriptedReplica(tmp_path, tokenizer)
+    answer = {"content": "", "tool_calls": [CALL]}
+    replica.chat(answers=[answer], generated="<|im_start|>" * num_tokens, finish_reason="tool_calls")
+    assert replica.lines()[0]["answers"][0].get("is_cut", False) == is_cut
+
+
+def test_a_client_cannot_name_an_image_in_the_cache(tokenizer: Any, tmp_path: Path) -> None:
+    """The record has the body that vLLM gets."""
+    replica = ScriptedReplica(tmp_path, tokenizer)
+    image = {"type": "image_url", "image_url": {"url": "data:,A"}}
+    replica.chat(messages=[{"role": "user", "content": [{**image, "uuid": "of another key"}]}])
+    assert replica.lines()[0]["request"]["messages"][0]["content"] == [image]
 
 
 def test_the_request_is_stored_once(tokenizer: Any, tmp_path: Path) -> None:
