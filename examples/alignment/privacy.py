@@ -3,7 +3,8 @@
 import re
 from typing import Any
 
-MAIL = re.compile(r"[\w.+-]{1,64}@[\w-]+(\.[\w-]+)+")
+# It is tried only where a word begins, so long words such as images cost little time.
+MAIL = re.compile(r"(?<![\w.+-])([\w.+-]+@[\w-]+(\.[\w-]+)+)+")
 
 
 def clean(value: Any) -> Any:

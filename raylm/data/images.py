@@ -21,6 +21,8 @@ from difflib import get_close_matches
 from functools import cached_property, lru_cache
 from typing import Any
 
+import numpy as np
+
 from raylm.data.remote import key_of, open_object, reason, scheme_of, shown, with_key
 from raylm.data.schema import IMAGE_MARK, Message, RowProblem, image_reference
 from raylm.data.templates.segments import Segment
@@ -95,6 +97,11 @@ class ImageText:
             (column,) = get_close_matches("image_path", row.ignored_columns, 1, 0.45) or ["NAME"]
             remedy = f"If they are in the column {column}, add `images: {column}` to the `columns` of the dataset."
             raise RowProblem(f"contains {PLACEHOLDER}, but has no images.", remedy)
+
+    def check_ids(self, ids: np.ndarray) -> None:
+        """Raises RowProblem if the ids of a row without images, shape (tokens,), contain the token of an image."""
+        if self._accepts_images and self.image_token in ids:
+            raise RowProblem("has the token of an image, but no images.", "Write the row as messages with images.")
 
     @cached_property
     def image_token(self) -> int:

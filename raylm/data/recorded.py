@@ -5,6 +5,7 @@ objective (docs/feedback.md). Clients have written the content, so nothing in it
 that the parser of training accepts, or is counted under a reason.
 """
 
+import hashlib
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -45,6 +46,7 @@ _NEEDED = {
 """Format of the rows -> which answers it needs. `auto`: the questions alone."""
 _CUSTOM_PROMPT = ("chat_template", "documents", "truncate_prompt_tokens", "kv_transfer_params", "mm_payload")
 """Parameters of vLLM with which the prompt does not follow from the messages."""
+_NOT_FROM_MESSAGES = "has a prompt that does not follow from its messages."
 _FLAG = TypeAdapter(bool)
 
 AnswerKey = tuple[str, int, str]
@@ -103,29 +105,20 @@ class RecordReader:
         self._opinions: dict[AnswerKey, Opinion] = {}
         self._num_single_answers = Counter[AnswerKey]()
         self._filtered_ids: set[str] = set()
+        self._row_digests: set[bytes] = set()
 
     def rows(self) -> Iterator[RecordedRow]:
         """Yields the rows. Equal ones count once. Raises RowProblem if there are none, and OSError."""
         self._read_feedback()
         unmatched = set(self._opinions)
-        seen: set[RecordedRow] = set()
         num_answers = 0
         for record in self._read_chats():
             num_answers += len(record.answers)
-            for answer in record.answers:
-                unmatched.discard((record.id, answer.index, record.key))
-                try:
-                    new_rows = [row for row in self._select_rows(record, answer) if row not in seen]
-                except RowProblem as problem:
-                    self.unused[problem.reason] += 1
-                    continue
-                if not new_rows:
-                    self.unused["duplicate"] += 1
-                seen.update(new_rows)
-                yield from new_rows
+            unmatched.difference_update((record.id, answer.index, record.key) for answer in record.answers)
+            yield from self._read_rows(record)
         if unmatched:
             self.unused["feedback_without_answer"] += len(unmatched)
-        if not seen:
+        if not self._row_digests:
             needed = _NEEDED[self._source.format] if num_answers else ""
             reasons = f" ({describe_counts(self.unused)})" if self.unused else ""
             message = f"has {num_answers} recorded answers, but none{needed} within the filters{reasons}."
@@ -164,13 +157,44 @@ class RecordReader:
                     record = msgspec.structs.replace(record, prompt_ids=())
                 yield record
 
-    def _select_rows(self, record: ChatRecord, answer: Answer) -> list[RecordedRow]:
-        """Returns the rows of an answer. Raises RowProblem, also if a filter of the dataset excludes it."""
+    def _read_rows(self, record: ChatRecord) -> Iterator[RecordedRow]:
+        """Yields the new rows of a record, and counts its answers that give none."""
+        form = self._source.format
+        selected = []
+        for answer in record.answers:
+            if reason := self._find_exclusion(record, answer):
+                self.unused[reason] += 1
+            else:
+                selected.append(answer)
+        num_equal = 1
+        if form == "auto":  # the question can be large, and is the same for all answers
+            num_equal = len(selected)
+            selected = selected[:1]
+        for answer in selected:
+            opinion = self._opinions.get((record.id, answer.index, record.key), Opinion())
+            try:
+                new_rows = list(filter(self._add_if_new, make_rows(record, answer, opinion, form)))
+            except RowProblem as problem:
+                self.unused[problem.reason] += num_equal
+                continue
+            if num_duplicates := num_equal - bool(new_rows):
+                self.unused["duplicate"] += num_duplicates
+            yield from new_rows
+
+    def _add_if_new(self, row: RecordedRow) -> bool:
+        digest = hashlib.sha256(row.text.encode(errors="surrogatepass")).digest()
+        is_new = digest not in self._row_digests
+        self._row_digests.add(digest)
+        return is_new
+
+    def _find_exclusion(self, record: ChatRecord, answer: Answer) -> str:
+        """Returns the reason why the dataset does not select an answer, or an empty text."""
         source = self._source
         answer_key = (record.id, answer.index, record.key)
         opinion = self._opinions.get(answer_key)
         needs_opinion = source.format != "auto" or source.rating is not None
         exclusions = {
+            "not_stored": not read_flag(record.request, "store", default=True),  # earlier versions recorded "false"
             "excluded_key": record.key in source.exclude_keys,
             "other_time": not self._since <= record.time < self._until,
             "other_model": source.model not in (None, record.model),
@@ -178,10 +202,7 @@ class RecordReader:
             "ambiguous_id": needs_opinion and self._num_single_answers[answer_key] > 1,
             "other_rating": opinion is not None and source.rating not in (None, opinion.rating or -1),
         }
-        for reason, applies in exclusions.items():
-            if applies:
-                raise UnusedRow(reason, "is not selected.")
-        return make_rows(record, answer, opinion or Opinion(), source.format)
+        return next((reason for reason, applies in exclusions.items() if applies), "")
 
 
 def describe_counts(counts: Mapping[str, int]) -> str:
@@ -255,7 +276,7 @@ def _build_rows(record: ChatRecord, answer: Answer, opinion: Opinion, form: str)
     prompt = _read_prompt(record.request)
     if record.problem:  # the stored request can lack the cause
         _validate(prompt.row("messages"), "conversation")
-        raise UnusedRow(record.problem, "has a prompt that does not follow from its messages.")
+        raise UnusedRow(record.problem, _NOT_FROM_MESSAGES)
     if form == "auto":
         return [(prompt.row("messages"), "conversation")]
     if form == "kto":
@@ -294,21 +315,22 @@ def _validate(row: Mapping[str, Any], form: str) -> RecordedRow:
 
 def _read_prompt(request: Mapping[str, Any]) -> _Prompt:
     """Returns the conversation that the server has rendered for a request. Raises RowProblem."""
+    if any(request.get(name) for name in _CUSTOM_PROMPT):  # first, because it also rules out the token ids
+        raise UnusedRow("custom_prompt", _NOT_FROM_MESSAGES)
     messages = list(request["messages"])
     parsed = parse_messages(messages, {})
     if any(not (image or "").startswith("data:") for message in parsed for image in message.get("images", ())):
         raise UnusedRow("linked_media", "has an image that is an address, whose content can change.")
     prefill = ""
-    is_custom = any(request.get(name) for name in _CUSTOM_PROMPT)
     if read_flag(request, "continue_final_message", default=False):
         messages.pop()
         last = parsed.pop()
         prefill = last["content"]
-        is_custom |= last["role"] != "assistant" or not last.keys().isdisjoint(("tool_calls", "reasoning", "images"))
-    elif not read_flag(request, "add_generation_prompt", default=True):
-        is_custom = True
+        is_custom = last["role"] != "assistant" or not last.keys().isdisjoint(("tool_calls", "reasoning", "images"))
+    else:
+        is_custom = not read_flag(request, "add_generation_prompt", default=True)
     if is_custom:
-        raise UnusedRow("custom_prompt", "has a prompt that does not follow from its messages.")
+        raise UnusedRow("custom_prompt", _NOT_FROM_MESSAGES)
     if all(message["role"] in ("system", "assistant") for message in parsed):
         raise RowProblem("has no question.")
     variables = request.get("chat_template_kwargs") or {}

@@ -213,6 +213,9 @@ def _rewrite(path: Path, is_kept: Callable[[bytes], bool]) -> None:
                     break
                 if is_kept(line):
                     target.write(line)
+            if target.tell() < source.tell():  # the copy will be kept, and writing it to the disk can take long
+                target.flush()
+                os.fsync(target.fileno())
             fcntl.flock(source, fcntl.LOCK_EX)
             target.writelines(line for line in source if is_kept(line))
             target.flush()

@@ -321,7 +321,7 @@ class RowTokenizer:
         return kept, omitted
 
     def _ready_tokens(self, row: ParsedRow) -> Tokens:
-        """Returns the tokens of a row of kind `tokens`. Raises RowProblem if an id is not in the vocabulary."""
+        """Returns the tokens of a row of kind `tokens`. Raises RowProblem if its ids do not fit the model."""
         *arrays, text = row.value
         ids, labels = (np.array(values, np.int64) for values in arrays)
         if len(ids) and not 0 <= ids.min() <= ids.max() < self._num_tokens:
@@ -329,6 +329,7 @@ class RowTokenizer:
                 f"has token ids from {ids.min()} to {ids.max()}, but the tokenizer has only {self._num_tokens} tokens.",
                 "Tokenize the data with the tokenizer of this model.",
             )
+        self._images.check_ids(ids)
         mask = labels != IGNORE_INDEX
         if not self._encoder.is_text(ids[mask], text):
             raise RowProblem(

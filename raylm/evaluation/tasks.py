@@ -24,7 +24,7 @@ from raylm.data.schema import RowProblem, as_row_problem, load_json
 from raylm.data.sources import SourceFile, count_unused_records
 from raylm.errors import ConfigError, DataError, first_line, nearest
 from raylm.evaluation.programs import check_program, runs
-from raylm.words import join_names
+from raylm.words import counted, join_names
 
 logger = logging.getLogger(__name__)
 
@@ -162,8 +162,12 @@ def read_questions(name: str, task: TaskSection, files: Sequence[SourceFile], li
 
 
 def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]) -> list[Question]:
-    """Returns the rows of a dataset as questions that the model answers in its own words. Raises DataError."""
+    """Returns the rows of a dataset as questions that the model answers in its own words. Raises DataError.
+
+    Recorded rows that cannot be asked are skipped with a warning, because clients have written them.
+    """
     questions = []
+    skipped: list[DataError] = []
     for row in rows:
         file = files[row.file]
         template = file.template or config.template
@@ -179,13 +183,21 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
                 remedy = "Remove rewards to measure the loss of a local model, or use raylm generate."
                 raise RowProblem("has images, which an evaluation with rewards does not support.", remedy)
         except Exception as error:
-            raise DataError(place_in_file(file.path, row.raw.index, row.raw.line), str(as_row_problem(error))) from None
+            refusal = DataError(place_in_file(file.path, row.raw.index, row.raw.line), str(as_row_problem(error)))
+            if not file.options.recorded:
+                raise refusal from None
+            skipped.append(refusal)
+            continue
         messages = [dict(message) for message in found.messages] or [{"role": "user", "content": found.text}]
         prompt: Prompt = messages if found.text is None else found.text
         options = {"tools": list(found.tools), "chat_template_kwargs": dict(found.template_kwargs)}
         arguments = reward_arguments(loaded, messages, options)
         question = Question(row.number, (prompt,), (), (found.expected,), 0, row=arguments, options=options)
         questions.append(question)
+    if skipped and not questions:
+        raise skipped[0]
+    if skipped:
+        logger.warning("Skipped %s. The first: %s", counted(len(skipped), "recorded question"), skipped[0])
     return questions
 
 

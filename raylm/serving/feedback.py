@@ -124,11 +124,10 @@ def _store(recorder: Recorder, feedback: Feedback, record: ChatRecord | None, ke
     has_correction = bool(entry.better and entry.better.strip())
     if entry.rating is None and not has_correction:
         raise HTTPException(422, "The server's record_filter has removed both rating and correction.")
+    # Any other rating can still select the question for online training.
+    is_for_sft = has_correction or (entry.rating == 1 and can_use_tokens(record, answer))
     try:
-        if has_correction:
-            make_rows(record, answer, Opinion(entry.rating, entry.better), "tokens")
-        elif not can_use_tokens(record, answer):
-            make_rows(record, answer, Opinion(entry.rating), "auto")
+        make_rows(record, answer, Opinion(entry.rating, entry.better), "tokens" if is_for_sft else "auto")
     except RowProblem as problem:
         message = f"Training cannot use this feedback ({problem.reason}): the conversation {problem.problem}"
         raise HTTPException(422, message) from None

@@ -6,6 +6,7 @@ thinking, tool calls and token ids. If it fails, no content is kept.
 
 import json
 import logging
+import re
 import traceback
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
@@ -14,13 +15,20 @@ import msgspec
 from msgspec.structs import replace
 
 from raylm.data.records import Answer, ChatRecord, FeedbackRecord
+from raylm.data.schema import as_utf8, from_json_text
 from raylm.training.user_code import load_function
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
 DROPPED = "dropped_by_filter"
 FAILED = "filter_failed"
+TOO_LARGE = "too_large"
 Result = TypeVar("Result")
+_MAX_REPEATED_BYTES = 16 * 2**20
+"""Limit for the copies of a request that the filter gets after the first. All answers of a replica wait for it."""
+_ESCAPED_CHARACTERS = re.compile(r"(?:\\u(?!00[01]|0022|005[cC])[0-9a-fA-F]{4})+")
+"""Escapes of characters that JSON also allows as they are."""
+_PADDED_ESCAPES = {"\\n": "\\n ", "\\r": "\\r ", "\\t": "\\t "}
 
 
 class NotKept(Exception):
@@ -48,7 +56,12 @@ class RecordFilter:
         requests: list[dict[str, Any]] = []
         answers: list[Answer] = []
         reason = ""
+        num_calls_left = _count_allowed_calls(record.request)
         for answer in record.answers:
+            num_calls_left -= max(1, bool(answer.answer) + bool(answer.reasoning) + 2 * len(answer.tool_calls))
+            if num_calls_left < 0:
+                reason = TOO_LARGE
+                break
             try:
                 answers.append(self._filter_answer(record, answer, requests))
             except NotKept as refusal:
@@ -109,14 +122,19 @@ class RecordFilter:
         """Returns whether the filter leaves the text of the token ids unchanged. It can contain more than the messages:
         a stop string, hidden thinking, or text that the template or the tokenizer has normalized."""
         request = {**record.request, "messages": [{"role": "user", "content": decoded[record.prompt_ids]}]}
+        texts = [
+            (answer, text)
+            for answer in record.answers
+            for text in (decoded[answer.answer_ids], answer.generated)
+            if text
+        ]
         try:
-            for answer in record.answers:
-                for text in filter(None, (decoded[answer.answer_ids], answer.generated)):
-                    if self._filter_text(record, answer, request, text) != _FilteredText(request, text):
-                        return False
+            return len(texts) <= _count_allowed_calls(request) and all(
+                self._filter_text(record, answer, request, text) == _FilteredText(request, text)
+                for answer, text in texts
+            )
         except NotKept:
             return False
-        return True
 
     def _filter_text(self, record: ChatRecord, answer: Answer, request: Mapping[str, Any], text: str) -> _FilteredText:
         fixed = {"id": record.id, "index": answer.index, "key": record.key, "model": record.model, "time": record.time}
@@ -124,10 +142,21 @@ class RecordFilter:
 
     def _call(self, values: object, read: Callable[[dict[str, Any]], Result]) -> Result:
         """Calls the function with a copy of the values. read: validates a copy of its result. Raises NotKept."""
+        originals: dict[str, str] = {}
+
+        def show(text: str) -> str:
+            shown = _expose_words(text)
+            originals[shown] = text
+            return shown
+
+        def restore(text: str) -> str:
+            return originals[text] if text in originals else _remove_padding(text)
+
         try:
-            result = self._function(json.loads(msgspec.json.encode(values)))
+            result = self._function(_map_texts(show, json.loads(msgspec.json.encode(values))))
             if result is not None:
-                return read(msgspec.json.decode(json.dumps(result, allow_nan=False), type=dict[str, Any]))
+                copy = msgspec.json.decode(json.dumps(result, allow_nan=False), type=dict[str, Any])
+                return read(_map_texts(restore, copy))
         except (Exception, SystemExit) as error:
             # The message of the error can contain the text that the filter should have removed.
             frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -144,3 +173,47 @@ def _read_filtered_text(values: dict[str, Any]) -> _FilteredText:
     if not isinstance(filtered.request.get("messages"), list):
         raise TypeError("the request has no list of messages")
     return filtered
+
+
+def _count_allowed_calls(request: Mapping[str, Any]) -> int:
+    return 1 + _MAX_REPEATED_BYTES // len(json.dumps(request))
+
+
+def _map_texts(function: Callable[[str], str], value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _map_texts(function, part) for key, part in value.items()}
+    if isinstance(value, list):
+        return [_map_texts(function, part) for part in value]
+    return function(value) if isinstance(value, str) else value
+
+
+def _expose_words(text: str) -> str:
+    r"""Returns JSON text, such as the arguments of a tool call, in a form in which a filter can find words: `\u00fc`
+    becomes `ü`, and `\n` gets a space, because its letter would begin the next word. It is still JSON."""
+
+    def expose(escaped: str) -> str:
+        escaped = _ESCAPED_CHARACTERS.sub(lambda match: as_utf8(json.loads(f'"{match[0]}"')), escaped)
+        for escape, padded in _PADDED_ESCAPES.items():
+            escaped = escaped.replace(escape, padded)
+        return escaped
+
+    return _edit_escapes(text, expose)
+
+
+def _remove_padding(text: str) -> str:
+    """Removes the spaces that `_expose_words` has added."""
+
+    def remove(escaped: str) -> str:
+        for escape, padded in _PADDED_ESCAPES.items():
+            escaped = escaped.replace(padded, escape)
+        return escaped
+
+    return _edit_escapes(text, remove)
+
+
+def _edit_escapes(text: str, edit: Callable[[str], str]) -> str:
+    """Edits the JSON text of an object or a list, and returns other text unchanged. edit: gets the text without its
+    escaped backslashes, so that each backslash begins an escape."""
+    if "\\" not in text or not isinstance(from_json_text(text), dict | list):
+        return text
+    return edit(text.replace("\\\\", "\0")).replace("\0", "\\\\")  # JSON cannot contain this character

@@ -1,8 +1,8 @@
 """Makes the ids of chat completions and records them, so that a model can learn from them (docs/feedback.md).
 
 A request is one line of JSON in the folder `record`, written before the client gets the end of its last answer: a
-killed replica loses no response that a client has seen. The filter and the disk are used by one thread, so they delay
-only requests that end. data/recorded.py reads the folder.
+killed replica loses no complete response. The filter and the disk are used by one thread, so they delay only
+requests that end. data/recorded.py reads the folder.
 """
 
 import asyncio
@@ -147,13 +147,22 @@ class Recorded:
     response, and records chat completions.
 
     model: the served name, without an adapter. recorder: None if the model has no `record`. tokenizer: of the engine.
+    template_defaults: vLLM's `default_chat_template_kwargs`.
     """
 
-    def __init__(self, app: App, model: str, recorder: Recorder | None, tokenizer: Any) -> None:
+    def __init__(
+        self,
+        app: App,
+        model: str,
+        recorder: Recorder | None,
+        tokenizer: Any,
+        template_defaults: Mapping[str, Any] | None = None,
+    ) -> None:
         self._app = app
         self._model = model
         self._recorder = recorder
         self._tokenizer = tokenizer
+        self._template_defaults = template_defaults
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -185,6 +194,8 @@ class Recorded:
         assert recorder is not None
         assert answer_id is not None
         request = json.loads(chat.request, parse_constant=lambda _: None)  # vLLM accepts NaN, which is not JSON
+        if self._template_defaults:
+            request["chat_template_kwargs"] = _merge_template_variables(request, self._template_defaults)
         record = ChatRecord(PREFIX + answer_id.encode(), chat.key, response.model, "", request, response.answers())
         record = _with_tokens(record, engine_states())
         decoded = {}
@@ -192,6 +203,15 @@ class Recorded:
             sequences = (record.prompt_ids, *(answer.answer_ids for answer in record.answers))
             decoded = {ids: self._tokenizer.decode(list(ids), skip_special_tokens=False) for ids in sequences}
         await recorder.run(lambda: recorder.write_chat(answer_id, record, decoded))
+
+
+def _merge_template_variables(request: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the `chat_template_kwargs` with which a server without defaults would render the same prompt."""
+    variables = dict(defaults)
+    if request.get("reasoning_effort"):  # sets it, unless the request does
+        variables.pop("enable_thinking", None)
+    requested = request.get("chat_template_kwargs") or {}
+    return variables | {name: value for name, value in requested.items() if value not in (None, "auto")}
 
 
 def _with_tokens(record: ChatRecord, states: Sequence[Any]) -> ChatRecord:
@@ -202,10 +222,13 @@ def _with_tokens(record: ChatRecord, states: Sequence[Any]) -> ChatRecord:
         return record
 
     def add_tokens(answer: Answer) -> Answer:
-        detokenizer = by_index[answer.index].detokenizer
-        text = getattr(detokenizer, "output_text", "")  # missing if the engine has no tokenizer
+        state = by_index[answer.index]
+        ids = tuple(state.detokenizer.output_token_ids)
+        text = getattr(state.detokenizer, "output_text", "")  # missing if the engine has no tokenizer
         generated = "" if text == answer.answer else text
-        return replace(answer, answer_ids=tuple(detokenizer.output_token_ids), generated=generated)
+        # In a response that is not streamed, the reason `tool_calls` hides `length`.
+        is_call_cut = bool(answer.tool_calls) and len(ids) == state.max_tokens_param
+        return replace(answer, answer_ids=ids, generated=generated, is_cut=answer.is_cut or is_call_cut)
 
     answers = tuple(map(add_tokens, record.answers))
     return replace(record, answers=answers, prompt_ids=tuple(by_index[0].prompt_token_ids))

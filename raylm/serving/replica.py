@@ -112,7 +112,8 @@ class Replica:
         app.state.server = ReplicaProcess()
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
         vllm_app: Any = app.middleware_stack or app.build_middleware_stack()
-        recorded_app = Recorded(vllm_app, name, self._recorder, self._engine.output_processor.tokenizer)
+        tokenizer = self._engine.output_processor.tokenizer
+        recorded_app = Recorded(vllm_app, name, self._recorder, tokenizer, self._namespace.default_chat_template_kwargs)
         app.middleware_stack = Metered(recorded_app, self._engine, name)
         if self._guard is not None:
             if self._guard.access_log:

@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
+from itertools import chain
 from typing import Any
 
 from raylm.serving.recording import assign_id
@@ -16,6 +17,8 @@ Without a limit, one small request could occupy the engine for hours.
 _CHOICE_ROUTES = ("/v1/chat/completions", "/v1/messages", "/v1/responses")
 _LONG_REPETITION = re.compile(r"\{(\d*,)?0*[1-9]\d{3}")  # 1000 or more, as in a{1000} and a{2,1000}
 _MAX_ITEMS = 1_000_000
+_PART_LISTS = ("content", "content_parts", "output")
+"""Keys under which vLLM's routes accept content parts, such as images."""
 
 
 def check_requests(
@@ -43,11 +46,27 @@ def check_requests(
         if problem := too_many(content) or check_tools(content, may_choose) or costly_schema(content):
             parameter, message = problem
             raise VLLMValidationError(message, parameter=parameter)
+        remove_media_ids(content)
         assign_id(raw_request.scope, content)
         if load_adapter is not None:
             await load_adapter(content.get("model"))
 
     app.dependency_overrides[validate_json_request] = validated
+
+
+def remove_media_ids(content: Mapping[str, Any]) -> None:
+    """Removes `uuid` from the content parts of a request. vLLM would use it as the key of an image in caches that all
+    API keys share, so a client could read or replace the image of another."""
+    waiting = [content, *content.values()]
+    while waiting:
+        value = waiting.pop()
+        if isinstance(value, list):
+            waiting += value
+        elif isinstance(value, Mapping):
+            part_lists = [value[key] for key in _PART_LISTS if isinstance(value.get(key), list)]
+            for part in chain.from_iterable(part_lists):
+                if isinstance(part, dict):
+                    part.pop("uuid", None)
 
 
 def refuse_impossible_structures(engine: Any) -> None:

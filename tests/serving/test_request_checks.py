@@ -13,6 +13,7 @@ from raylm.serving.request_checks import (
     check_requests,
     check_tools,
     costly_schema,
+    remove_media_ids,
     too_many,
 )
 
@@ -123,3 +124,20 @@ def test_the_routes_of_vllm_refuse_it_in_their_own_form(path: str, content: byte
         error = answer.json()["error"]
         assert message in error["message"]
         assert (error["type"], error["code"]) == ("BadRequestError", 400) or message == "JSON"
+
+
+@pytest.mark.parametrize(
+    ("body", "is_removed"),
+    [
+        ('{"messages": [[{"content": ["a", PART]}]]}', True),
+        ('{"input": [{"type": "function_call_output", "output": [PART]}]}', True),
+        ('{"query": {"content": [PART]}}', True),
+        ('{"content_parts": [PART]}', True),
+        ('{"messages": [{"content": [{"type": "tool_use", "input": {"content": [PART]}}]}]}', False),
+        ('{"documents": [PART], "metadata": PART}', False),
+    ],
+)
+def test_ids_of_images_are_removed_on_all_routes(body: str, is_removed: bool) -> None:
+    content = json.loads(body.replace("PART", '{"image_url": null, "uuid": "a"}'))
+    remove_media_ids(content)
+    assert ("uuid" not in str(content)) == is_removed
