@@ -16,7 +16,7 @@ from raylm.engines.offline import cpu_lacks
 from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.tool_parsers import chat_template, tokenizer_folder
 from raylm.errors import ModelError, first_line
-from raylm.models.comparison import Comparison, compare_with_files
+from raylm.models.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
 from raylm.models.folder import as_folder
 from raylm.models.probe import PROBE_FILE, Probe, read_probe, template_digest
 
@@ -63,6 +63,10 @@ class EngineCheck:
         if probe := await self._usable(probe, f"adapter {name}"):
             remedy = "Serve it with the model that it was trained on, and copy all of its files from one export."
             comparison = await self._compare(probe, probe.written, request)
+            is_near = comparison.difference is not None and comparison.difference <= SAME_ROUNDINGS * probe.rounding
+            if comparison.verdict == "no" and is_near and self._dtype() != "fp32":
+                text = f"{comparison.text}. 16 bits can round away a small change of an adapter: set dtype=float32"
+                comparison = Comparison("cannot tell", comparison.difference, text)
             self._report(f"adapter {name}", probe, comparison, "the engine has other weights", remedy, is_adapter=True)
 
     async def _usable(self, probe: Probe | None, where: str) -> Probe | None:
@@ -127,7 +131,7 @@ class EngineCheck:
         is_on_cpu = self._engine.vllm_config.device_config.device_type == "cpu"
         if probe.is_quantized and is_on_cpu and cpu_lacks("vnni"):
             return "this processor has no VNNI, so sums of 8-bit products can overflow"
-        if probe.loses_change_in(self._dtype()):
+        if not is_adapter and probe.loses_change_in(self._dtype()):
             return f"the engine casts them to {self._dtype()}, which loses the training's change. Set dtype=float32"
         if is_adapter and probe.is_quantized:
             return "the base is quantized"
