@@ -14,13 +14,16 @@ from pydantic import BaseModel
 from safetensors.torch import load_file, save_file
 
 import raylm
-from raylm.config.base import types_in
+from raylm.config.base import Section, types_in
 from raylm.config.load import load_config, section_type
 from raylm.config.reference import TREES
 from raylm.config.serving import ServeConfig
 from raylm.config.tree import TrainConfig
+from raylm.data.readers import ReadOptions
 from raylm.data.sources import SourceFile
-from raylm.identity import UNKNOWN, File, identify
+from raylm.errors import RunDirError
+from raylm.identity import File, Model, identify
+from raylm.inference.identity import describe
 from raylm.inference.result_log import ResultLog
 from raylm.serving.adapters.survey import open_adapters
 from raylm.serving.plan import plan_server
@@ -244,13 +247,74 @@ def test_other_content_has_another_identity(
     assert identity() != before
 
 
-def test_a_hub_dataset_has_the_identity_of_its_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def commits(monkeypatch: pytest.MonkeyPatch) -> list[str | None]:
+    """The hub reports the last item as the commit of every dataset. None: it does not answer."""
     from huggingface_hub import DatasetInfo, HfApi
 
-    file = SourceFile("hf://org/rows")
-    assert identify(file) == UNKNOWN, "tests do not reach the hub"
-    monkeypatch.setattr(HfApi, "dataset_info", lambda _, name, **__: DatasetInfo(id=name, sha=COMMIT))
-    assert identify(file) == COMMIT
+    commits: list[str | None] = []
+
+    def dataset_info(_: HfApi, name: str, **__: Any) -> DatasetInfo:
+        if commits[-1] is None:
+            raise TimeoutError
+        return DatasetInfo(id=name, sha=commits[-1])
+
+    monkeypatch.setattr(HfApi, "dataset_info", dataset_info)
+    return commits
+
+
+@pytest.mark.parametrize(("first", "second"), [(COMMIT, None), (None, COMMIT)])
+def test_a_hub_that_does_not_answer_is_no_change(
+    commits: list[str | None], tmp_path: Path, first: str | None, second: str | None
+) -> None:
+    def open_results(commit: str | None, split: str = "train") -> ResultLog:
+        commits.append(commit)
+        file = SourceFile("hf://org/rows", options=ReadOptions(split=split))
+        return ResultLog(str(tmp_path / "answers.jsonl"), describe(Section(), [], [file]))
+
+    with open_results(first) as results:
+        results.add_lines(0, [{"id": 0}], 2)
+    with pytest.raises(RunDirError, match="rows has changed"):
+        open_results(second, split="test")
+    with open_results(second) as results:
+        assert results.done(0) == [(0, 1)]
+        results.add_lines(1, [{"id": 1}], 2)
+        results.finish([0])
+    with open_results(COMMIT) as results:
+        assert results.is_finished == (first == COMMIT)
+        if not results.is_finished:
+            results.add_lines(0, [{"id": 0}], 2)
+    with pytest.raises(RunDirError, match="rows has changed"):
+        open_results("b" * 40)
+
+
+def test_an_evaluation_identifies_a_hub_dataset_by_its_rows(
+    commits: list[str | None], tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    rows = [{"prompt": "a", "completion": "b"}]
+    monkeypatch.setattr("datasets.load_dataset", lambda *_, **__: rows)
+    monkeypatch.chdir(tmp_path)
+
+    def identity(commit: str | None) -> Any:
+        commits.append(commit)
+        return identity_of_results("evaluate", {"model": str(tiny_model_dir), "data": "hf://org/rows"}, monkeypatch)
+
+    before = identity(COMMIT)
+    assert identity(None) == identity("b" * 40) == before
+    rows[0]["completion"] = "c"
+    assert identity(None) != before
+
+
+@pytest.mark.parametrize("name", ["tekken.json", "params.json", "pytorch_model.bin", "2_Dense/model.safetensors"])
+def test_files_of_other_formats_belong_to_a_model(name: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(tiny_model_dir, tmp_path / "model")
+    (folder / name).parent.mkdir(exist_ok=True)
+    (folder / name).write_text("1")
+    before = identify(Model(str(folder)))
+    (folder / "notes.json").write_text("1")
+    assert identify(Model(str(folder))) == before
+    (folder / name).write_text("2")
+    assert identify(Model(str(folder))) != before
 
 
 def test_a_large_file_is_read_again_if_a_copy_has_kept_its_time(

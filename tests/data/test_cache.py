@@ -122,7 +122,11 @@ def test_only_templates_with_a_date_are_tokenized_again_the_next_day(
     assert find(dated, "2026-12-23") != find(dated, "2026-12-24")
 
 
-def test_a_hub_dataset_is_cached_only_with_a_revision(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_a_hub_dataset_is_cached_by_its_commit(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from huggingface_hub import DatasetInfo, HfApi
+
     source = TokenizerSource(str(tiny_model_dir), "tiny")
 
     def find(**options: str) -> Cache | None:
@@ -130,6 +134,11 @@ def test_a_hub_dataset_is_cached_only_with_a_revision(tiny_model_dir: Path, tmp_
         section = DataSection.model_validate({"train": {"path": "hf://a/b", **options}, "cache": str(tmp_path)})
         return find_cache(list_files(section.train), section, source, source.load(), 0)
 
-    assert find() is None
-    assert find(revision="v1") != find(revision="v2")
-    assert find(revision="v1") == find(revision="v1") is not None
+    assert find() is find(revision="main") is None, "tests do not reach the hub"
+    assert find(revision="a" * 40) is not None
+    commits = ["a" * 40]
+    monkeypatch.setattr(HfApi, "dataset_info", lambda _, name, **__: DatasetInfo(id=name, sha=commits[-1]))
+    before = find(revision="main")
+    assert find(revision="main") == before is not None
+    commits.append("b" * 40)
+    assert find(revision="main") != before

@@ -9,7 +9,7 @@ import pytest
 
 import raylm
 from raylm.data.sources import list_files
-from raylm.errors import ConfigError, DataError
+from raylm.errors import ConfigError, DataError, ServingError
 from raylm.evaluation import programs
 from raylm.evaluation.programs import runs
 from raylm.evaluation.tasks import load_tasks, read_questions
@@ -128,14 +128,34 @@ def test_humaneval_runs_the_solution_of_the_model(tmp_path: Path) -> None:
     assert not question.is_correct("    return 3 * x\n\nimport sys\nsys.exit(0)")
 
 
-@pytest.mark.parametrize("end", ["unittest.main()", "if True:\n    sys.exit(not is_right)"])
-def test_a_task_whose_tests_exit_is_refused(tmp_path: Path, end: str) -> None:
-    """No answer could be correct."""
-    (tmp_path / "humaneval.jsonl").write_text(json.dumps({**ROW, "test": end}) + "\n")
-    task = load_tasks(["humaneval"], folder=str(tmp_path))["humaneval"]
-    task = task.model_copy(update={"program": "{{ text }}\n{{ test }}\n"})
-    with pytest.raises(DataError, match="exits in its last line"):
-        read_questions("mine", task, list_files([task.data]), None)
+UNITTEST = "import unittest\nclass Tests(unittest.TestCase):\n    def test(self): assert double(4) == 8\n"
+
+
+@pytest.mark.parametrize(
+    ("tests", "problem"),
+    [
+        (UNITTEST + "unittest.main()\n# the end", "exits"),
+        (UNITTEST + 'if __name__ == "__main__": unittest.main()', "exits"),
+        ("import sys\ndef main():\n    sys.exit(double(4) != 8)\nmain()", "exits"),
+        ("if double(4) == 8:\n    raise SystemExit\nexit(1)", "exits"),
+        (UNITTEST + "unittest.main(exit=False)", "accepts a wrong answer"),
+        ("'>>> double(4)\\n8'\nimport doctest\ndoctest.testmod()", "accepts a wrong answer"),
+        ("def test():\n    assert double(4) == 8", "accepts a wrong answer"),
+        (UNITTEST + "assert unittest.main(exit=False).result.wasSuccessful()", None),
+        ("import sys\nif double(4) != 8:\n    sys.exit(1)", None),
+        ("if double(4) != 8:\n    raise SystemExit('wrong, no exit(0)')", None),
+    ],
+)
+def test_a_task_whose_tests_cannot_pass_or_cannot_fail_is_refused(
+    tmp_path: Path, tests: str, problem: str | None
+) -> None:
+    """A task that is accepted gets as far as the server, which does not exist."""
+    (tmp_path / "rows.jsonl").write_text(json.dumps({"test": tests}) + "\n")
+    task = {"data": "rows.jsonl", "prompt": "a", "answer": "1", "program": "def double(x):\n{{ text }}\n{{ test }}\n"}
+    (tmp_path / "tasks.yaml").write_text(json.dumps({"tasks": {"mine": task}}))
+    settings = {"model": "http://127.0.0.1:1/v1#m", "tasks": f"{tmp_path}/tasks.yaml", "output": f"{tmp_path}/evals"}
+    with pytest.raises(DataError if problem else ServingError, match=problem):
+        raylm.evaluate({**settings, "allow_code": True})
 
 
 def test_programs_run_only_if_the_user_allows_it(tiny_model_dir: Path, tmp_path: Path) -> None:

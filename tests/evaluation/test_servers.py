@@ -35,6 +35,7 @@ class Script:
 
     url: str = ""
     reply: Callable[[str], Reply] = lambda text: answer()
+    models: Reply = (200, {"data": [{"id": "m", "owned_by": "vllm"}]})
     requests: list[dict[str, Any]] = field(default_factory=list)
 
 
@@ -44,7 +45,7 @@ def script() -> Iterator[Script]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            self._send(200, {"data": [{"id": "m", "owned_by": "vllm"}]})
+            self._send(*script.models)
 
         def do_POST(self) -> None:
             text = self.rfile.read(int(self.headers["Content-Length"])).decode()
@@ -136,6 +137,19 @@ def test_settings_reach_the_server(script: Script, tmp_path: Path) -> None:
     raylm.evaluate(sums(script, tmp_path) | settings)
     expected = {"chat_template_kwargs": {"enable_thinking": False}, "top_k": 1, "a": 2, "store": False}
     assert all(request.items() >= expected.items() for request in script.requests)
+
+
+@pytest.mark.parametrize("status", [429, 503])
+def test_no_question_is_sent_while_it_is_unknown_whether_the_server_records(
+    script: Script, tmp_path: Path, status: int
+) -> None:
+    script.models = error(status, "Not now.")
+    with pytest.raises(ServingError, match="Not now"):
+        raylm.evaluate(sums(script, tmp_path))
+    assert script.requests == []
+    script.models = error(404, "There is no list.")
+    raylm.evaluate(sums(script, tmp_path))
+    assert "store" not in script.requests[0]
 
 
 def test_the_variables_and_tool_calls_of_a_row_reach_the_server(script: Script, tmp_path: Path) -> None:

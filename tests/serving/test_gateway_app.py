@@ -143,7 +143,13 @@ def named(name: str, *adapters: str) -> Any:
         ("GET", "/metrics", b"model=c", 404, b"c"),
         ("GET", "/version", b"", 200, b'{"by": "a"}'),
         ("POST", "/v1/completions", b"", 400, b"model is missing. Use one of a, b."),
-        ("GET", "/v1/models", b"", 200, b'[{"id":"a"},{"id":"a:polite"},{"id":"b","object":"model"}]'),
+        (
+            "GET",
+            "/v1/models",
+            b"",
+            200,
+            b'[{"id":"a"},{"id":"a:polite"},{"id":"b","object":"model","owned_by":"vllm"}]',
+        ),
     ],
 )
 def test_requests_whose_body_names_no_model(method: str, path: str, query: bytes, status: int, answer: bytes) -> None:

@@ -39,6 +39,6 @@ def test_a_model_without_work_goes_to_sleep_and_wakes(ray_cluster: Any, served_m
         if gateway == "always":  # answers by itself; without a gateway any request wakes the model
             assert httpx.get(f"{server.url}/health", trust_env=False, timeout=60).status_code == 200
             cards = httpx.get(f"{server.url}/v1/models", trust_env=False, timeout=60).json()["data"]
-            assert ([card["id"] for card in cards], replicas()) == (["m"], 0)
+            assert ([(card["id"], card["owned_by"]) for card in cards], replicas()) == ([("m", "vllm")], 0)
         after = ask(server.url, {"prompt": [5, 6, 7], "max_tokens": 4, "temperature": 0})
         assert after["choices"] == before["choices"]

@@ -88,13 +88,17 @@ def test_the_message_names_every_loss_and_the_settings_that_keep_them() -> None:
     upgrade(running, "b name=b aliases=[] api_key_file=none record=none adapters=none limits=none")
 
 
-def test_a_key_in_the_environment_does_not_replace_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_key_in_the_environment_replaces_no_key_unasked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VLLM_API_KEY", "first")
     with pytest.raises(ServingError, match="its API keys"):
         upgrade(plan_of("a api_key_file=key"), "a")
     running = plan_of("a")
-    monkeypatch.setenv("VLLM_API_KEY", "second")
     upgrade(running, "a")
+    monkeypatch.setenv("VLLM_API_KEY", "second")
+    with pytest.raises(ServingError, match=r"its API key\..*api_key_file=null"):
+        upgrade(running, "a")
+    upgrade(running, "a api_key_file=null")
+    upgrade(running, "a api_key_file=key")
     monkeypatch.delenv("VLLM_API_KEY")
     with pytest.raises(ServingError, match="To keep: set VLLM_API_KEY or api_key_file"):
         upgrade(running, "a")
