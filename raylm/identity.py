@@ -5,7 +5,6 @@ A name is not its content. Runs, stored results, versions of replicas and model 
 """
 
 import hashlib
-import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -17,8 +16,6 @@ from typing import Any, Literal
 from raylm.addresses import hide_secrets
 from raylm.code_files import find_code_files
 from raylm.config.settings import flatten
-from raylm.data.files import HUB_SCHEME
-from raylm.data.remote import scheme_of
 from raylm.data.sources import SourceFile, version_of_rows
 from raylm.models.folder import (
     code_files,
@@ -30,11 +27,10 @@ from raylm.models.folder import (
     resolve_commit,
 )
 
-logger = logging.getLogger(__name__)
-
 UNKNOWN = ""
 """Identity of content whose changes cannot be detected. Finished results that depend on it are never reused."""
-_HUB_TIMEOUT_S = 10
+_OTHER_MODEL_FILES = ("tekken.json", "params.json", "pytorch_model*.bin", "modules.json", "[0-9]_*/*", "*Pooling/*")
+"""Files that engines read and no export writes: Mistral's and PyTorch's formats, and modules of embedding models."""
 _ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
 """Arguments of vLLM that name code: a file, or `module.name`."""
 
@@ -80,7 +76,7 @@ def identify(content: Model | Code | File | SourceFile) -> str:
         return _identify_code(content.names)
     if isinstance(content, File):
         return digest_file(Path(content.path).expanduser())
-    return _hub_commit(content) or version_of_rows(content)
+    return version_of_rows(content)
 
 
 def identify_templates(settings: Sequence[str | None]) -> list[str]:
@@ -124,8 +120,8 @@ def _identify_model(model: Model) -> str:
 
 def _digest_model_files(folder: Path) -> str:
     """Returns a digest of the files that an engine reads from a folder."""
-    pooling = [*folder.glob("modules.json"), *folder.glob("*Pooling/config.json")]  # of embedding models
-    candidates = {*model_files(folder), *code_files(folder), *pooling}
+    others = [file for pattern in _OTHER_MODEL_FILES for file in folder.glob(pattern)]
+    candidates = {*model_files(folder), *code_files(folder), *others}
     files = sorted(file for file in candidates if file.is_file() and file.name != "README.md")
     with ThreadPoolExecutor() as pool:
         digests = list(pool.map(digest_file, files))
@@ -140,19 +136,3 @@ def _identify_code(names: Sequence[str]) -> str:
         digest.update(b"".join(file.read_bytes() for file in files))
         digest.update(str(Path(name).name if files else hide_secrets(name)).encode() + b"\0")
     return digest.hexdigest()[:16]
-
-
-def _hub_commit(file: SourceFile) -> str | None:
-    """Returns the commit of a hub dataset. None for other files, and if the hub does not answer."""
-    if scheme_of(file.path) != HUB_SCHEME:
-        return None
-    from huggingface_hub import HfApi
-
-    repository = file.path.removeprefix(f"{HUB_SCHEME}://")
-    if os.path.isdir(repository):
-        return None
-    try:
-        return HfApi().dataset_info(repository, revision=file.options.revision, timeout=_HUB_TIMEOUT_S).sha
-    except Exception as error:  # the errors of the hub and of its HTTP client have no common class
-        logger.debug("%s: the commit is unknown: %s", file.path, error)
-        return None

@@ -2,6 +2,8 @@
 
 import hashlib
 import logging
+import os
+import re
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,6 +31,8 @@ NUM_FIRST_ROWS = 200
 """Number of rows of a file whose columns are checked before all rows are read."""
 _MAX_SEARCHED_ROWS = 20_000
 """Number of rows of a dataset in which a column of `columns` is searched."""
+_HUB_TIMEOUT_S = 10
+_COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,12 +134,29 @@ def name_files(files: Sequence[SourceFile]) -> list[str]:
 def version_of_rows(file: SourceFile) -> str:
     """Returns a string that changes when the rows of a file change; empty if changes cannot be detected."""
     if scheme_of(file.path) == HUB_SCHEME:
-        return file.options.revision or ""
+        return _find_hub_commit(file)
     if file.options.recorded:  # the server may still write to the folder
         return hashlib.sha256(
             "".join(row.text or "" for row in read_rows(file.path, file.options)).encode()
         ).hexdigest()
     return fingerprint(file.path)
+
+
+def _find_hub_commit(file: SourceFile) -> str:
+    """Returns the commit of a hub dataset, because branches and tags move. Empty if the hub does not answer."""
+    from huggingface_hub import HfApi
+
+    repository = file.path.removeprefix(f"{HUB_SCHEME}://")
+    revision = file.options.revision
+    if os.path.isdir(repository):
+        return ""
+    if revision and _COMMIT.fullmatch(revision):
+        return revision
+    try:
+        return HfApi().dataset_info(repository, revision=revision, timeout=_HUB_TIMEOUT_S).sha or ""
+    except Exception as error:  # the errors of the hub and of its HTTP client have no common class
+        logger.debug("%s: the commit is unknown: %s", file.path, error)
+        return ""
 
 
 def _check_listed_columns(source: SourceSection, files: Sequence[SourceFile]) -> None:

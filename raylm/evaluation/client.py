@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -79,12 +80,14 @@ class Client:
     @functools.cached_property
     def is_vllm(self) -> bool:
         """Whether the server says that it is vLLM. Other servers may refuse vLLM's parameters. Raises ServingError if
-        it cannot be reached."""
+        it cannot be reached, or cannot tell now."""
         import openai
 
         try:
             return any(getattr(model, "owned_by", None) == "vllm" for model in self._request_models())
-        except openai.APIConnectionError as error:
+        except (openai.APIConnectionError, openai.RateLimitError, openai.InternalServerError) as error:
+            if getattr(error, "status_code", None) == HTTPStatus.NOT_IMPLEMENTED:
+                return False
             raise self._explain(error) from None
         except (openai.APIError, ServingError):  # not every server lists its models
             return False

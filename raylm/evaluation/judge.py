@@ -58,6 +58,12 @@ _VERDICT = re.compile(
 _HEADING = re.compile(r"\W*(?i:answer|response) [AB]\W*")
 _BEFORE_LABEL = re.compile(r"(?<=[.!])\s+(?=[^.!]*:)")
 """Matches the space between a sentence and a label, as in "B is wrong. Verdict: A"."""
+_LETTER = re.compile(r"\W*(?i:answer |response )?[AB]\W*")
+_NEGATIVE = re.compile(
+    r"(?:(?!\b[AB]\b).)*\b(?i:worse|worst|los(?:er|es|ing)|wrong|incorrect|not|less|least|weaker|inferior|rejected)\b"
+)
+"""Matches a clause with a negative word before any letter: "the worse answer", but not "B is worse"."""
+_POSITIVE = re.compile(r"\b(?i:better|best|winner|verdict)\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,14 +185,28 @@ def _judge(client: Client, config: JudgeConfig, pair: Line) -> Line:
 def _read_points(reply: str) -> float | None:
     """Returns 1 if a reply prefers answer A, 0 for B and 0.5 for a tie. Returns None if it does not end with a verdict,
     or has different ones."""
-    joined = re.sub(r"([:?][*_ ]*)\n\s*", r"\1 ", reply.strip("` \n"))  # a label belongs to the line after it
-    *earlier, last = (part for line in joined.split("\n") for part in _BEFORE_LABEL.split(line))
+    *lines, last_line = re.split(r"\n[\s`]*", reply.strip("` \n"))
+    if lines and _LETTER.fullmatch(last_line) and _is_negative_label(lines[-1]):
+        return None
+    joined = re.sub(r"([:?][*_ ]*)\n", r"\1 ", "\n".join(lines))  # a label belongs to the line after it
+    *earlier, last = (part for line in (*joined.split("\n"), last_line) for part in _BEFORE_LABEL.split(line))
     verdict = _VERDICT.fullmatch(last)
     if verdict is None:
         return None
     matches = [verdict, *(_VERDICT.fullmatch(part) for part in earlier if not _HEADING.fullmatch(part))]
     points = {_POINTS[(match[1] or match[2]).upper()] for match in matches if match}
     return points.pop() if len(points) == 1 else None
+
+
+def _is_negative_label(line: str) -> bool:
+    """Returns whether a line announces the worse answer. The last clause of an unfinished sentence that rates one
+    decides."""
+    for clause in reversed(re.split(r"[.!]", line)[-1].split(",")):
+        if _NEGATIVE.match(clause):
+            return True
+        if _POSITIVE.search(clause):
+            return False
+    return False
 
 
 def _prompt(config: JudgeConfig, pair: Line, first: str, second: str) -> str:

@@ -5,26 +5,28 @@ A program succeeds only if its last line has run (program_runner.py). An exit co
 purpose can still pass. docs/evaluation.md lists the limits.
 """
 
+import ast
 import functools
 import logging
 import os
-import re
 import secrets
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
+import warnings
 from contextlib import suppress
 from dataclasses import dataclass
 
-from raylm.errors import ConfigError, last_line
+from raylm.errors import ConfigError
 from raylm.evaluation import program_runner
 
 logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 10
-_EXIT = re.compile(r"((sys|os)\.)?(_?exit|quit)\(|raise SystemExit|unittest\.main\((?!.*exit *= *False)")
+END_WITH_ASSERTION = "End it with an assertion, such as `assert unittest.main(exit=False).result.wasSuccessful()`"
+_EXITS = ("exit", "quit", "sys.exit", "os._exit", "SystemExit")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,12 +60,35 @@ def runs(program: str) -> bool:
 
 
 def check_program(program: str) -> None:
-    """Raises ValueError if the last line of a program exits, so that it could never succeed."""
-    if _EXIT.match(last_line(program)):
-        raise ValueError(
-            "its program exits in its last line, so no answer could be correct. End it with an assertion, such as "
-            "`assert unittest.main(exit=False).result.wasSuccessful()`"
-        )
+    """Raises ValueError if a program reports its success by exiting, which counts as a failure. Does not run it, and
+    accepts a program with a syntax error."""
+    try:
+        with warnings.catch_warnings(action="ignore"):  # such as invalid escapes
+            tree = ast.parse(program)
+    except SyntaxError:
+        return
+    for node in ast.walk(tree):
+        if _may_exit_with_success(node):
+            raise ValueError(
+                f"its program exits with `{ast.unparse(node)}`, so no answer could be correct. {END_WITH_ASSERTION}"
+            )
+
+
+def _may_exit_with_success(node: ast.AST) -> bool:
+    """`exit(1)` and `exit("message")` report a failure, so tests can use them."""
+    if isinstance(node, ast.Raise):
+        return isinstance(node.exc, ast.Name) and node.exc.id == "SystemExit"
+    if not isinstance(node, ast.Call):
+        return False
+    function = ast.unparse(node.func)
+    if function == "unittest.main":
+        return "exit=False" not in map(ast.unparse, node.keywords)
+    if function not in _EXITS:
+        return False
+    status = node.args[0] if node.args else ast.Constant(0)
+    if isinstance(status, ast.Constant):
+        return not status.value
+    return not ast.unparse(status).startswith(("-", "f'", 'f"'))
 
 
 @functools.cache

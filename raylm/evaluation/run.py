@@ -24,6 +24,7 @@ from raylm.config.objective import ObjectiveSection
 from raylm.config.sections import ModelSection
 from raylm.config.tree import TrainConfig
 from raylm.data.questions import warn_about_unused_content
+from raylm.data.remote import scheme_of
 from raylm.data.rows import check_first_rows
 from raylm.data.sources import SourceFile, list_files
 from raylm.data.split import HELD_OUT
@@ -33,7 +34,6 @@ from raylm.evaluation.client import is_address, without_secrets
 from raylm.evaluation.endpoint import check_settings, with_name
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.likelihood import Line, Scorer
-from raylm.evaluation.programs import select_isolation
 from raylm.evaluation.report import (
     TaskResult,
     Unused,
@@ -46,7 +46,7 @@ from raylm.evaluation.report import (
     text_of_answers,
     write_report,
 )
-from raylm.evaluation.tasks import load_tasks, questions_of, read_raw
+from raylm.evaluation.tasks import check_tests_can_fail, load_tasks, questions_of, read_raw
 from raylm.evaluation.verdicts import Check
 from raylm.evaluation.writing import REWARD_ERRORS, check_functions, try_server, write_answers
 from raylm.identity import identify_templates
@@ -197,9 +197,9 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
         if task.program and not config.allow_code:
             problem = f"{name} runs programs that the model has written."
             raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
-        if task.program:
-            select_isolation()
         task, files, questions = read_task(name, task, config.task_data, config.limit)
+        if task.program:
+            check_tests_can_fail(name, questions)
         jobs.append(_Job(name, files, questions, task))
     for source in config.data:
         files = list_files([source], "the setting data")
@@ -276,7 +276,10 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
     identity["settings"] |= config.model_dump(mode="json", include=used, exclude_defaults=True)
     if templates := identify_templates([config.template]):
         identity["settings"]["file of template"] = templates
-    if identity.pop("unknown") or not job.files:  # all rows have been read, so they can stand for their files
+    del identity["unknown"]
+    # All rows have been read, so they can stand for files whose version may be unknown.
+    if not job.files or any(scheme_of(file.path) for file in job.files):
+        del identity["versions"]
         digest = hashlib.sha256(repr(job.rows).encode()).hexdigest()
         identity["input"]["questions"] = digest
     if job.task:

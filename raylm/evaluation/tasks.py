@@ -23,12 +23,15 @@ from raylm.data.remote import scheme_of, shown
 from raylm.data.schema import RowProblem, as_row_problem, load_json
 from raylm.data.sources import SourceFile, count_unused_records
 from raylm.errors import ConfigError, DataError, first_line, nearest
-from raylm.evaluation.programs import check_program, runs
+from raylm.evaluation.programs import END_WITH_ASSERTION, check_program, runs
 from raylm.words import join_names
 
 logger = logging.getLogger(__name__)
 
 SHIPPED = Path(__file__).with_name("tasks.yaml")
+_WRONG_CODE = ("None", "    None")
+"""Answers that solve nothing. One of them is valid Python in most places of a program."""
+_NUM_TRIED_PROGRAMS = 3
 
 
 Prompt = str | list[dict[str, Any]]
@@ -161,6 +164,15 @@ def read_questions(name: str, task: TaskSection, files: Sequence[SourceFile], li
     return questions
 
 
+def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
+    """Runs the first programs of a task with a wrong answer. Raises DataError if they all succeed, and ConfigError if
+    no program can run on this system."""
+    judges = [question.is_correct for question in questions[:_NUM_TRIED_PROGRAMS] if question.is_correct]
+    if judges and all(any(map(is_correct, _WRONG_CODE)) for is_correct in judges):
+        problem = "its program accepts a wrong answer, because a test that fails raises no error."
+        raise DataError(f"task {name}", problem, f"{END_WITH_ASSERTION}.")
+
+
 def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]) -> list[Question]:
     """Returns the rows of a dataset as questions that the model answers in its own words. Raises DataError."""
     questions = []
@@ -220,7 +232,8 @@ class _Renderer:
             prompt, answer = self._prompt.render(row), str(self._answer(**row)).strip()
             arguments = json.dumps({"prompt": prompt, "columns": row}, ensure_ascii=False)
             if self._program:
-                check_program(self._program.render(row, text=""))
+                for text in _WRONG_CODE:
+                    check_program(self._program.render(row, text=text))
             is_correct = partial(self._runs, row) if self._program else None
             return Question(index, (prompt,), (), (answer,), 0, is_correct, arguments)
         given = self._choices(**row)

@@ -45,8 +45,8 @@ _ENGINE_MAY_CHANGE = {
 def describe(
     config: Section, models: Sequence[str], files: Sequence[SourceFile], prompts: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Returns the identity of a run as JSON: its `settings`, its `input` with a version of each file, and the names of
-    the models and files whose version is `unknown`.
+    """Returns the identity of a run as JSON: its `settings`, its `input` with the settings of each file, the
+    `versions` of the files, and the names of the models and files whose version is `unknown`.
 
     models: the model and its adapter, or the address of a server. Raises DataError if a file cannot be read.
     """
@@ -63,19 +63,28 @@ def describe(
         settings["files of the templates"] = templates
     settings |= {key: Path(settings[key]).name for key in ("model", "adapter") if settings.get(key)}  # it may move
     inputs: dict[str, str] = {"prompts": _digest(prompts)} if prompts else {}
+    file_versions = {}
     for file in files:
         name = shown(file.path)
         while name in inputs:  # splits of one hub dataset
             name += "+"
+        inputs[name] = _digest({**file.row_settings(), "path": ""})
         version = identify(file)
-        inputs[name] = _digest([version, {**file.row_settings(), "path": ""}])
         if version == UNKNOWN:
             unknown.append(name)
-    return {"settings": hide_secrets(settings), "input": inputs, "unknown": hide_secrets(unknown)}
+        else:
+            file_versions[name] = _digest(version)
+    return {
+        "settings": hide_secrets(settings),
+        "input": inputs,
+        "versions": file_versions,
+        "unknown": hide_secrets(unknown),
+    }
 
 
 def differences(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:
-    """Returns the differences between two identities, as short clauses."""
+    """Returns the differences between two identities, as short clauses. A version that only one of them knows is no
+    difference: the hub may not have answered."""
     if previous.get("rules") != run.get("rules"):
         return ["they come from another version of raylm, which had other rules for answers and scores"]
     before, now = previous["settings"], run["settings"]
@@ -85,8 +94,10 @@ def differences(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:
         if before.get(key) != now.get(key)
     ]
     before, now = previous["input"], run["input"]
+    versions = run.get("versions", {})
+    edited = {name for name, version in previous.get("versions", {}).items() if versions.get(name, version) != version}
     for name in {**before, **now}:
-        if before.get(name) != now.get(name):
+        if before.get(name) != now.get(name) or name in edited:
             how = "has changed" if name in before and name in now else "is new" if name in now else "is missing"
             changed.append(f"{name} {how} in the input")
     if not changed and list(before) != list(now):

@@ -152,12 +152,14 @@ class ResultLog:
                 f"has answers of a different run: {'; '.join(changed[:5])}.",
                 "Set overwrite=true to replace them, or choose another output.",
             )
-        elif result and self._run.get("unknown"):
-            logger.info("%s is computed again, because %s may have changed", self._path, self._run["unknown"][0])
+        elif result and (unknown := self._run.get("unknown") or state["run"].get("unknown")):
+            logger.info("%s is computed again, because %s may have changed", self._path, unknown[0])
             log.unlink(missing_ok=True)
         elif result:
             self.totals, self.is_finished = Totals(**result), True
             return
+        else:
+            self._run = state["run"]  # it may know other versions, and describes the answers that are stored
         self._save(None)
         self._log = log.open("ab+")
         self._log.truncate(self._read())

@@ -11,6 +11,9 @@ from raylm.serving.plan import PlannedModel, ServePlan, fingerprint, plan_server
 
 GATEWAY = "gateway"
 
+DeploymentOptions = Mapping[str, Mapping[str, Any]]
+"""Name of a deployment -> arguments of Serve's `Deployment.options`."""
+
 
 def plan_for_serve(args: ServeArgs) -> ServePlan:
     """Returns the plan for `serve run` and `serve deploy`. Raises the errors of `plan_server`.
@@ -23,19 +26,25 @@ def plan_for_serve(args: ServeArgs) -> ServePlan:
     return plan
 
 
-def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> Any:
+def build_application(
+    plan: ServePlan, removed: Sequence[PlannedModel] = (), options: DeploymentOptions | None = None
+) -> Any:
     """Returns one deployment that clients reach directly, or a gateway with one deployment for each model behind it.
 
     removed: models of the running application that the plan no longer has. They keep running, but no name leads to
-    them. Each deployment gets the plan, so that `raylm deploy` can ask what runs (current.py).
+    them. options: those of running deployments that must not restart; they replace the plan's. Each deployment gets the
+    plan, so that `raylm deploy` can ask what runs (current.py).
     """
     from ray import serve
+
+    def bind(deployment: Any, *arguments: Any, plan: ServePlan) -> Any:
+        return _with_options(deployment, **(options or {}).get(deployment.name, {})).bind(*arguments, plan=plan)
 
     if not plan.has_gateway:
         from raylm.serving.replica import Replica
 
         [model] = plan.models
-        return _deployment(serve.ingress()(Replica), model).bind(model.args, plan.guard, model.adapters, plan=plan)
+        return bind(_deployment(serve.ingress()(Replica), model), model.args, plan.guard, model.adapters, plan=plan)
 
     from raylm.serving.gateway.gateway import EngineRoute, Gateway
     from raylm.serving.gateway.relay import EngineReplica
@@ -43,7 +52,7 @@ def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> 
     running = [*plan.models, *removed]
     with_removed = plan.model_copy(update={"models": tuple(running)})
     engines = {
-        model.deployment: _deployment(EngineReplica, model).bind(model.args, model.adapters, plan=with_removed)
+        model.deployment: bind(_deployment(EngineReplica, model), model.args, model.adapters, plan=with_removed)
         for model in running
     }
     routes = [
@@ -64,7 +73,7 @@ def build_application(plan: ServePlan, removed: Sequence[PlannedModel] = ()) -> 
         **_COMMON,
     )
     version = fingerprint(routes, plan.guard, cors, sorted(engines))
-    return _with_version(gateway, version).bind(routes, engines, plan.guard, cors, plan=plan)
+    return bind(_with_options(gateway, version=version), routes, engines, plan.guard, cors, plan=plan)
 
 
 def _cors(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -114,11 +123,11 @@ def _deployment(replica: type, model: PlannedModel) -> Any:
         **options,
         **_COMMON,
     )
-    return _with_version(deployment, model.version)
+    return _with_options(deployment, version=model.version)
 
 
-def _with_version(deployment: Any, version: str) -> Any:
-    return deployment.options(version=version, _internal=True)  # Ray 2.60 has no public API for it
+def _with_options(deployment: Any, **options: Any) -> Any:
+    return deployment.options(**options, _internal=True)  # Ray 2.60 has no public API for `version`
 
 
 _COMMON: dict[str, Any] = {

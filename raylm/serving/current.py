@@ -9,11 +9,13 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raylm.errors import ServingError, first_line
-from raylm.serving.build import GATEWAY
+from raylm.serving.admission.api_key import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
+from raylm.serving.build import GATEWAY, DeploymentOptions
 from raylm.serving.plan import DIRECT, ServePlan
 from raylm.serving.running import APP_NAME, find_application
 
 _ANSWER_S = 30.0
+_REPLICA_OPTIONS = ("ray_actor_options", "placement_group_bundles", "placement_group_strategy", "max_replicas_per_node")
 
 
 def read_running_plans() -> list[ServePlan]:
@@ -29,8 +31,7 @@ def read_running_plans() -> list[ServePlan]:
 
     def read_answering(name: str) -> ServePlan:
         target = _read_target(name)
-        is_changing = deployments[name].status in ("UPDATING", "DEPLOY_FAILED")
-        if not is_changing or not deployments[name].replica_states.get("RUNNING"):
+        if not _has_older_replicas(deployments[name]):
             return target
         return next((plan for plan in _ask_replicas(name) if plan != target), target)
 
@@ -38,13 +39,51 @@ def read_running_plans() -> list[ServePlan]:
         plans = [_assemble(deployments, read_answering)]
         if application.status == "DEPLOYING":
             plans.append(_assemble(deployments, _read_target))
+        ingress = _read_info(GATEWAY if GATEWAY in deployments else DIRECT)
     except Exception as error:  # other code has made the arguments, so unpickling can raise anything
         problem = (
             f"cannot find out what the application {APP_NAME!r} runs ({type(error).__name__}: {first_line(error)}). "
             "It is still being built, or another version of raylm or another program has started it."
         )
         raise ServingError("cluster", problem, "Try again, or delete it first: raylm deploy --delete") from None
-    return plans
+    return [_with_key_of_deployment(plan, ingress) for plan in plans]
+
+
+def read_running_options(running: ServePlan) -> DeploymentOptions:
+    """Returns the options with which the deployments of the running plan keep their replicas. Omits deployments
+    in the middle of an upgrade.
+
+    The plan does not determine them: `serve deploy` gives deployments its own version, and the settings of its file.
+    """
+    application = find_application()
+    deployments = application.deployments if application else {}
+    names = {GATEWAY, *(model.deployment for model in running.models)} & deployments.keys()
+    return {name: _options_of(_read_info(name)) for name in names if not _has_older_replicas(deployments[name])}
+
+
+def _has_older_replicas(deployment: Any) -> bool:
+    """Returns whether replicas may answer that are not those of Serve's target. deployment: its status."""
+    return deployment.status in ("UPDATING", "DEPLOY_FAILED") and bool(deployment.replica_states.get("RUNNING"))
+
+
+def _options_of(info: Any) -> dict[str, Any]:
+    """Returns the options in Serve's DeploymentInfo whose change would start or stop replicas."""
+    scaling = info.deployment_config.autoscaling_config
+    return {
+        "version": info.version,
+        "autoscaling_config": scaling,
+        "num_replicas": None if scaling else info.deployment_config.num_replicas,
+        **{name: getattr(info.replica_config, name) for name in _REPLICA_OPTIONS},
+    }
+
+
+def _with_key_of_deployment(plan: ServePlan, info: Any) -> ServePlan:
+    """Adds a key that a Serve configuration has put into the environment of the deployment that clients reach."""
+    runtime_env = info.replica_config.ray_actor_options.get("runtime_env") or {}
+    key = runtime_env.get("env_vars", {}).get(KEY_VARIABLE)
+    if not key:
+        return plan
+    return plan.model_copy(update={"guard": plan.guard.or_key(ApiKey(ONLY_KEY, digest(key), record=True))})
 
 
 def _assemble(deployments: Mapping[str, Any], read: Callable[[str], ServePlan]) -> ServePlan:
@@ -62,9 +101,14 @@ def _assemble(deployments: Mapping[str, Any], read: Callable[[str], ServePlan]) 
 
 def _read_target(deployment: str) -> ServePlan:
     """Returns the plan with which Serve starts replicas. Needs no replica: a model may be scaled to zero, or dead."""
-    info, _ = _client().get_deployment_info(deployment, APP_NAME)
-    plan: ServePlan = info.replica_config.init_kwargs["plan"]
+    plan: ServePlan = _read_info(deployment).replica_config.init_kwargs["plan"]
     return plan
+
+
+def _read_info(deployment: str) -> Any:
+    """Returns Serve's DeploymentInfo."""
+    info, _ = _client().get_deployment_info(deployment, APP_NAME)
+    return info
 
 
 def _ask_replicas(deployment: str) -> list[ServePlan]:

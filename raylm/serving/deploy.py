@@ -20,8 +20,8 @@ from raylm.identity import File, identify
 from raylm.ray_session import call_on_nodes, other_nodes, ray_session
 from raylm.runs.progress import show_phases
 from raylm.serving import history
-from raylm.serving.build import build_application
-from raylm.serving.current import read_running_plans
+from raylm.serving.build import GATEWAY, build_application
+from raylm.serving.current import read_running_options, read_running_plans
 from raylm.serving.plan import ServePlan, plan_server, warn_if_open
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
 from raylm.serving.running import APP_NAME, find_application, hide_serve_log, loading_phase, run_application
@@ -141,11 +141,15 @@ def _replace(plan: ServePlan, previous: ServePlan | None, begin: Callable[[str],
     deployments = {model.deployment for model in plan.models}
     # Removed models keep running until the new gateway has replaced the old one, which still has their names.
     removed = [model for model in previous.models if model.deployment not in deployments] if previous else []
+    options = read_running_options(previous) if previous else {}
+    if all(options.get(model.deployment, {}).get("version") == model.version for model in plan.models):
+        logger.info("no model restarts, because their settings and files are the same")
+    of_removed = {name: values for name, values in options.items() if name not in (*deployments, GATEWAY)}
     begin("starting Ray Serve")
     proxy = start_proxy(plan.config, lasting=True)
     begin(loading_phase(plan))
     try:
-        run_application(build_application(plan, removed), plan, proxy.url)
+        run_application(build_application(plan, removed, of_removed), plan, proxy.url)
         if removed:
             run_application(build_application(plan), plan, proxy.url)
     except BaseException as error:
@@ -156,7 +160,7 @@ def _replace(plan: ServePlan, previous: ServePlan | None, begin: Callable[[str],
             raise
         logger.warning("the new version failed; the previous one keeps answering")
         begin("restoring the previous version")
-        run_application(build_application(previous), previous, proxy.url)
+        run_application(build_application(previous, options=options), previous, proxy.url)
         if isinstance(error, ServingError):
             raise ServingError(error.where, error.problem, "The previous version keeps answering.") from None
         raise

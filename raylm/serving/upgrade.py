@@ -65,7 +65,8 @@ def check_upgrade(running: ServePlan, plan: ServePlan, named: Collection[str]) -
 
 
 def _lost_keys(running: ServePlan, plan: ServePlan, named: Collection[str]) -> Iterator[_Loss]:
-    """A key in the environment may replace another one from there, but not the keys of a file."""
+    """A key in the environment may be there by accident. It replaces another one from there only with
+    `api_key_file=null`, and never the keys of a file."""
     file = running.config.api_key_file
     if not running.guard.keys or running.guard.keys == plan.guard.keys:
         return
@@ -73,8 +74,9 @@ def _lost_keys(running: ServePlan, plan: ServePlan, named: Collection[str]) -> I
         return
     if file:
         yield _lost_setting("its API keys", "api_key_file", file)
-    elif not plan.guard.keys or plan.config.api_key_file:
-        yield _Loss("its API key", f"set {KEY_VARIABLE} or api_key_file", "api_key_file=none")
+    elif not plan.guard.keys or "api_key_file" not in named:
+        drop = f"api_key_file=none, or api_key_file=null for a new key in {KEY_VARIABLE}"
+        yield _Loss("its API key", f"set {KEY_VARIABLE} or api_key_file to the same key", drop)
 
 
 def _lost_limits(running: ServePlan, plan: ServePlan, named: Collection[str]) -> Iterator[_Loss]:

@@ -11,8 +11,9 @@ import pytest
 from raylm.config.serving import ServeArgs, ServeConfig, load_server
 from raylm.errors import ServingError
 from raylm.serving import build_app, history
-from raylm.serving.build import _deployment
-from raylm.serving.deploy import deploy_app, deployed, plan_deployment, roll_back
+from raylm.serving.build import _deployment, build_application
+from raylm.serving.current import read_running_options
+from raylm.serving.deploy import _replace, deploy_app, deployed, plan_deployment, roll_back
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import http_proxy
 from raylm.serving.running import APP_NAME, find_application
@@ -92,6 +93,22 @@ def test_after_a_failed_upgrade_the_replicas_that_answer_count(url: str, served_
         start(_deployment(Keyed, plan.models[0]).bind(plan=plan), status)
         with pytest.raises(ServingError, match="its API keys"):
             plan_deployment(open_server)
+
+
+def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, served_model_dir: Path) -> None:
+    """No engine gets its CPUs. The version and the environment are those that `serve deploy` could have set."""
+    config = ServeConfig(model=str(served_model_dir), start_timeout_s=1)
+    actor_options = {"num_cpus": 99, "runtime_env": {"env_vars": {"VLLM_API_KEY": "s3cret"}}}
+    options = {"engine": {"version": "of the YAML file", "ray_actor_options": actor_options}}
+    previous = plan_server(config)
+    start(build_application(previous, options=options), "DEPLOYING")
+    before = read_running_options(previous)
+    assert before["engine"].items() >= options["engine"].items()
+    with pytest.raises(ServingError, match="its API key"):
+        plan_deployment(config)
+    with pytest.raises(ServingError, match="did not answer within"):
+        _replace(plan_server(config.model_copy(update={"num_cpus": 98}), may_grow=True), previous, lambda _: None)
+    wait_until(lambda: read_running_options(previous) == before, "Serve has the previous options", interval_s=0.2)
 
 
 @pytest.mark.parametrize(

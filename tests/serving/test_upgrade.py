@@ -11,6 +11,8 @@ import pytest
 from raylm.config.load import parse_overrides
 from raylm.config.serving import ServeConfig, load_server
 from raylm.errors import ServingError
+from raylm.serving.build import build_application
+from raylm.serving.current import _options_of, _with_key_of_deployment
 from raylm.serving.history import with_plan
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
@@ -102,6 +104,53 @@ def test_a_key_in_the_environment_replaces_no_key_unasked(monkeypatch: pytest.Mo
     monkeypatch.delenv("VLLM_API_KEY")
     with pytest.raises(ServingError, match="To keep: set VLLM_API_KEY or api_key_file"):
         upgrade(running, "a")
+
+
+def deployed_by_serve(plan: ServePlan, overrides: dict[str, Any]) -> Any:
+    """Returns Serve's record of the only deployment after `serve deploy`. overrides: its entry in `deployments`."""
+    from ray.serve._private.application_state import override_deployment_info
+    from ray.serve._private.deployment_info import DeploymentInfo
+    from ray.serve.schema import ServeApplicationSchema
+
+    built = build_application(plan)._bound_deployment
+    info = DeploymentInfo(built._deployment_config, built._replica_config, 0, "job", version="of the YAML file")
+    schema = ServeApplicationSchema.model_validate(
+        {
+            "import_path": "raylm.serving:build_app",
+            "runtime_env": {"env_vars": {"HF_TOKEN": "token"}},
+            "deployments": [{"name": built.name, **overrides}],
+        }
+    )
+    return override_deployment_info({built.name: info}, schema)[built.name]
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        {},
+        {"num_replicas": 3, "max_replicas_per_node": 1},
+        {"num_replicas": "auto", "ray_actor_options": {"num_cpus": 3}},
+    ],
+)
+def test_restoring_an_application_of_serve_deploy_restarts_no_replica(overrides: dict[str, Any]) -> None:
+    plan = plan_of("a")
+    info = deployed_by_serve(plan, overrides)
+    restored = build_application(plan, options={"engine": _options_of(info)})._bound_deployment
+    assert restored._version == info.version
+    assert restored.ray_actor_options == info.replica_config.ray_actor_options
+    assert restored._replica_config.max_replicas_per_node == info.replica_config.max_replicas_per_node
+    assert restored._deployment_config.autoscaling_config == info.deployment_config.autoscaling_config
+    assert restored.num_replicas == overrides.get("num_replicas", 1) or overrides["num_replicas"] == "auto"
+
+
+def test_a_key_in_the_environment_of_a_deployment_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = plan_of("a")
+    info = deployed_by_serve(plan, {"ray_actor_options": {"runtime_env": {"env_vars": {"VLLM_API_KEY": "first"}}}})
+    running = _with_key_of_deployment(plan, info)
+    with pytest.raises(ServingError, match="its API key"):
+        upgrade(running, "a")
+    monkeypatch.setenv("VLLM_API_KEY", "first")
+    upgrade(running, "a")
 
 
 def test_each_model_behind_a_gateway_keeps_its_own_filter() -> None:

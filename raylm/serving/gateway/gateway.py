@@ -178,7 +178,8 @@ async def _models_of(engine: tuple[EngineRoute, Any], request: dict[str, Any]) -
         answers = await handle.broadcast("answer", request).results_async(timeout_s=_LIST_S)
         return list(json.loads(answers[0])["data"])
     except (IndexError, KeyError, ValueError, TimeoutError, RayError, RayServeException):
-        return [{"id": name, "object": "model"} for name in route.names]
+        # By the owner, `raylm evaluate` knows that it can ask not to be recorded.
+        return [{"id": name, "object": "model", "owned_by": "vllm"} for name in route.names]
 
 
 async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes, send: Send) -> None:
