@@ -91,7 +91,7 @@ def read_accepted_share(output: str) -> float:
 def test_a_model_learns_from_the_users_of_its_server_which_keeps_its_settings(shell: Shell) -> None:
     """Each model gets 100 questions that it was not trained on. It samples its answers, so the share that is accepted
     has a standard deviation of about 0.05 around 0.1 before a training, and around 0.65 after it."""
-    start_ray, deploy, ask, *improve = re.split(r"(?<![\\&])\n", read_block("bash").strip())
+    start_ray, deploy, ask, *improve = re.split(r"(?<!\\)\n", read_block("bash").strip())
     assert start_ray.startswith("ray start --head --num-cpus 4")
     shell.run(deploy)
     other = OtherUser(shell.url)

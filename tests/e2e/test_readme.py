@@ -28,7 +28,7 @@ def _commands(pages: Sequence[Path] = PAGES) -> list[tuple[str, str]]:
     for page in pages:
         for block in re.findall(r"```bash\n(.*?)```", page.read_text(), re.DOTALL):
             for line in block.replace("\\\n", " ").splitlines():
-                found += [(page.name, part) for part in line.split(" && ") if part.startswith("raylm ")]
+                found += [(page.name, part) for part in re.split(r" && +", line) if part.startswith("raylm ")]
     return found
 
 

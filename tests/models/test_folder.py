@@ -104,17 +104,19 @@ def test_a_gguf_file_becomes_a_folder_once(monkeypatch: pytest.MonkeyPatch, tmp_
 
 
 def test_a_gguf_file_is_hashed_again_only_after_it_has_changed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The test changes the end of the file, but not its size and modification time."""
+    """The change keeps its size and modification time, as `cp -p` of another version can."""
+    monkeypatch.setattr("raylm.models.folder._LARGE_BYTES", 0)
     file = tmp_path / "tiny.gguf"
     _write_tiny(file)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     folder = as_folder(str(file))
+    with monkeypatch.context() as patched:
+        patched.delattr(hashlib, "file_digest")
+        assert as_folder(str(file)) == folder
     before = file.stat()
     content = file.read_bytes()
     file.write_bytes(content[:-4] + b"\0\0\0\0")
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
-    assert as_folder(str(file)) == folder
-    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns + 1))
     assert as_folder(str(file)) != folder
 
 
