@@ -118,20 +118,20 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
     import torch
 
     from raylm.config.load import load_config
-    from raylm.config.tree import TrainConfig
-    from raylm.data.readers import RawRow
-    from raylm.data.sources import SourceFile
-    from raylm.data.store import TokenizerSource, raw_table, row_tokenizer
+    from raylm.config.train import TrainConfig
+    from raylm.data.batching.batch import batch_of
+    from raylm.data.sources.readers import RawRow
+    from raylm.data.sources.resolve import SourceFile
+    from raylm.data.tokenization.pipeline import TokenizerSource, raw_table, row_tokenizer
     from raylm.models.load import load_model
+    from raylm.objectives.base import sequence_log_probs
+    from raylm.objectives.build import make_objective
+    from raylm.objectives.module import LossModule, try_shared_prompts
     from raylm.optim.build import build_optimizer
-    from raylm.training.batch import batch_of
     from raylm.training.callbacks.reference import ReferenceLogProbs
-    from raylm.training.hardware import keep_freed_memory
-    from raylm.training.loop import train_step
-    from raylm.training.module import LossModule, try_shared_prompts
-    from raylm.training.objective_factory import make_objective
-    from raylm.training.objectives import sequence_log_probs
+    from raylm.training.step import train_step
     from raylm.training.strategies.single import SingleStrategy
+    from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()
     torch.set_num_threads(os.cpu_count() or 1)

@@ -136,28 +136,28 @@ def _own_mib(process: psutil.Process) -> float:
 def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
     """raylm's stages on a fresh Ray, and once more from the cache where one is given, up to delivered batches."""
     from raylm.config.data import DataSection
-    from raylm.config.sections import ModelSection
-    from raylm.data import store
-    from raylm.data.plan import plan_run
-    from raylm.data.stream import planned_batches
-    from raylm.ray_session import ray_session
-    from raylm.training.batch_reader import BatchReader
+    from raylm.config.shared import ModelSection
+    from raylm.data.batching.prefetch import BatchReader
+    from raylm.data.batching.reader import planned_batches
+    from raylm.data.batching.sampler import plan_run
+    from raylm.data.tokenization import pipeline
+    from raylm.utils.cluster import ray_session
 
-    store.SMALL_BYTES = -1
+    pipeline.SMALL_BYTES = -1
     section = DataSection.model_validate({"train": path, "max_seq_len": 1024, "cache": cache or False})
-    source = store.TokenizerSource(folder, "bench")
+    source = pipeline.TokenizerSource(folder, "bench")
     with ray_session(None, num_cpus=2):
         watch = _Watch()
         watch.start()
         started = time.perf_counter()
-        _, report = store.tokenize_files(section.train, section, source)
+        _, report = pipeline.tokenize_files(section.train, section, source)
         result: dict[str, float] = {"tokens": report.tokens, "seconds": time.perf_counter() - started}
         watch.stop()
         result |= {"driver_mib": watch.driver, "worker_mib": watch.worker}
         if not cache:
             return result
         started = time.perf_counter()
-        tokens, _ = store.tokenize_files(section.train, section, source)
+        tokens, _ = pipeline.tokenize_files(section.train, section, source)
         result["cached_seconds"] = time.perf_counter() - started
         plan = plan_run(
             tokens.lengths, max_seq_len=1024, packing=True, shuffle=True, seed=0, num_epochs=1, global_batch_size=16

@@ -52,16 +52,16 @@ def run_raylm(folder: Path, steps: int) -> Found:
     from pyarrow import feather
 
     from raylm.config.load import load_config
-    from raylm.config.tree import TrainConfig
+    from raylm.config.train import TrainConfig
     from raylm.models.folder import as_folder
+    from raylm.rollouts.collector import ROUND_SCHEMA, RoundMaker
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.callbacks import Callback
     from raylm.training.callbacks.load import pickle_callbacks
-    from raylm.training.hardware import keep_freed_memory
     from raylm.training.job import WorkerData, WorkerJob
-    from raylm.training.rollouts.rounds import ROUND_SCHEMA, RoundMaker
-    from raylm.training.worker import run_worker
+    from raylm.training.worker.main import run_worker
+    from raylm.utils.device import keep_freed_memory
 
     seconds = []
 

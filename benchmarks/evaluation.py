@@ -16,8 +16,8 @@ from typing import Any
 
 from raylm.config.data import SourceSection
 from raylm.config.evaluation import EvaluateConfig, TaskSection
-from raylm.data.sources import list_files
-from raylm.evaluation.likelihood import Scorer
+from raylm.data.sources.resolve import list_files
+from raylm.evaluation.loglikelihood import Scorer
 from raylm.evaluation.tasks import Question, read_questions
 
 BATCH_SIZES = (1, 8, 32)

@@ -27,10 +27,10 @@ SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 def bare(model: str, data: Path, max_tokens: int) -> dict[str, Any]:
     """tokens_per_second of one call with all prompts."""
-    from raylm.data.prompt_encoder import PromptEncoder
-    from raylm.data.tokenizer import load_tokenizer
-    from raylm.engines.offline import engine_environment, load_engine
+    from raylm.data.tokenization.prompt_encoder import PromptEncoder
+    from raylm.engines.vllm_engine import engine_environment, load_engine
     from raylm.models.folder import as_folder
+    from raylm.models.tokenizer import load_tokenizer
 
     os.environ |= engine_environment(1.0, {}, use_gpu=False) | {"OMP_NUM_THREADS": "1"}  # as an actor of one CPU has
     folder = as_folder(model)

@@ -46,10 +46,10 @@ def write_model(folder: Path, size: str) -> None:
 def gpus_needed(folder: Path, method: str) -> str:
     """Returns the number of GPUs and the GiB on each."""
     from raylm.config.load import load_config
-    from raylm.config.tree import TrainConfig
-    from raylm.models.blocks import decoder_blocks
+    from raylm.config.train import TrainConfig
+    from raylm.models.structure import decoder_blocks
+    from raylm.planning.estimate import _meta_module
     from raylm.planning.memory import _memory
-    from raylm.planning.plan import _meta_module
     from raylm.planning.trace import Traced, trace_micro_batch
 
     def config_of(gpus: int) -> TrainConfig:

@@ -66,7 +66,7 @@ def record(folder: Path) -> None:
     from pyarrow import feather
     from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-    from raylm.training.rollouts.rounds import ROUND_SCHEMA
+    from raylm.rollouts.collector import ROUND_SCHEMA
 
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
     torch.manual_seed(0)
@@ -111,12 +111,12 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
     import torch
 
     from raylm.config.load import load_config
-    from raylm.config.tree import TrainConfig
+    from raylm.config.train import TrainConfig
+    from raylm.rollouts.collector import RoundMaker
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.job import WorkerData, WorkerJob
-    from raylm.training.rollouts.rounds import RoundMaker
-    from raylm.training.worker import run_worker
+    from raylm.training.worker.main import run_worker
 
     run = RunDir(folder / f"raylm-{objective}")
     run.path.mkdir()

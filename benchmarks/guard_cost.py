@@ -16,12 +16,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from raylm.config.limits import LimitsSection
-from raylm.serving.admission import access_log
-from raylm.serving.admission.api_key import ApiKey, digest
-from raylm.serving.admission.asgi import CONSENT
-from raylm.serving.admission.guard import Guard, GuardSettings
-from raylm.serving.recording import Recorded, Recorder, assign_id
-from raylm.serving.usage import Metered, engine_states
+from raylm.serving.middleware import access_log
+from raylm.serving.middleware.admission import Guard, GuardSettings
+from raylm.serving.middleware.asgi import CONSENT
+from raylm.serving.middleware.auth import ApiKey, digest
+from raylm.serving.middleware.usage import Metered, engine_states
+from raylm.serving.recording.recorder import Recorded, Recorder, assign_id
 
 KEY = ApiKey("one", digest("s3cret"))
 HUNDRED = (*(ApiKey(str(number), digest(str(number))) for number in range(99)), KEY)

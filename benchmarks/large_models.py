@@ -83,7 +83,7 @@ def make_model(folder: Path, layers: int) -> Path:
 def config_of(name: str, ranks: int, folder: Path, strategy: str = "fsdp", method: str = "full") -> Any:
     """The configuration of a sharded run."""
     from raylm.config.load import load_config
-    from raylm.config.tree import TrainConfig
+    from raylm.config.train import TrainConfig
 
     tree: dict[str, Any] = {
         "model": {"path": str(folder / name)},
@@ -100,9 +100,9 @@ def load_module(config: Any) -> Any:
     """Returns the model of a run on the CPU, as a strategy gets it."""
     import torch
 
-    from raylm.training.loading import load_weights
-    from raylm.training.prepare import make_module
-    from raylm.training.roles import policy_of
+    from raylm.objectives.build import make_module
+    from raylm.objectives.load import load_weights
+    from raylm.objectives.roles import policy_of
 
     cpu = torch.device("cpu")
     return make_module(load_weights(policy_of(config), cpu, "fp32"), config, cpu, "fp32")
@@ -153,13 +153,13 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     import torch
     import torch.distributed as dist
 
+    from raylm.data.batching.batch import batch_of
     from raylm.optim.build import build_optimizer
-    from raylm.runs.checkpoint import CheckpointMeta, list_checkpoints, open_state, read_meta
+    from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, open_state, read_meta
+    from raylm.runs.checkpoints.writer import CheckpointWriter
     from raylm.runs.run_dir import RunDir
-    from raylm.training.batch import batch_of
-    from raylm.training.checkpoint_writer import CheckpointWriter
-    from raylm.training.finish import export_checkpoint
-    from raylm.training.loop import train_step
+    from raylm.training.export import export_checkpoint
+    from raylm.training.step import train_step
     from raylm.training.strategies.fsdp import FsdpStrategy
 
     join(rank, ranks, folder / "store")

@@ -30,10 +30,10 @@ HELD_OUT = 32
 def _batches(folder: str, tokens: int) -> Iterator[Any]:
     """Conversations of about `tokens` tokens together, the loss on answers; the first ones are for evaluation."""
     from benchmarks.sft_throughput import conversations
-    from raylm.data.encode import Encoder
-    from raylm.data.templates.table import chat_template
-    from raylm.data.tokenizer import load_tokenizer
-    from raylm.training.batch import batch_of
+    from raylm.data.batching.batch import batch_of
+    from raylm.data.templates.resolve import chat_template
+    from raylm.data.tokenization.encoder import Encoder
+    from raylm.models.tokenizer import load_tokenizer
 
     tokenizer = load_tokenizer(folder)
     template, encoder = chat_template("auto", tokenizer, "smollm2"), Encoder(tokenizer)
@@ -54,17 +54,17 @@ def _work(method: str, options: argparse.Namespace) -> None:
     import torch
 
     from benchmarks.sft_throughput import SMOLLM2
-    from raylm.config.sections import ModelSection
-    from raylm.config.training import LisaSection, LoraSection, OptimizerSection
-    from raylm.models.adapters import add_lora
+    from raylm.config.shared import ModelSection
+    from raylm.config.trainer import LisaSection, LoraSection, OptimizerSection
     from raylm.models.folder import as_folder
     from raylm.models.load import load_model
+    from raylm.models.lora.apply import add_lora
+    from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
     from raylm.training.callbacks import Run
     from raylm.training.callbacks.evaluation import evaluate
     from raylm.training.callbacks.lisa import Lisa
-    from raylm.training.loop import train_step
-    from raylm.training.module import LossModule
+    from raylm.training.step import train_step
     from raylm.training.strategies.single import SingleStrategy
 
     torch.set_num_threads(options.threads)

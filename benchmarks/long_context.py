@@ -43,11 +43,11 @@ def perplexity(model: Any, ids: torch.Tensor, tail: int) -> float:
 
 def main() -> None:
     """Prints a line for each length and interpolation."""
-    from raylm.config.sections import ModelSection, RopeSection
-    from raylm.data.tokenizer import load_tokenizer
+    from raylm.config.shared import ModelSection, RopeSection
     from raylm.models.folder import as_folder
     from raylm.models.load import load_config, load_model
     from raylm.models.rope import original_positions
+    from raylm.models.tokenizer import load_tokenizer
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--model", default=SMOLLM2)

@@ -81,7 +81,7 @@ def library(name: str, named: list[tuple[str, Any]], rate: float, decay: float) 
     import torch
 
     from raylm.optim.build import is_hidden
-    from raylm.optim.table import OPTIMIZERS
+    from raylm.optim.registry import OPTIMIZERS
 
     row = OPTIMIZERS[name]
     factory, options = PEERS.get(name, row.factory), dict(row.options)
@@ -140,7 +140,7 @@ def _seconds(optimizer: Any, device: str) -> float:
 
 def measure(name: str, named: list[tuple[str, Any]], rounds: int, device: str) -> dict[str, Any]:
     """Milliseconds of a step, state bytes and the ratio of one row."""
-    from raylm.config.training import OptimizerSection
+    from raylm.config.trainer import OptimizerSection
     from raylm.optim.build import build_optimizer
 
     section = OptimizerSection(name=name, learning_rate=1e-6, weight_decay=0.01)
@@ -174,7 +174,7 @@ def main() -> None:
 
     import torch
 
-    from raylm.optim.table import OPTIMIZERS
+    from raylm.optim.registry import OPTIMIZERS
 
     torch.set_num_threads(options.threads)
     names = options.optimizers.split(",") if options.optimizers else [n for n in OPTIMIZERS if n not in SLOW]

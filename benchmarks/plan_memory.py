@@ -96,17 +96,17 @@ def _work(options: argparse.Namespace) -> None:
     import torch.distributed as dist
 
     from raylm.config.load import load_config
-    from raylm.config.tree import TrainConfig
+    from raylm.config.train import TrainConfig
+    from raylm.data.batching.batch import batch_of
     from raylm.models.load import load_model
+    from raylm.models.prepare import prepare_model
+    from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
-    from raylm.training import worker
-    from raylm.training.batch import batch_of
     from raylm.training.callbacks.lisa import Lisa
-    from raylm.training.hardware import keep_freed_memory
-    from raylm.training.loop import train_step
-    from raylm.training.module import LossModule
-    from raylm.training.prepare import prepare_model
-    from raylm.training.strategies.table import strategy_class
+    from raylm.training.step import train_step
+    from raylm.training.strategies.registry import strategy_class
+    from raylm.training.worker import main as worker
+    from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()
     torch.set_num_threads(1)
@@ -249,7 +249,7 @@ def main() -> None:
         _work(options)
         return
     from raylm.config.load import load_config
-    from raylm.config.tree import TrainConfig
+    from raylm.config.train import TrainConfig
 
     wanted = options.only.split(",") if options.only else None
     report: dict[str, dict[str, float]] = {}

@@ -12,13 +12,13 @@ from pathlib import Path
 from unittest import mock
 
 import raylm
-from raylm import quantizing
 from raylm.config.data import SourceSection
 from raylm.config.evaluation import EvaluateConfig
-from raylm.data.sources import list_files
+from raylm.data.sources.resolve import list_files
 from raylm.evaluation.folder_loss import measure_loss
 from raylm.evaluation.tasks import read_raw
-from raylm.publishing import local_folder
+from raylm.weights.hub import local_folder
+from raylm.weights.quantization import quantize
 
 
 def main() -> None:
@@ -43,7 +43,7 @@ def main() -> None:
             print(losses, flush=True)
 
         losses = {"before": measure_loss(local_folder(options.model), config).nll}
-        with mock.patch.object(quantizing, "calibrate"):  # layers without a calibration are rounded
+        with mock.patch.object(quantize, "calibrate"):  # layers without a calibration are rounded
             for kind in filter(None, options.rounded.split(",")):
                 measure(f"{kind}, rounded", kind)
         measure("int4", "int4")

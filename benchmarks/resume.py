@@ -124,17 +124,17 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
     import numpy as np
     import torch
 
-    from raylm.config.sections import ModelSection
-    from raylm.config.training import OptimizerSection
+    from raylm.config.shared import ModelSection
+    from raylm.config.trainer import OptimizerSection
+    from raylm.data.batching.batch import batch_of
     from raylm.models.load import load_model
+    from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
-    from raylm.runs.checkpoint import CheckpointMeta
-    from raylm.training.batch import batch_of
-    from raylm.training.checkpoint_writer import CheckpointWriter
-    from raylm.training.hardware import keep_freed_memory
-    from raylm.training.loop import train_step
-    from raylm.training.module import LossModule
+    from raylm.runs.checkpoints.layout import CheckpointMeta
+    from raylm.runs.checkpoints.writer import CheckpointWriter
+    from raylm.training.step import train_step
     from raylm.training.strategies.single import SingleStrategy
+    from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()
     device = torch.device("cpu")

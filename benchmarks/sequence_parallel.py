@@ -28,10 +28,10 @@ def _measure(rank: int, ranks: int, tokens: int, store: str) -> tuple[int, float
     import torch.distributed as dist
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    from raylm.models.attention import resolve_attention
-    from raylm.training.batch import batch_of
-    from raylm.training.module import LossModule
-    from raylm.training.sequence_parallel import split_rows
+    from raylm.data.batching.batch import batch_of
+    from raylm.models.attention.packed import resolve_attention
+    from raylm.objectives.module import LossModule
+    from raylm.training.strategies.sequence_parallel import split_rows
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(store, ranks), rank=rank, world_size=ranks)

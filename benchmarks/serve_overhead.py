@@ -34,8 +34,8 @@ import torch
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
 from raylm.models.folder import as_folder
-from raylm.serving.build import replica_environment
-from raylm.serving.endpoint import serve
+from raylm.serving.application import replica_environment
+from raylm.serving.server import serve
 from tests.ports import free_port
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"

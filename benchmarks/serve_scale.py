@@ -19,8 +19,8 @@ from serve_overhead import Load, free_port, measure, tiny_model
 
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.ray_session import ray_session
-from raylm.serving.endpoint import serve
+from raylm.serving.server import serve
+from raylm.utils.cluster import ray_session
 
 
 def run_cost(folder: str, rounds: int, *, quick: bool) -> dict[str, dict[str, float]]:

@@ -23,7 +23,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
-from raylm.serving.endpoint import serve
+from raylm.serving.server import serve
 from tests.ports import free_port
 from tests.tiny import build_tiny_model
 

@@ -79,20 +79,20 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     import torch
     import torch.distributed as dist
 
-    from raylm.config.sections import ModelSection
-    from raylm.config.training import OptimizerSection
-    from raylm.data.encode import Encoder
-    from raylm.data.plan import plan_run
-    from raylm.data.templates.table import chat_template
-    from raylm.data.tokenizer import load_tokenizer
+    from raylm.config.shared import ModelSection
+    from raylm.config.trainer import OptimizerSection
+    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.sampler import plan_run
+    from raylm.data.templates.resolve import chat_template
+    from raylm.data.tokenization.encoder import Encoder
     from raylm.models.load import load_model
+    from raylm.models.tokenizer import load_tokenizer
+    from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
-    from raylm.training.batch import batch_of
-    from raylm.training.hardware import keep_freed_memory, matmul_peak_flops
-    from raylm.training.loop import train_step
-    from raylm.training.module import LossModule
+    from raylm.training.step import train_step
     from raylm.training.strategies.ddp import DdpStrategy
     from raylm.training.strategies.single import SingleStrategy
+    from raylm.utils.device import keep_freed_memory, matmul_peak_flops
 
     keep_freed_memory()
     torch.set_num_threads((os.cpu_count() or 1) // ranks)
@@ -286,7 +286,7 @@ def main() -> None:
         options.rounds, options.steps = 1, 3
     import torch
 
-    from raylm.training.hardware import resolve_precision
+    from raylm.utils.device import resolve_precision
 
     ours = resolve_precision("auto", torch.device("cuda" if torch.cuda.is_available() else "cpu"))
     precisions = options.precisions.split(",") if options.precisions else [ours]

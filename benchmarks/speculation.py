@@ -31,12 +31,12 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
-from raylm.config.speculation import SpeculationSection
-from raylm.dtypes import has_native_bf16
-from raylm.inference.acceptance import acceptance, read_counts
+from raylm.config.speculative import SpeculationSection
+from raylm.engines.acceptance_rate import acceptance, read_counts
 from raylm.models.folder import as_folder
-from raylm.serving.build import replica_environment
+from raylm.serving.application import replica_environment
 from raylm.serving.engine_args import command_line
+from raylm.utils.dtypes import has_native_bf16
 from tests.serving.servers import bare_server
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"

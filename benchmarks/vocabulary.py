@@ -25,8 +25,8 @@ SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 def _texts(path: Path) -> tuple[list[str], list[str]]:
     """Texts to learn from, and held-out ones."""
     from raylm.config.data import SourceSection
-    from raylm.data.rows import iterate_rows
-    from raylm.data.texts import row_texts
+    from raylm.data.sources.rows import iterate_rows
+    from raylm.weights.vocabulary.corpus import row_texts
 
     parts: tuple[list[str], list[str]] = ([], [])
     for number, found in enumerate(iterate_rows([SourceSection(path=str(path))], {})):
@@ -42,8 +42,8 @@ def _rate(tokenizer: Any, texts: list[str]) -> float:
 
 def measure(folder: Path, corpus: Path, other: Path, size: int) -> dict[str, Any]:
     """One row of the table."""
-    from raylm.data.tokenizer import load_tokenizer
-    from raylm.data.vocabulary import VocabularyExtension
+    from raylm.models.tokenizer import load_tokenizer
+    from raylm.weights.vocabulary.tokenizer import VocabularyExtension
 
     learnt_from, held_out = _texts(corpus)
     elsewhere = [text for part in _texts(other) for text in part]

@@ -24,12 +24,12 @@ from typing import Any
 from packaging.requirements import Requirement
 
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
-from raylm.data.remote import inner_path
+from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError, first_line, last_line
-from raylm.ray_session import ray_session
 from raylm.runs.run_dir import locate_run_dir
-from raylm.words import align_columns, counted, join_names
+from raylm.utils.cluster import ray_session
+from raylm.utils.filesystem import inner_path
+from raylm.utils.formatting import align_columns, counted, join_names
 
 Report = dict[str, Any]
 """What a node has measured. It has only the key `error` if the node runs no tasks."""

@@ -14,35 +14,35 @@ from typing import TYPE_CHECKING, Any
 from raylm.version import __version__
 
 if TYPE_CHECKING:
-    from raylm.config.distillation import DistillConfig
+    from raylm.config.draft import DistillConfig
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig
-    from raylm.config.inference import GenerateConfig
-    from raylm.config.scoring import ScoreConfig
+    from raylm.config.generate import GenerateConfig
+    from raylm.config.score import ScoreConfig
     from raylm.config.serving import ServeConfig
     from raylm.config.sweep import SweepConfig
-    from raylm.config.tree import TrainConfig
+    from raylm.config.train import TrainConfig
     from raylm.config.vocabulary import VocabularyConfig
-    from raylm.data.records import DeletedRecords
-    from raylm.distillation import DistillResult
+    from raylm.data.sources.records import DeletedRecords
     from raylm.evaluation.judge import JudgeResult
     from raylm.evaluation.run import EvaluationResult
     from raylm.inference.generate import GenerateResult
-    from raylm.merging import MergeResult
-    from raylm.planning.plan import Plan
-    from raylm.publishing import GgufResult
-    from raylm.quantizing import QuantizeResult
-    from raylm.runs.explain import ExplainedRow
-    from raylm.scoring import ScoreResult
+    from raylm.inference.score import ScoreResult
+    from raylm.planning.estimate import Plan
+    from raylm.runs.reports.explain import ExplainedRow
     from raylm.serving.deploy import Deployment
-    from raylm.serving.endpoint import Endpoint
+    from raylm.serving.server import Endpoint
     from raylm.serving.verify import Verification
-    from raylm.session import Session
     from raylm.training.callbacks import Callback
-    from raylm.training.finish import ExportResult
+    from raylm.training.export import ExportResult
     from raylm.training.replay import Replay
     from raylm.training.run import TrainResult
+    from raylm.training.session import Session
     from raylm.tuning.results import SweepResult
-    from raylm.vocabulary import VocabularyResult
+    from raylm.weights.draft_training import DistillResult
+    from raylm.weights.gguf_export import GgufResult
+    from raylm.weights.merge import MergeResult
+    from raylm.weights.quantization.quantize import QuantizeResult
+    from raylm.weights.vocabulary.extend import VocabularyResult
 
 __all__ = [
     "Session",
@@ -80,14 +80,14 @@ logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
 def __getattr__(name: str) -> Any:
     """Imports the class Session when it is used."""
     if name == "Session":
-        from raylm.session import Session
+        from raylm.training.session import Session
 
         return Session
     raise AttributeError(f"module 'raylm' has no attribute {name!r}")
 
 
 def _load(kind: str, config: Any, overrides: Overrides) -> Any:
-    """Returns a validated configuration. kind: its class in `raylm.config`, such as `tree:TrainConfig`."""
+    """Returns a validated configuration. kind: its class in `raylm.config`, such as `train:TrainConfig`."""
     from raylm.config.load import load_config
 
     return load_config(resolve_name(f"raylm.config.{kind}"), config, overrides)
@@ -106,7 +106,7 @@ def train(
     worker gets a pickled copy. Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local
     Ray. Workers are always other processes. Raises RaylmError.
     """
-    loaded = _load("tree:TrainConfig", config, overrides)
+    loaded = _load("train:TrainConfig", config, overrides)
     from raylm.training.run import run_training
 
     return run_training(loaded, callbacks)
@@ -118,13 +118,13 @@ def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | N
     step: a number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run. dtype:
     replaces `export.dtype` of the run. The run may still be training. Raises RaylmError.
     """
-    from raylm.runs.checkpoint import find_checkpoint
+    from raylm.runs.checkpoints.layout import find_checkpoint
     from raylm.runs.run_dir import RunDir
 
     run = RunDir(Path(run_dir).expanduser().resolve())
     # export_run checks this again, but importing it takes seconds, because it imports torch.
     find_checkpoint(run.checkpoints, "last" if step is None else step)
-    from raylm.training.finish import export_run
+    from raylm.training.export import export_run
 
     return export_run(run.path, step, dtype)
 
@@ -135,7 +135,7 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> "Ggu
     model: run directory, folder or hub id. type: f32, f16, bf16, q8_0 or q4_0; auto is bf16, or the type of an export
     whose change bf16 would lose. Raises RaylmError.
     """
-    from raylm.publishing import export_gguf as export_file
+    from raylm.weights.gguf_export import export_gguf as export_file
 
     return export_file(str(model), Path(file).expanduser(), type)
 
@@ -147,7 +147,7 @@ def quantize(model: str | Path, output: str | Path, type: str = "int4", data: st
     the rollouts or the training data of the run. The loss is measured on the evaluation data of the run, or else on
     `data`. Raises RaylmError, and then leaves no folder.
     """
-    from raylm.quantizing import quantize as quantize_model
+    from raylm.weights.quantization.quantize import quantize as quantize_model
 
     return quantize_model(str(model), Path(output).expanduser().resolve(), type, data)
 
@@ -159,7 +159,7 @@ def push(model: str | Path, repository: str) -> str:
 
     model: run directory or folder. repository: such as `my-org/my-model`. Raises RaylmError.
     """
-    from raylm.publishing import push as upload
+    from raylm.weights.hub import push as upload
 
     return upload(str(model), repository)
 
@@ -172,7 +172,7 @@ def explain(
 
     row: such as `data.jsonl:57`. count: maximum number, except for the steps of a row. Raises RaylmError.
     """
-    from raylm.runs.explain import explain as explain_run
+    from raylm.runs.reports.explain import explain as explain_run
 
     return explain_run(Path(run_dir).expanduser(), step=step, row=row, count=count)
 
@@ -202,16 +202,16 @@ def plan(
     all ranks. utilization: MFU to assume if there is no measured speed. memory_gib: memory of each rank. Raises
     RaylmError.
     """
-    loaded = _load("tree:TrainConfig", config, overrides)
+    loaded = _load("train:TrainConfig", config, overrides)
     from raylm.runs.run_dir import check_run_dir
-    from raylm.training.before_start import check_before_start
+    from raylm.training.checks import check_before_start
     from raylm.training.resolve import resolve
 
     # Results of another run in the directory do not matter for a plan.
     check_run_dir(loaded.model_copy(update={"run": loaded.run.model_copy(update={"overwrite": True})}))
     resolved = resolve(loaded)
     check_before_start(resolved)
-    from raylm.planning.plan import plan_training
+    from raylm.planning.estimate import plan_training
 
     return plan_training(
         resolved.config,
@@ -267,7 +267,7 @@ def serve(
     from raylm.config.serving import load_server
 
     resolved = load_server(model, overrides)
-    from raylm.serving.endpoint import serve as start
+    from raylm.serving.server import serve as start
 
     return start(resolved)
 
@@ -291,7 +291,7 @@ def delete_records(folder: str | Path, key: str) -> "DeletedRecords":
     folder: `record` of a server, which can keep running. key: name of the key. Raises DataError if the folder has no
     records of the key, or cannot be rewritten.
     """
-    from raylm.data.records import delete_records as delete_from_files
+    from raylm.data.sources.records import delete_records as delete_from_files
 
     return delete_from_files(Path(folder).expanduser(), key)
 
@@ -304,7 +304,7 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> "Abstrac
     """
     import os
 
-    from raylm.ray_session import ray_session
+    from raylm.utils.cluster import ray_session
 
     return ray_session(address, num_cpus=num_cpus or (os.cpu_count() or 1) + 1)
 
@@ -327,7 +327,7 @@ def generate(config: "str | Path | Mapping[str, Any] | GenerateConfig", override
     config: a YAML file, a mapping or a GenerateConfig. The same call resumes a killed one. The output has an error for
     each row that cannot be answered, and the result counts them. Raises RaylmError.
     """
-    resolved = _load("inference:GenerateConfig", config, overrides)
+    resolved = _load("generate:GenerateConfig", config, overrides)
     from raylm.inference.generate import run_generation
 
     return run_generation(resolved)
@@ -338,8 +338,8 @@ def score(config: "str | Path | Mapping[str, Any] | ScoreConfig", overrides: Ove
 
     config: a YAML file, a mapping or a ScoreConfig. The same call resumes a killed one. Raises RaylmError.
     """
-    resolved = _load("scoring:ScoreConfig", config, overrides)
-    from raylm.scoring import run_scoring
+    resolved = _load("score:ScoreConfig", config, overrides)
+    from raylm.inference.score import run_scoring
 
     return run_scoring(resolved)
 
@@ -389,8 +389,8 @@ def distill_draft(
 
     config: a YAML file, a mapping or a DistillConfig. Raises RaylmError.
     """
-    resolved = _load("distillation:DistillConfig", config, overrides)
-    from raylm.distillation import run_distillation
+    resolved = _load("draft:DistillConfig", config, overrides)
+    from raylm.weights.draft_training import run_distillation
 
     return run_distillation(resolved)
 
@@ -404,7 +404,7 @@ def extend_vocabulary(
     config: a YAML file, a mapping or a VocabularyConfig. Raises RaylmError.
     """
     resolved = _load("vocabulary:VocabularyConfig", config, overrides)
-    from raylm.vocabulary import run_extension
+    from raylm.weights.vocabulary.extend import run_extension
 
     return run_extension(resolved)
 
@@ -417,6 +417,6 @@ def merge_adapter(
     base: the base model. Default: the model that the adapter names. If the adapter was trained with new tokens that the
     base lacks, they are added. dtype: as `export.dtype`. Raises RaylmError.
     """
-    from raylm.merging import run_merge
+    from raylm.weights.merge import run_merge
 
     return run_merge(Path(adapter), Path(output), base, dtype)

@@ -19,8 +19,9 @@ import psutil
 import pytest
 
 from examples.vision.tiny import build_model as build_vision_model
-from raylm.ray_session import ray_session
-from raylm.sockets import create_short_link
+from raylm.utils.cluster import ray_session
+from raylm.utils.sockets import create_short_link
+from tests.ranks import Ranks
 from tests.suites import SharedProcesses, suite_of
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.vllm_programs import VllmPrograms
@@ -66,7 +67,7 @@ def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:  # not the fixture, which tests may undo
         if suite_of(request.node) == "fast":
-            patch.setattr("raylm.ray_session._start_local", refuse)
+            patch.setattr("raylm.utils.cluster._start_local", refuse)
         yield
 
 
@@ -205,3 +206,12 @@ def bucket(s3_server: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     found = boto3.resource("s3", endpoint_url=s3_server).Bucket("data")
     found.create()
     return found
+
+
+@pytest.fixture(scope="module")
+def pool() -> Iterator[Ranks]:
+    """Starts processes when a test needs them. They end with the file: each process group of gloo leaves threads, and
+    hundreds of them slow down all later tests."""
+    ranks = Ranks()
+    yield ranks
+    ranks.close()

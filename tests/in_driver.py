@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.load import Overrides, load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.training import replay as replay_module
 from raylm.training.callbacks import Callback
 from raylm.training.run import TrainResult, run_training

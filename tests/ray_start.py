@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import psutil
 
-from raylm.sockets import create_short_link
+from raylm.utils.sockets import create_short_link
 from tests.conftest import is_running, long_temp_dir
 from tests.ports import free_port
 from tests.waiting import wait_until

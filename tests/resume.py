@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raylm.files import write_whole
+from raylm.utils.files import write_whole
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -13,7 +13,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from raylm.engines.offline import load_engine
+from raylm.engines.vllm_engine import load_engine
 from raylm.errors import ModelError
 
 ROOT = Path(__file__).parents[1]
@@ -60,7 +60,7 @@ def test_without_vllm_the_error_names_the_extras(monkeypatch: pytest.MonkeyPatch
 
 LOAD_TWICE = """
 import sys
-from raylm.data.tokenizer import load_tokenizer
+from raylm.models.tokenizer import load_tokenizer
 from raylm.errors import ModelError
 from raylm.models.load import ModelSection, load_config
 

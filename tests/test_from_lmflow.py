@@ -8,13 +8,13 @@ import pytest
 import yaml
 
 from raylm.cli import parse
-from raylm.config.inference import GenerateConfig
+from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.data.templates.presets import PRESETS
 from raylm.errors import ConfigError
-from raylm.optim.table import OPTIMIZERS
+from raylm.optim.registry import OPTIMIZERS
 
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs" / "from-lmflow.md").read_text(encoding="utf-8")

@@ -1,78 +1,130 @@
-"""Checks the layers in docs/architecture.md for all imports in raylm/, including those inside functions."""
+"""Checks the layers in docs/architecture.md for all imports in raylm/, also those in functions and in strings."""
 
 import ast
+import re
+from collections import defaultdict
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1] / "raylm"
-LAYERS = {
-    "errors": 0,
-    "words": 0,
-    "version": 0,
-    "addresses": 0,
-    "files": 0,
-    "dtypes": 0,
-    "code_files": 0,
-    "locks": 1,
-    "sockets": 1,
-    "config": 1,
-    "ray_session": 2,
-    "data": 3,
-    "models": 3,
-    "optim": 3,
-    "identity": 4,
-    "runs": 4,
-    "engines": 4,
-    "training": 5,
-    "inference": 5,
-    "merging": 5,
-    "vocabulary": 5,
-    "planning": 6,
-    "scoring": 6,
-    "distillation": 7,
-    "publishing": 7,
-    "quantizing": 8,
-    "tuning": 7,
-    "alignment": 7,
-    "evaluation": 6,
-    "serving": 7,
-    "session": 7,
-    "": 9,
-    "cli": 10,
-}
+ROOT = Path(__file__).parents[1]
+FILES = sorted(path.relative_to(ROOT) for path in (ROOT / "raylm").rglob("*.py"))
+LAYERS = [
+    ("errors", "version"),
+    ("utils",),
+    ("config",),
+    ("optim",),
+    ("models",),
+    ("data",),
+    ("objectives", "runs", "engines"),
+    ("inference", "rollouts", "serving"),
+    ("evaluation",),
+    ("training",),
+    ("planning", "tuning", "weights"),
+    ("__init__",),
+    ("cli",),
+]
+LAYER = {package: layer for layer, packages in enumerate(LAYERS) for package in packages}
+MODULE_IN_STRING = re.compile(r"(raylm(?:\.\w+){2,})(?::\w+)?")
+"""Such as raylm.optim.soap:Soap, which a table imports later, or a class that vLLM imports."""
 
 
-def _imports(path: Path) -> set[str]:
-    found = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+def read_imports(source: str) -> set[str]:
+    """Returns the dotted names that a file imports or has as a string."""
+    names = set()
+    for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
-            found |= {alias.name for alias in node.names}
+            names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}: relative import"
-            module = node.module or ""
-            found |= {f"{module}.{alias.name}" for alias in node.names} if module == "raylm" else {module}
-    return {name for name in found if name == "raylm" or name.startswith("raylm.")}
+            names |= {f"{node.module}.{alias.name}" for alias in node.names}
+        elif isinstance(node, ast.Constant) and (match := MODULE_IN_STRING.fullmatch(str(node.value))):
+            names.add(match[1])
+    return names
 
 
-def _room(name: str) -> str:
+def find_file(name: str) -> Path:
+    """Returns the file of raylm that defines a dotted name."""
     parts = name.split(".")
-    return parts[1] if len(parts) > 1 and parts[1] in LAYERS else ""
+    while True:
+        for path in (Path(*parts).with_suffix(".py"), Path(*parts, "__init__.py")):
+            if path in FILES:
+                return path
+        parts.pop()
 
 
-@pytest.mark.parametrize("path", sorted(ROOT.rglob("*.py")), ids=lambda path: str(path.relative_to(ROOT)))
+def find_imported_files(source: str) -> set[Path]:
+    return {find_file(name) for name in read_imports(source) if name.split(".")[0] == "raylm"}
+
+
+def find_violations(path: Path, source: str) -> list[str]:
+    """Returns the files that a file imports from another package that is not in a lower layer."""
+    package = Path(path.parts[1]).stem
+    violations = []
+    for imported in sorted(find_imported_files(source)):
+        other = Path(imported.parts[1]).stem
+        if other != package and LAYER[other] >= LAYER[package]:
+            violations.append(imported.as_posix())
+    return violations
+
+
+@pytest.mark.parametrize("path", FILES, ids=Path.as_posix)
 def test_imports_point_down(path: Path) -> None:
-    room = path.relative_to(ROOT).parts[0].removesuffix(".py")
-    room = "" if room == "__init__" else room
-    for name in _imports(path):
-        other = _room(name)
-        allowed = other == room or LAYERS[other] < LAYERS[room]
-        assert allowed, f"raylm/{path.relative_to(ROOT)} (layer {LAYERS[room]}) imports {name} (layer {LAYERS[other]})"
+    assert find_violations(path, (ROOT / path).read_text()) == []
 
 
-def test_the_loop_knows_no_ray() -> None:
-    for name in ("loop", "worker", "module", "losses", "batch", "state"):
-        tree = ast.parse((ROOT / "training" / f"{name}.py").read_text())
-        modules = {node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
-        modules |= {alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names}
-        assert not any(module and module.split(".")[0] == "ray" for module in modules), name
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("def start():\n    from raylm.training import run", ["raylm/training/run.py"]),
+        ("CALLBACK = 'raylm.training.callbacks.tasks:TaskScores'", ["raylm/training/callbacks/tasks.py"]),
+        ("EXTENSION = 'raylm.rollouts.weight_sync.Extension'", ["raylm/rollouts/weight_sync.py"]),
+        ("import raylm", ["raylm/__init__.py"]),
+        ("OPTIMIZER = 'raylm.optim.soap:Soap'", []),
+    ],
+)
+def test_imports_in_functions_and_strings_count(source: str, expected: list[str]) -> None:
+    assert find_violations(Path("raylm/serving/plan.py"), source) == expected
+
+
+def test_modules_in_strings_exist() -> None:
+    for path in FILES:
+        for node in ast.walk(ast.parse((ROOT / path).read_text())):
+            if isinstance(node, ast.Constant) and MODULE_IN_STRING.fullmatch(str(node.value)):
+                name = str(node.value).replace(":", ".")
+                file = find_file(name)
+                attribute = name.rpartition(".")[2]
+                defines = re.search(rf"^(class|def) {attribute}\b", (ROOT / file).read_text(), re.MULTILINE)
+                assert file.stem == attribute or defines, f"{path} names {node.value}"
+
+
+def test_subpackages_do_not_import_each_other_in_a_cycle() -> None:
+    imports = defaultdict(set)
+    for path in FILES:
+        for imported in find_imported_files((ROOT / path).read_text()):
+            if len(path.parts) > 3 and len(imported.parts) > 3 and imported.parent != path.parent:
+                imports[path.parent].add(imported.parent)
+    TopologicalSorter(imports).prepare()
+
+
+def test_no_folder_has_too_many_files() -> None:
+    assert len([path for path in FILES if len(path.parts) == 2]) <= 3
+    for folder in {path.parent for path in FILES}:
+        assert len([path for path in (ROOT / folder).iterdir() if path.is_file()]) <= 25, folder
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "training/step.py",
+        "training/worker/loop.py",
+        "training/worker/main.py",
+        "objectives/module.py",
+        "objectives/cross_entropy.py",
+        "data/batching/batch.py",
+        "runs/checkpoints/state.py",
+    ],
+)
+def test_the_training_step_does_not_import_ray(name: str) -> None:
+    imports = read_imports((ROOT / "raylm" / name).read_text())
+    assert [module for module in imports if module.split(".")[0] == "ray"] == []

@@ -102,7 +102,7 @@ def test_what_settings_and_names_show_is_refused_before_the_heavy_imports(tmp_pa
 
 
 def test_the_package_itself_is_light() -> None:
-    code = "import sys, raylm.config.tree, raylm.errors; print([n for n in ('torch', 'ray') if n in sys.modules])"
+    code = "import sys, raylm.config.train, raylm.errors; print([n for n in ('torch', 'ray') if n in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "[]"
 
@@ -113,7 +113,7 @@ def test_a_server_is_planned_and_built_without_pytorch(tiny_model_dir: Path) -> 
     """The command runs as long as the server, and PyTorch would take hundreds of MiB in it."""
     code = f"""
 import sys
-from raylm.serving.endpoint import ServeConfig, build_application, plan_server
+from raylm.serving.server import ServeConfig, build_application, plan_server
 build_application(plan_server(ServeConfig(model={str(tiny_model_dir)!r})))
 print("torch" in sys.modules)
 """

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.ray_session import ray_session
+from raylm.utils.cluster import ray_session
 from tests.ports import free_port
 
 ROOT = Path(__file__).parents[1]

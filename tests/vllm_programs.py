@@ -17,7 +17,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from raylm.engines.offline import cpu_environment
+from raylm.engines.vllm_engine import cpu_environment
 
 IMPORTED = ("vllm.entrypoints.llm", "vllm.entrypoints.launchers.api_server.entry", "vllm.v1.worker.cpu_worker")
 

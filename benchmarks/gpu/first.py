@@ -30,18 +30,18 @@ import numpy as np
 import torch
 
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
-from raylm.models.attention import resolve_attention
-from raylm.models.blocks import decoder_blocks
+from raylm.config.train import TrainConfig
+from raylm.data.batching.batch import Batch, batch_of
+from raylm.models.attention.packed import resolve_attention
 from raylm.models.precision import convert_weights
+from raylm.models.prepare import prepare_model
+from raylm.models.structure import decoder_blocks
+from raylm.objectives.build import make_objective
+from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
-from raylm.training.batch import Batch, batch_of
-from raylm.training.hardware import matmul_peak_flops, memory_gib
-from raylm.training.loop import train_step
-from raylm.training.module import LossModule
-from raylm.training.objective_factory import make_objective
-from raylm.training.prepare import prepare_model
+from raylm.training.step import train_step
 from raylm.training.strategies.base import Strategy
+from raylm.utils.device import matmul_peak_flops, memory_gib
 
 GPU = torch.device("cuda", 0)
 PRECISION = "bf16"

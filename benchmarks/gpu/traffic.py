@@ -26,10 +26,10 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import LlamaConfig, LlamaForCausalLM
 
-import raylm.models.attention as attention
-import raylm.training.module as module_file
-from raylm.training.batch import batch_of
-from raylm.training.loop import add_gradients
+import raylm.models.attention.packed as attention
+import raylm.objectives.module as module_file
+from raylm.data.batching.batch import batch_of
+from raylm.training.step import add_gradients
 from raylm.training.strategies.base import Strategy
 
 FLOPS, BYTES = 700e12, 2.8e12

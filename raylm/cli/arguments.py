@@ -24,7 +24,7 @@ def add_command(commands: Any, name: str, run: Callable[[Any], int | None], summ
     return command
 
 
-def add_overrides(command: argparse.ArgumentParser, config_class: str = "tree.TrainConfig") -> None:
+def add_overrides(command: argparse.ArgumentParser, config_class: str = "train.TrainConfig") -> None:
     """Adds `key=value` settings after the other arguments. config_class: the class in `raylm.config` that
     defines them."""
     command.add_argument("overrides", nargs="*", metavar="key=value", help="settings that override the configuration")
@@ -32,7 +32,7 @@ def add_overrides(command: argparse.ArgumentParser, config_class: str = "tree.Tr
 
 
 def find_class(name: str) -> Any:
-    """Returns a configuration class, such as tree.TrainConfig. Its file is imported only when it is needed."""
+    """Returns a configuration class, such as train.TrainConfig. Its file is imported only when it is needed."""
     module, _, class_name = name.partition(".")
     return getattr(import_module(f"raylm.config.{module}"), class_name)
 

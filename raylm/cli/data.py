@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import raylm
 from raylm.cli.arguments import add_command, add_group, add_overrides
 from raylm.errors import ConfigError
-from raylm.words import counted, join_names
+from raylm.utils.formatting import counted, join_names
 
 if TYPE_CHECKING:
     from raylm.data.preview import PreviewRow
@@ -49,9 +49,9 @@ def _load(options: Any, command: str) -> Any:
     """Returns the configuration. Any other argument than a YAML file is a dataset, and becomes data.train; so do
     further ones, such as the files of a pattern that the shell has expanded."""
     from raylm.config.load import load_config
-    from raylm.config.tree import TrainConfig
-    from raylm.data.remote import shown
+    from raylm.config.train import TrainConfig
     from raylm.training.resolve import with_absolute_inputs
+    from raylm.utils.filesystem import shown
 
     if options.config.endswith((".yaml", ".yml")):
         return with_absolute_inputs(load_config(TrainConfig, options.config, options.overrides))
@@ -68,8 +68,8 @@ def _load(options: Any, command: str) -> Any:
 
 def _preview(options: Any) -> None:
     from raylm.data.preview import preview_rows
-    from raylm.data.rows import first_rows
-    from raylm.data.sources import list_files
+    from raylm.data.sources.resolve import list_files
+    from raylm.data.sources.rows import first_rows
 
     config = _load(options, "preview")
     rows = list(preview_rows(config.data, _tokenizer_source(config), count=options.rows))
@@ -127,8 +127,8 @@ def _convert(options: Any) -> None:
 def _prepare(options: Any) -> None:
     import os
 
-    from raylm.data.store import tokenize_files
-    from raylm.ray_session import ray_session
+    from raylm.data.tokenization.pipeline import tokenize_files
+    from raylm.utils.cluster import ray_session
 
     config = _load(options, "prepare")
     source = _tokenizer_source(config)
@@ -155,7 +155,7 @@ def _delete(options: Any) -> None:
 
 
 def _templates(options: Any) -> None:
-    from raylm.data.formats import FORMATS
+    from raylm.data.formats.parse import FORMATS
     from raylm.data.templates.presets import PRESETS
 
     if options.json:
@@ -168,7 +168,7 @@ def _templates(options: Any) -> None:
 
 
 def _tokenizer_source(config: Any) -> Any:
-    from raylm.data.store import TokenizerSource
+    from raylm.data.tokenization.pipeline import TokenizerSource
     from raylm.models.folder import as_folder
 
     section = config.model

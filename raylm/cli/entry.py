@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import raylm
-from raylm.cli import data, evaluation, generation, models, runs, serving, speculation, training
+from raylm.cli import data, draft, evaluation, inference, runs, serving, training, weights
 from raylm.cli.arguments import find_class
 from raylm.errors import RaylmError, nearest
 
@@ -25,13 +25,13 @@ from raylm.errors import RaylmError, nearest
 _COMMANDS = (
     training.add,
     serving.add,
-    generation.add,
+    inference.add,
     evaluation.add,
-    speculation.add_distillation,
+    draft.add_distillation,
     data.add,
-    models.add_vocabulary,
-    models.add_optimizers,
-    models.add_adapters,
+    weights.add_vocabulary,
+    weights.add_optimizers,
+    weights.add_adapters,
     runs.add,
     training.add_config,
 )

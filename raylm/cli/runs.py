@@ -9,8 +9,8 @@ from typing import Any
 import raylm
 from raylm.cli.arguments import add_command, add_overrides
 from raylm.errors import ConfigError, nearest
-from raylm.ray_session import WORKER_ENVIRONMENT, environment_variables
-from raylm.words import format_share
+from raylm.utils.cluster import WORKER_ENVIRONMENT, environment_variables
+from raylm.utils.formatting import format_share
 
 
 def add(commands: Any) -> None:
@@ -137,7 +137,7 @@ def _explain(options: Any) -> None:
 
 
 def _replay(options: Any) -> int:
-    from raylm.words import align_columns
+    from raylm.utils.formatting import align_columns
 
     with environment_variables(WORKER_ENVIRONMENT):
         from raylm.training.replay import replay
@@ -156,7 +156,7 @@ def _replay(options: Any) -> int:
 
 
 def _runs(options: Any) -> None:
-    from raylm.runs.listing import (
+    from raylm.runs.reports.listing import (
         SORT_KEYS,
         compare_runs,
         difference_lines,
@@ -185,7 +185,7 @@ def _runs(options: Any) -> None:
 
 
 def _report(options: Any) -> None:
-    from raylm.runs.report import write_report
+    from raylm.runs.reports.run_report import write_report
 
     page = str(write_report(Path(options.run_dir).expanduser()))
     print(json.dumps({"html": page}) if options.json else page)

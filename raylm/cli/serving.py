@@ -9,7 +9,7 @@ from typing import Any
 import raylm
 from raylm.cli.arguments import add_command, add_overrides, is_setting
 from raylm.errors import ConfigError, ModelError
-from raylm.words import join_names
+from raylm.utils.formatting import join_names
 
 
 def add(commands: Any) -> None:
@@ -61,7 +61,7 @@ def _serve(options: Any) -> None:
     settings = _with_adapter(options)
     if options.dry_run:
         from raylm.config.serving import load_server
-        from raylm.serving.endpoint import plan_endpoint
+        from raylm.serving.server import plan_endpoint
 
         _print(plan_endpoint(load_server(options.model, settings)).summary(), options)
         return
@@ -120,7 +120,7 @@ def _print(result: dict[str, Any], options: Any) -> None:
 
 
 def _verify(options: Any) -> int:
-    from raylm.serving.admission.api_key import read_api_key
+    from raylm.serving.middleware.auth import read_api_key
 
     result = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
     text = f"Is {result.model} the trained model of {options.model}? {result.verdict}: {result.text}."
@@ -129,8 +129,8 @@ def _verify(options: Any) -> int:
 
 
 def _chat(options: Any) -> None:
-    from raylm.inference.chat import chat_in_terminal
-    from raylm.serving.admission.api_key import read_api_key
+    from raylm.cli.chat import chat_in_terminal
+    from raylm.serving.middleware.auth import read_api_key
 
     settings = [item for item in options.prompts if is_setting(item, "serving.ServeConfig")]
     question, *others = [item for item in options.prompts if item not in settings] or [None]
@@ -170,7 +170,7 @@ def _chat(options: Any) -> None:
 
 def _read_images(paths: list[str]) -> list[str]:
     """Returns the images of --image as data: URLs. Raises ConfigError."""
-    from raylm.data.images import as_data_url
+    from raylm.data.formats.images import as_data_url
     from raylm.data.schema import RowProblem
 
     try:

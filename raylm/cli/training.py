@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import raylm
-from raylm.addresses import hide_secrets
 from raylm.cli.arguments import add_command, add_group, add_overrides
 from raylm.config.load import dump_yaml, load_config, read_yaml
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.folder import has_score_head, read_json
-from raylm.ray_session import WORKER_ENVIRONMENT, environment_variables
 from raylm.runs.run_dir import CONFIG_FILE
+from raylm.utils.cluster import WORKER_ENVIRONMENT, environment_variables
+from raylm.utils.urls import hide_secrets
 
 
 def add(commands: Any) -> None:

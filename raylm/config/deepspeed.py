@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raylm.config.settings import flatten
-from raylm.config.tree import TrainConfig
+from raylm.config.base import flatten
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
 AUTO = "auto"

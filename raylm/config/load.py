@@ -11,10 +11,10 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raylm.addresses import hide_secrets
 from raylm.config.base import Plain, Section, accepts, types_in
-from raylm.config.other_tools import find_counterpart, refuse_other_tool
+from raylm.config.migration import find_counterpart, refuse_other_tool
 from raylm.errors import ConfigError
+from raylm.utils.urls import hide_secrets
 
 SectionT = TypeVar("SectionT", bound=Section)
 Overrides = Sequence[str] | Mapping[str, Any]

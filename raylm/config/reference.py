@@ -14,14 +14,14 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel
 
 from raylm.config.base import Section
-from raylm.config.distillation import DistillConfig
+from raylm.config.draft import DistillConfig
 from raylm.config.evaluation import EvaluateConfig, JudgeConfig
-from raylm.config.inference import GenerateConfig
+from raylm.config.generate import GenerateConfig
 from raylm.config.load import section_type
-from raylm.config.scoring import ScoreConfig
+from raylm.config.score import ScoreConfig
 from raylm.config.serving import ServeConfig
 from raylm.config.sweep import SweepConfig
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.errors import ConfigError, nearest
 

@@ -11,7 +11,7 @@ from raylm.config.base import Location, Section
 from raylm.config.data import as_list
 from raylm.config.limits import LimitsSection
 from raylm.config.load import Overrides, load_config
-from raylm.config.speculation import SpeculationSection
+from raylm.config.speculative import SpeculationSection
 
 Count = Annotated[int, Field(ge=1)]
 

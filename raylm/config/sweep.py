@@ -6,7 +6,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import Location, Section
 from raylm.config.metrics import default_mode
-from raylm.config.space import Overrides, Space
+from raylm.config.search_space import Overrides, Space
 
 RATE_KEY = "optimizer.learning_rate"
 """The setting for which the optimizer table suggests a range."""

@@ -6,7 +6,7 @@ from pydantic import Field, model_validator
 
 from raylm.config.base import Location, Section
 from raylm.config.data import Sources
-from raylm.config.sections import ModelSection
+from raylm.config.shared import ModelSection
 
 
 class VocabularyConfig(Section):

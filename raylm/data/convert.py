@@ -4,10 +4,10 @@ import json
 from pathlib import Path
 
 from raylm.config.data import DataSection
-from raylm.data.formats import ParsedRow
-from raylm.data.rows import check_unused_content, iterate_rows
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.sources.rows import check_unused_content, iterate_rows
 from raylm.errors import DataError
-from raylm.locks import work_folder
+from raylm.utils.locks import work_folder
 
 
 def convert(section: DataSection, target: Path) -> int:

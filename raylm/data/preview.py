@@ -8,9 +8,9 @@ from typing import Any
 
 from raylm.config.data import DataSection
 from raylm.config.objective import PAIRS
-from raylm.data.readers import place_in_file
-from raylm.data.sources import count_unused_records, list_files
-from raylm.data.store import TokenizerSource, read_files, row_tokenizer
+from raylm.data.sources.readers import place_in_file
+from raylm.data.sources.resolve import count_unused_records, list_files
+from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
 
 _MAX_PENDING = 32
 """Number of tokens after which a replacement character is regarded as a character of the text."""

@@ -13,6 +13,9 @@ from typing import Any, TypedDict
 
 from raylm.errors import RaylmError
 
+IGNORE_INDEX = -100
+"""Label of positions without loss, as in PyTorch."""
+
 logger = logging.getLogger(__name__)
 
 ROLES = ("system", "user", "assistant", "tool")
@@ -96,7 +99,7 @@ class RowProblem(Exception):
 
 
 class LayoutProblem(RowProblem):
-    """A row whose columns do not fit a format. data/advice.py adds the `columns` that do."""
+    """A row whose columns do not fit a format. data/sources/advice.py adds the `columns` that do."""
 
 
 class UnusedRow(RowProblem):

@@ -10,12 +10,12 @@ import pyarrow.compute as pc
 
 from raylm.config.data import DataSection
 from raylm.config.objective import LABELED, PAIRS
-from raylm.data.pack import plan_epoch
-from raylm.data.readers import place_in_file
-from raylm.data.report import RejectedRow, make_table
-from raylm.data.sources import count_unused_records, list_files
-from raylm.data.store import TokenizerSource, read_files, row_tokenizer
-from raylm.data.tokenize import HEAD_SCHEMA
+from raylm.data.batching.packing import plan_epoch
+from raylm.data.sources.readers import place_in_file
+from raylm.data.sources.resolve import count_unused_records, list_files
+from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.report import RejectedRow, make_table
+from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.errors import DataError
 
 _NUM_EXAMPLES = 5

@@ -1,17 +1,17 @@
 """Keeps an engine from rounding away what a training has changed.
 
-An export can be wider than its base, because bf16 would lose a small change (models/read_back.py). An engine that casts
-the weights back loses it too. CPUs then use float32. GPUs get a warning, because float32 doubles the memory of the
-weights and of the KV cache.
+An export can be wider than its base, because bf16 would lose a small change (models/export/read_back.py). An engine
+that casts the weights back loses it too. CPUs then use float32. GPUs get a warning, because float32 doubles the memory
+of the weights and of the KV cache.
 """
 
 import logging
 from pathlib import Path
 
-from raylm.models.comparison import distance
+from raylm.models.export.comparison import distance
+from raylm.models.export.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
 from raylm.models.folder import folder_with, read_model_config
-from raylm.models.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
-from raylm.words import format_share
+from raylm.utils.formatting import format_share
 
 logger = logging.getLogger(__name__)
 

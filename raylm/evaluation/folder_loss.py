@@ -12,17 +12,17 @@ from typing import Any
 import torch
 
 from raylm.config.evaluation import EvaluateConfig
-from raylm.config.sections import ModelSection
-from raylm.data.sources import list_files
+from raylm.config.shared import ModelSection
+from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
-from raylm.evaluation.likelihood import Scorer, choose_precision
+from raylm.evaluation.loglikelihood import Scorer, choose_precision
 from raylm.evaluation.run import BATCH_ROWS
 from raylm.evaluation.tasks import read_raw
-from raylm.models.blocks import decoder_blocks
-from raylm.models.running import weights_in_fp32
-from raylm.training.loading import FrozenModel, load_checked
-from raylm.training.module import LossModule
-from raylm.training.roles import command_model_of
+from raylm.models.layerwise import weights_in_fp32
+from raylm.models.structure import decoder_blocks
+from raylm.objectives.load import FrozenModel, load_checked
+from raylm.objectives.module import LossModule
+from raylm.objectives.roles import command_model_of
 
 MAX_CHARACTERS = 100_000
 """Approximate size of the rows that are scored, which limits the time."""

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.evaluation import HARNESS, TaskSection
-from raylm.data.sources import SourceFile, list_files
+from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import ConfigError, DataError, first_line, nearest
 from raylm.evaluation.tasks import Question, read_questions
-from raylm.words import counted
+from raylm.utils.formatting import counted
 
 _ACCURACIES = re.compile("(.*_)?(acc|acc_norm|accuracy|em|exact_match)")
 

@@ -16,16 +16,16 @@ from typing import Any
 from raylm.config.base import Section
 from raylm.config.data import SourceSection
 from raylm.config.evaluation import JudgeConfig
-from raylm.data.sources import list_files
+from raylm.data.sources.resolve import list_files
 from raylm.data.templates.reasoning import final_answer_of, split_reasoning
 from raylm.errors import ConfigError, DataError
-from raylm.evaluation.client import Client, RowRefused, check_options, is_address
+from raylm.evaluation.api_client import Client, RowRefused, check_options, is_address
 from raylm.evaluation.statistics import mcnemar
 from raylm.evaluation.tasks import read_raw
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
-from raylm.inference.identity import describe
+from raylm.inference.fingerprint import describe
 from raylm.inference.result_log import ResultLog
-from raylm.words import counted
+from raylm.utils.formatting import counted
 
 logger = logging.getLogger(__name__)
 

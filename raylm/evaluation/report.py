@@ -21,8 +21,8 @@ from raylm.evaluation.statistics import (
     estimate,
 )
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
-from raylm.runs.page import write_page
-from raylm.words import align_columns, join_names
+from raylm.runs.reports.html import write_page
+from raylm.utils.formatting import align_columns, join_names
 
 Results = Mapping[str, Sequence[Line]]
 """Task -> the result of each row."""

@@ -21,19 +21,18 @@ from raylm.config.data import EvalSourceSection
 from raylm.config.evaluation import EvaluateConfig, TaskSection
 from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveSection
-from raylm.config.sections import ModelSection
-from raylm.config.tree import TrainConfig
-from raylm.data.questions import warn_about_unused_content
-from raylm.data.remote import scheme_of
-from raylm.data.rows import check_first_rows
-from raylm.data.sources import SourceFile, list_files
-from raylm.data.split import HELD_OUT
-from raylm.engines.offline import check_cpu_kernels
+from raylm.config.shared import ModelSection
+from raylm.config.train import TrainConfig
+from raylm.data.batching.split import HELD_OUT
+from raylm.data.prompts import warn_about_unused_content
+from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.rows import check_first_rows
+from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
-from raylm.evaluation.client import is_address, without_secrets
-from raylm.evaluation.endpoint import check_settings, with_name
+from raylm.evaluation.api_client import is_address, without_secrets
+from raylm.evaluation.generative import REWARD_ERRORS, check_functions, try_server, write_answers
 from raylm.evaluation.harness import read_task
-from raylm.evaluation.likelihood import Line, Scorer
+from raylm.evaluation.loglikelihood import Line, Scorer
 from raylm.evaluation.report import (
     TaskResult,
     Unused,
@@ -46,11 +45,10 @@ from raylm.evaluation.report import (
     text_of_answers,
     write_report,
 )
+from raylm.evaluation.served_model import check_settings, with_name
 from raylm.evaluation.tasks import check_tests_can_fail, load_tasks, questions_of, read_raw
 from raylm.evaluation.verdicts import Check
-from raylm.evaluation.writing import REWARD_ERRORS, check_functions, try_server, write_answers
-from raylm.identity import identify_templates
-from raylm.inference.identity import describe
+from raylm.inference.fingerprint import describe
 from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import (
@@ -61,10 +59,11 @@ from raylm.models.folder import (
     is_embedding_model,
     read_model_config,
 )
-from raylm.ray_session import is_local, ray_session, uses_local_ray
+from raylm.runs.fingerprint import digest_rewards, identify_templates
 from raylm.runs.run_dir import CONFIG_FILE
-from raylm.training.code_digests import digest_rewards
-from raylm.words import counted, join_names
+from raylm.utils.cluster import is_local, ray_session, uses_local_ray
+from raylm.utils.filesystem import scheme_of
+from raylm.utils.formatting import counted, join_names
 
 logger = logging.getLogger(__name__)
 
@@ -255,8 +254,8 @@ def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job])
     if any(job.is_written for job in jobs) and _runs_on_this_cpu(config):
         check_cpu_kernels(model, folder)
     if not all(job.is_written for job in jobs):
-        from raylm.training.loading import check_config
-        from raylm.training.roles import command_model_of
+        from raylm.objectives.load import check_config
+        from raylm.objectives.roles import command_model_of
 
         check_config(command_model_of(ModelSection(path=folder), config.max_seq_len, scores=False))
 

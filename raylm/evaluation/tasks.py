@@ -15,16 +15,16 @@ from typing import Any
 from raylm.config.data import SourceSection
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskFile, TaskSection
 from raylm.config.load import load_config
-from raylm.data.files import suffix_of
-from raylm.data.online_prompts import reward_arguments
-from raylm.data.questions import QuestionReader
-from raylm.data.readers import READERS, RawRow, place_in_file, read_rows
-from raylm.data.remote import scheme_of, shown
+from raylm.data.prompts import QuestionReader
 from raylm.data.schema import RowProblem, as_row_problem, load_json
-from raylm.data.sources import SourceFile, count_unused_records
+from raylm.data.sources.files import suffix_of
+from raylm.data.sources.readers import READERS, RawRow, place_in_file, read_rows
+from raylm.data.sources.resolve import SourceFile, count_unused_records
+from raylm.data.tokenization.prompts import reward_arguments
 from raylm.errors import ConfigError, DataError, first_line, nearest
-from raylm.evaluation.programs import END_WITH_ASSERTION, check_program, runs
-from raylm.words import counted, join_names
+from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, runs
+from raylm.utils.filesystem import scheme_of, shown
+from raylm.utils.formatting import counted, join_names
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, Line, mcnemar
-from raylm.words import counted, join_names
+from raylm.utils.formatting import counted, join_names
 
 Verdict = Literal["better", "worse", "within noise", "cannot tell"]
 

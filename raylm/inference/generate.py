@@ -17,31 +17,30 @@ from typing import Any
 
 from raylm import errors
 from raylm.config.engine import check_engine_keys, gpus_of_engine
-from raylm.config.inference import GenerateConfig
-from raylm.data.content import PromptUse
-from raylm.data.files import suffix_of
-from raylm.data.prompt_encoder import PLAIN
-from raylm.data.questions import warn_about_unused_content
-from raylm.data.readers import RawRow
-from raylm.data.remote import scheme_of
-from raylm.data.sources import SourceFile, count_unused_records, list_files
+from raylm.config.generate import GenerateConfig
+from raylm.data.formats.content import PromptUse
+from raylm.data.prompts import warn_about_unused_content
+from raylm.data.sources.files import suffix_of
+from raylm.data.sources.readers import RawRow
+from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
 from raylm.data.templates.presets import read_template
-from raylm.data.templates.table import AUTO
-from raylm.data.tokenizer import load_tokenizer
-from raylm.engines.offline import RESERVED, engine_environment
+from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
+from raylm.engines.vllm_engine import RESERVED, engine_environment
 from raylm.errors import ConfigError, DataError, ModelError
-from raylm.inference.identity import describe
+from raylm.inference.batches import READ_CPUS, batches_of, from_table, read_unfinished, to_table
+from raylm.inference.fingerprint import describe
+from raylm.inference.generate_stage import PROMPTS, AnswerStage, template_of
 from raylm.inference.output import check_output
 from raylm.inference.progress import Progress
-from raylm.inference.reading import READ_CPUS, batches_of, from_table, read_unfinished, to_table
 from raylm.inference.result_log import ResultLog
-from raylm.inference.worker import PROMPTS, AnswerStage, template_of
-from raylm.models.adapter_files import check_base, check_folder
 from raylm.models.folder import as_folder, exported_model
+from raylm.models.lora.files import check_base, check_folder
 from raylm.models.rope import check_lengths
-from raylm.ray_session import ray_session
-from raylm.words import counted
+from raylm.models.tokenizer import load_tokenizer
+from raylm.utils.cluster import ray_session
+from raylm.utils.filesystem import scheme_of
+from raylm.utils.formatting import counted
 
 logger = logging.getLogger(__name__)
 

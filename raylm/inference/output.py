@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from raylm.data.remote import scheme_of, shown
 from raylm.errors import DataError
+from raylm.utils.filesystem import scheme_of, shown
 
 
 def check_output(output: str) -> None:

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import IO, Any
 
 from raylm.errors import DataError, RunDirError
-from raylm.files import write_whole
-from raylm.inference.identity import RULES_VERSION, differences
+from raylm.inference.fingerprint import RULES_VERSION, differences
 from raylm.inference.output import check_output, write_answers
-from raylm.locks import lock_file
-from raylm.words import counted
+from raylm.utils.files import write_whole
+from raylm.utils.formatting import counted
+from raylm.utils.locks import lock_file
 
 logger = logging.getLogger(__name__)
 

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 from raylm.errors import ModelError
-from raylm.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_whole
-from raylm.locks import lock_file, work_folder
-from raylm.models.older_keys import add_config_keys, add_tokenizer_keys
+from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
+from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_whole
+from raylm.utils.locks import lock_file, work_folder
 
 logger = logging.getLogger(__name__)
 
@@ -248,7 +248,7 @@ def _check_folder(folder: Path) -> None:
         [file for name in _MODEL_FILES for file in sorted(folder.glob(name)) if file.name.endswith(endings)]
     )
     if any(folder.glob("*.safetensors")):
-        if not is_adapter(str(folder)):  # adapter_files.py checks adapters
+        if not is_adapter(str(folder)):  # models/lora/files.py checks adapters
             check_weights(folder)
         return
     if any(folder.glob("*.bin")) or any(folder.glob("*.pt")):
@@ -327,7 +327,7 @@ def complete_folder(target: Path, model_config: Any = None) -> Iterator[Path]:
 
 
 def _add_older_keys(folder: Path, model_config: Any) -> None:
-    """Adds the keys that transformers 4 reads (older_keys.py)."""
+    """Adds the keys that transformers 4 reads (models/export/legacy_keys.py)."""
     config, tokenizer = (read_json(folder / name) for name in ("config.json", "tokenizer_config.json"))
     base = {}
     if getattr(model_config, "name_or_path", ""):

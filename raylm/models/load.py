@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from raylm.config.sections import ModelSection
+from raylm.config.shared import ModelSection
 from raylm.errors import TORCHVISION, ModelError, first_line
-from raylm.models.attention import Traits, resolve_attention
+from raylm.models.attention.packed import Traits, resolve_attention
 from raylm.models.folder import as_folder, has_score_head, is_adapter, read_json, without_progress_bars
-from raylm.models.generation import check_generation_config, repair_generation_config
+from raylm.models.generation_config import check_generation_config, repair_generation_config
 from raylm.models.quantized_layers import METHOD, decompress_on_call
 from raylm.models.rope import max_positions, scale_rope
 from raylm.models.vision import accepts_images

@@ -5,8 +5,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from raylm.models.adapters import base_of
 from raylm.models.quantized_layers import decompress_layers
+from raylm.models.structure import base_of
 
 
 def weights_as_stored(model: Any, precision: str) -> set[nn.Parameter]:

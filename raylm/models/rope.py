@@ -8,7 +8,7 @@ scaled.
 from collections.abc import Mapping
 from typing import Any
 
-from raylm.config.sections import RopeSection
+from raylm.config.shared import RopeSection
 from raylm.errors import ConfigError, ModelError
 from raylm.models.folder import read_model_config
 

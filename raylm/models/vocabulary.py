@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from raylm.config.sections import ModelSection
+from raylm.config.shared import ModelSection
 from raylm.errors import ModelError
 from raylm.models.load import load_config
 

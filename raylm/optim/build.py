@@ -7,10 +7,10 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from raylm.config.training import OptimizerSection
+from raylm.config.trainer import OptimizerSection
 from raylm.errors import ConfigError, nearest
+from raylm.optim.registry import optimizer_row
 from raylm.optim.step_counts import count_per_parameter
-from raylm.optim.table import optimizer_row
 
 
 def check_optimizer(section: OptimizerSection) -> None:

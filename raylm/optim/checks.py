@@ -1,8 +1,8 @@
 """Checks whether an optimizer supports the other settings of a training."""
 
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.optim.table import OPTIMIZERS, optimizer_row, works_with
+from raylm.optim.registry import OPTIMIZERS, optimizer_row, works_with
 
 
 def check_optimizer_use(config: TrainConfig) -> None:

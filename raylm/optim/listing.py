@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from raylm.config.methods import STRATEGIES
-from raylm.optim.table import OPTIMIZERS, OptimizerRow, works_with
-from raylm.words import align_columns
+from raylm.config.trainer import STRATEGIES
+from raylm.optim.registry import OPTIMIZERS, OptimizerRow, works_with
+from raylm.utils.formatting import align_columns
 
 HEADER = ("name", "state", "decay", "learning rates", "strategies", "LISA", "source")
 

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 
-from raylm.config.training import ScheduleSection
+from raylm.config.trainer import ScheduleSection
 
 Shape = Callable[[float, ScheduleSection], float]
 

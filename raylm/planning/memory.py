@@ -15,17 +15,17 @@ from typing import Any
 from torch import nn
 
 from raylm.config.deepspeed import deepspeed_config
-from raylm.config.sections import ModelSection
-from raylm.config.training import DeepspeedSection, FsdpSection
-from raylm.config.tree import TrainConfig
-from raylm.models.blocks import decoder_blocks, vocabulary_layers
+from raylm.config.shared import ModelSection
+from raylm.config.train import TrainConfig
+from raylm.config.trainer import DeepspeedSection, FsdpSection
+from raylm.models.export.shards import shard_bytes
 from raylm.models.load import structure_of
-from raylm.models.shards import shard_bytes
-from raylm.optim.table import optimizer_row, works_with
+from raylm.models.structure import decoder_blocks, vocabulary_layers
+from raylm.objectives.module import LossModule
+from raylm.objectives.roles import teacher_of
+from raylm.optim.registry import optimizer_row, works_with
 from raylm.planning.optimizer_state import owned_bytes, state_bytes
 from raylm.planning.trace import Traced, trace_micro_batch
-from raylm.training.module import LossModule
-from raylm.training.roles import teacher_of
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)

@@ -10,12 +10,12 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.overrides import TorchFunctionMode
 
-from raylm.config.training import OptimizerSection
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
+from raylm.config.trainer import OptimizerSection
 from raylm.optim.build import build_optimizer, is_hidden
-from raylm.optim.table import optimizer_row
-from raylm.training.state import assign_owners
-from raylm.training.strategies.owned import BUCKET_ELEMENTS
+from raylm.optim.registry import optimizer_row
+from raylm.runs.checkpoints.state import assign_owners
+from raylm.training.strategies.sharded_optimizer import BUCKET_ELEMENTS
 
 _BLOCK = 256
 """Number of elements that share a scale in 8-bit state."""

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from datetime import timedelta
 
+from raylm.planning.estimate import Plan
 from raylm.planning.memory import Memory
-from raylm.planning.plan import Plan
-from raylm.words import counted
+from raylm.utils.formatting import counted
 
 GIB = 2**30
 _TOTALS = ("peak", "host")

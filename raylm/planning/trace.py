@@ -16,10 +16,10 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from raylm.models.adapters import base_of
-from raylm.training.batch import Batch
-from raylm.training.module import LossModule
-from raylm.training.objectives import NextToken
+from raylm.data.batching.batch import Batch
+from raylm.models.structure import base_of
+from raylm.objectives.module import LossModule
+from raylm.objectives.sft import NextToken
 
 META = torch.device("meta")
 _PRODUCTS = {

@@ -12,9 +12,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from raylm.config.base import flatten
 from raylm.config.load import load_config
-from raylm.config.settings import flatten
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.runs.metrics import Tail
 from raylm.version import __version__
 
@@ -44,7 +44,7 @@ class Attempt:
     settings: Mapping[str, Any]
     """All settings, as in config.yaml."""
     identity: Mapping[str, Any]
-    """Settings and digests that later attempts are compared with (training/identity.py)."""
+    """Settings and digests that later attempts are compared with (training/fingerprint.py)."""
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names code of the user, such as `rollout.rewards` -> digest of this code."""
     datasets: Sequence[DatasetRecord] = ()

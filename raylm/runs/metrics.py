@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from raylm.config.tree import TrainConfig
-from raylm.files import write_whole
+from raylm.config.train import TrainConfig
+from raylm.utils.files import write_whole
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"

@@ -17,12 +17,12 @@ from typing import Any, TextIO
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, Tail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
-from raylm.words import clock
+from raylm.utils.formatting import clock
 
 logger = logging.getLogger(__name__)
 
 OPEN_END = 10**9
-"""Number of steps of a session (session.py), whose end is unknown."""
+"""Number of steps of a session (training/session.py), whose end is unknown."""
 POLL_S = 0.5
 FIRST_INTERVAL_S = 5.0
 """Seconds between the first log lines. Each interval is twice as long as the previous one, up to a maximum."""

@@ -18,20 +18,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.addresses import hide_secrets
 from raylm.config.load import to_yaml
-from raylm.config.tree import TrainConfig
-from raylm.data.remote import scheme_of, shown
+from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.files import write_whole
-from raylm.locks import lock_file
 from raylm.models.folder import model_files, user_cache
-from raylm.ray_session import inside_ray_job
 from raylm.runs.attempts import ATTEMPTS_FILE
-from raylm.runs.checkpoint import checkpoint_folders
+from raylm.runs.checkpoints.layout import checkpoint_folders
+from raylm.runs.checkpoints.mirror import check_unused, check_writable, is_stored
+from raylm.runs.control import HOLD_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
-from raylm.runs.mirror import check_unused, check_writable, is_stored, join_address
-from raylm.runs.stopping import HOLD_FILE, STOP_FILE
+from raylm.utils.cluster import inside_ray_job
+from raylm.utils.files import write_whole
+from raylm.utils.filesystem import join_address, scheme_of, shown
+from raylm.utils.locks import lock_file
+from raylm.utils.urls import hide_secrets
 
 CONFIG_FILE = "config.yaml"
 MARKER = ".raylm-run"
@@ -57,7 +57,8 @@ class RunDir:
     token: str = ""
     """A new random text for each process that opens the run directory."""
     address: str | None = None
-    """Address of the results in object storage, if each node has a run directory of its own (training/relay.py)."""
+    """Address of the results in object storage, if each node has a run directory of its own
+    (training/launch/file_sync.py)."""
 
     start = _Path("raylm-start")
     """Folder for the events and rejected rows of a run that has not begun."""
@@ -76,7 +77,7 @@ class RunDir:
     saved_step = _Path("saved_step.txt")
     """File with the step of the last checkpoint that was written. It stays if the user deletes the checkpoints."""
     rows = _Path("rows")
-    """Folder with the rows of each step and their losses (runs/rows.py)."""
+    """Folder with the rows of each step and their losses (runs/row_log.py)."""
     rounds = _Path("rounds")
     """Folder with the generated answers of online training."""
     answers = _Path("sample-answers.jsonl")

@@ -8,15 +8,15 @@ from collections.abc import Mapping, Sequence
 
 from raylm.config.engine import spans_nodes
 from raylm.config.serving import ModelArgs
-from raylm.engines.offline import check_cpu_kernels
 from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import refuses_chats
+from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ClusterError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_model_config
 from raylm.models.rope import check_lengths
 from raylm.serving.engine_check import template_warning
-from raylm.training.user_code import load_function
-from raylm.words import counted
+from raylm.utils.formatting import counted
+from raylm.utils.imports import load_function
 
 logger = logging.getLogger(__name__)
 

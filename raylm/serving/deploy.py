@@ -12,21 +12,21 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from raylm.code_files import find_code_files
 from raylm.config.load import Overrides, parse_overrides
 from raylm.config.serving import ServeConfig
 from raylm.errors import ClusterError, ServingError
-from raylm.identity import File, identify
-from raylm.ray_session import call_on_nodes, other_nodes, ray_session
+from raylm.runs.fingerprint import File, identify
 from raylm.runs.progress import show_phases
-from raylm.serving import history
-from raylm.serving.build import GATEWAY, build_application
-from raylm.serving.current import read_running_options, read_running_plans
+from raylm.serving import revisions
+from raylm.serving.application import GATEWAY, build_application
 from raylm.serving.plan import ServePlan, plan_server, warn_if_open
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
-from raylm.serving.running import APP_NAME, find_application, hide_serve_log, loading_phase, run_application
+from raylm.serving.running_plan import read_running_options, read_running_plans
+from raylm.serving.status import APP_NAME, find_application, hide_serve_log, loading_phase, run_application
 from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
-from raylm.words import join_names
+from raylm.utils.cluster import call_on_nodes, other_nodes, ray_session
+from raylm.utils.code_files import find_code_files
+from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
 
@@ -63,9 +63,9 @@ def deploy_app(config: ServeConfig) -> Deployment:
         running = read_running_plans()
         plan = _plan(config, running, named_settings(config))
         previous = running[0] if running else None
-        history.store(history.including(previous))  # first, for a rollback after this process was killed
+        revisions.store(revisions.including(previous))  # first, for a rollback after this process was killed
         _replace(plan, previous, begin)
-        history.append(plan)
+        revisions.append(plan)
         return _describe()
 
 
@@ -101,14 +101,14 @@ def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> 
     with show_phases("connecting to the cluster") as begin, _cluster(cluster_address), _exclusively():
         running = read_running_plans()
         current = running[0] if running else None
-        stored = history.including(current)
+        stored = revisions.including(current)
         if len(stored) < 2:
             raise ServingError("rollback", "there is no previous version.", "Deploy the version that you want.")
         config = stored[-2].load_config(changes)
         plan = _plan(config, running, named_overrides(changes))
         _replace(plan, current, begin)
         restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.guard.keys))
-        history.store([*stored[:-2], restored])
+        revisions.store([*stored[:-2], restored])
         logger.info("revision %d runs again in place of revision %d", stored[-2].number, stored[-1].number)
         return _describe()
 
@@ -127,7 +127,7 @@ def delete(cluster_address: str | None = None) -> None:
         if find_application() is None:
             raise ServingError("cluster", "has nothing deployed.")
         serve.delete(APP_NAME)
-        history.store([])
+        revisions.store([])
         shut_down_if_empty()
 
 
@@ -206,7 +206,7 @@ def _describe() -> Deployment:
     if application is None or proxy is None:
         raise ServingError("cluster", "has nothing deployed.", "Deploy a model: raylm deploy MODEL")
     running = read_running_plans()[0]
-    stored = history.including(running)
+    stored = revisions.including(running)
     return Deployment(
         url=proxy.url,
         revision=stored[-1].number,

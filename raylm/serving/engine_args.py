@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from raylm.config.serving import ModelArgs
-from raylm.engines.drafts import engine_options
-from raylm.engines.offline import cpu_dtype
 from raylm.engines.precision import needs_more_than_bf16
+from raylm.engines.speculative import engine_options
 from raylm.engines.tool_parsers import tool_settings
+from raylm.engines.vllm_engine import cpu_dtype
 from raylm.models.folder import has_score_head, is_embedding_model, name_of_model, read_model_config
-from raylm.serving.adapters.survey import engine_settings
+from raylm.serving.lora.checks import engine_settings
 
 # Arguments that users cannot set in `engine`, and the options that set them instead.
 RESERVED = {

@@ -1,4 +1,5 @@
-"""Checks in a replica that its engine has the weights of the exported model, and of each adapter (models/probe.py).
+"""Checks in a replica that its engine has the weights of the exported model, and of each adapter
+(models/export/probe.py).
 
 Only other weights are an error. If the operator has asked for another computation, such as `engine.quantization`, a
 difference is a warning. `raylm verify` (verify.py) is stricter: it compares with the trainer.
@@ -12,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.serving import ModelArgs
-from raylm.engines.offline import cpu_lacks
 from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.tool_parsers import chat_template, tokenizer_folder
+from raylm.engines.vllm_engine import cpu_lacks
 from raylm.errors import ModelError, first_line
-from raylm.models.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
+from raylm.models.export.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
+from raylm.models.export.probe import PROBE_FILE, Probe, read_probe, template_digest
 from raylm.models.folder import as_folder
-from raylm.models.probe import PROBE_FILE, Probe, read_probe, template_digest
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 

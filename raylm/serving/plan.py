@@ -17,22 +17,22 @@ from typing import Any
 
 from pydantic import Field
 
-from raylm.addresses import LOOPBACK
 from raylm.config.base import Section
 from raylm.config.engine import check_engine_keys, gpus_of_engine
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
-from raylm.engines.drafts import check_set_once, portable, speculative_config
-from raylm.engines.offline import cpu_dtype
 from raylm.engines.precision import warn_if_change_is_lost
+from raylm.engines.speculative import check_set_once, portable, speculative_config
 from raylm.engines.tool_parsers import tokenizer_folder
+from raylm.engines.vllm_engine import cpu_dtype
 from raylm.errors import ConfigError, RaylmError
-from raylm.identity import Code, Model, identify, identify_engine_files
 from raylm.models.folder import as_folder, exported_model, locate
-from raylm.serving.adapters.survey import resolve_adapters
-from raylm.serving.admission.guard import GuardSettings, guard_settings
+from raylm.runs.fingerprint import Code, Model, identify, identify_engine_files
 from raylm.serving.checks import check_cluster, check_fewer_bits, check_model, check_tls, warn_about_model
 from raylm.serving.engine_args import RESERVED, command_line, is_pooling, model_name
+from raylm.serving.lora.checks import resolve_adapters
+from raylm.serving.middleware.admission import GuardSettings, guard_settings
+from raylm.utils.urls import LOOPBACK
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
@@ -249,7 +249,7 @@ def _engine_words(model: PlannedModel) -> list[str]:
     """Returns vLLM's arguments for a machine like this one. Each replica computes them for its own machine."""
     import torch
 
-    from raylm.dtypes import has_native_bf16
+    from raylm.utils.dtypes import has_native_bf16
 
     args = model.args
     folder = as_folder(args.model)

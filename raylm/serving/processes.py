@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 import psutil
 
-from raylm.ray_session import has_died
+from raylm.utils.cluster import has_died
 
 logger = logging.getLogger(__name__)
 

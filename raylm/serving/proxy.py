@@ -16,11 +16,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raylm.addresses import LOOPBACK
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
-from raylm.ray_session import call_on_nodes, other_nodes
 from raylm.serving.checks import check_port
+from raylm.utils.cluster import call_on_nodes, other_nodes
+from raylm.utils.urls import LOOPBACK
 
 logger = logging.getLogger(__name__)
 

@@ -2,7 +2,7 @@
 
 The proxy sends requests directly to vLLM's routes, so every route, parser and error is vLLM's. The only interface to
 Serve is the method `__serve_build_asgi_app__`, which Ray Serve 2.60 calls after the constructor (documented at
-`serve.ingress`). build.py deploys the class.
+`serve.ingress`). application.py deploys the class.
 """
 
 import logging
@@ -15,24 +15,24 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from raylm.config.serving import ModelArgs
-from raylm.engines.offline import check_vllm, shorten_socket_paths
 from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import model_may_choose, tokenizer_folder
+from raylm.engines.vllm_engine import check_vllm, shorten_socket_paths
 from raylm.errors import ServingError
 from raylm.models.folder import as_folder
-from raylm.serving.adapters.requests import check_bases, serve_adapters
-from raylm.serving.admission.access_log import write_beside_the_replica_log
-from raylm.serving.admission.api_key import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
-from raylm.serving.admission.guard import Guard, GuardSettings
-from raylm.serving.counters import export_engine_metrics, request_counters
 from raylm.serving.engine_args import command_line, model_name
 from raylm.serving.engine_check import EngineCheck
-from raylm.serving.feedback import add_feedback_route
+from raylm.serving.lora.routes import check_bases, serve_adapters
+from raylm.serving.middleware.access_log import write_beside_the_replica_log
+from raylm.serving.middleware.admission import Guard, GuardSettings
+from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
+from raylm.serving.middleware.metrics import export_engine_metrics, request_counters
+from raylm.serving.middleware.usage import Metered, watch
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
-from raylm.serving.recording import Recorded, Recorder
-from raylm.serving.request_checks import check_requests, refuse_impossible_structures, refuse_tokens_without_rows
-from raylm.serving.usage import Metered, watch
+from raylm.serving.recording.feedback import add_feedback_route
+from raylm.serving.recording.recorder import Recorded, Recorder
+from raylm.serving.request_validation import check_requests, refuse_impossible_structures, refuse_tokens_without_rows
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
@@ -94,9 +94,9 @@ class Replica:
     async def __serve_build_asgi_app__(self) -> Any:
         """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan.
 
-        A request passes admission control (guard.py), the token counts (usage.py), the recording (recording.py), vLLM's
-        middleware, and the checks of its content (request_checks.py), which also load its adapter. Then it reaches
-        vLLM's route.
+        A request passes admission control (middleware/admission.py), the token counts (serving/middleware/usage.py),
+        the recording (serving/recording/recorder.py), vLLM's middleware, and the checks of its content
+        (serving/request_validation.py), which also load its adapter. Then it reaches vLLM's route.
         """
         from vllm.entrypoints.launchers.api_server.app_state import init_app_state
         from vllm.entrypoints.launchers.app import build_app
@@ -146,7 +146,7 @@ class Replica:
                 pass
 
     async def read_plan(self) -> object:
-        """Returns the ServePlan with which this replica was started (current.py)."""
+        """Returns the ServePlan with which this replica was started (running_plan.py)."""
         return self._plan
 
     async def check_health(self) -> None:
@@ -185,7 +185,7 @@ def _parse(args: ModelArgs, folder: str, tokenizer: str | None = None) -> Namesp
     from vllm.platforms import current_platform
     from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-    from raylm.dtypes import has_native_bf16
+    from raylm.utils.dtypes import has_native_bf16
 
     parser = make_arg_parser(FlexibleArgumentParser())
 

@@ -10,13 +10,13 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from raylm.addresses import hide_secrets
+from raylm.config.base import flatten
 from raylm.config.limits import LimitsSection
 from raylm.config.serving import ModelArgs, ServeConfig
-from raylm.config.settings import flatten
 from raylm.errors import ServingError
-from raylm.serving.admission.api_key import KEY_VARIABLE
+from raylm.serving.middleware.auth import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan
+from raylm.utils.urls import hide_secrets
 
 
 @dataclass(frozen=True, slots=True)

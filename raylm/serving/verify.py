@@ -11,13 +11,13 @@ from typing import Any
 
 import openai
 
-from raylm.addresses import hide_secrets
 from raylm.errors import ModelError, ServingError, first_line
-from raylm.inference.chat import connect
-from raylm.models.comparison import Comparison, Verdict, compare_with_trainer
+from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
+from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.models.folder import exported_model
-from raylm.models.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.runs.run_dir import RunDir
+from raylm.serving.client import connect
+from raylm.utils.urls import hide_secrets
 
 _RETRIES = 4
 """For requests that a rate limit or a starting replica refuses."""

@@ -12,26 +12,27 @@ import numpy as np
 
 from raylm.config.data import SourceSection
 from raylm.config.objective import ANSWERS
-from raylm.config.tree import TrainConfig
-from raylm.data.cache import Cache, cache_root
-from raylm.data.pack import EpochPlan, Weights, plan_epoch
-from raylm.data.plan import RunPlan, plan_run
-from raylm.data.remote import shown
-from raylm.data.report import DataReport
-from raylm.data.sources import SourceFile
-from raylm.data.split import evaluation_sequences, write_held_out
+from raylm.config.train import TrainConfig
+from raylm.data.batching.packing import EpochPlan, plan_epoch
+from raylm.data.batching.sampler import RunPlan, plan_run
+from raylm.data.batching.split import evaluation_sequences, write_held_out
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.cache import Cache, cache_root
+from raylm.data.tokenization.report import DataReport
+from raylm.data.tokenization.table import Weights
 from raylm.errors import DataError
-from raylm.files import write_whole
-from raylm.identity import Model, identify
+from raylm.runs.fingerprint import Model, identify
 from raylm.runs.run_dir import RunDir
-from raylm.training.identity import reference_adapter
+from raylm.training.fingerprint import reference_adapter
 from raylm.training.resolve import ResolvedRun
-from raylm.words import counted
+from raylm.utils.files import write_whole
+from raylm.utils.filesystem import shown
+from raylm.utils.formatting import counted
 
 if TYPE_CHECKING:
-    from raylm.data.survey import Survey
-    from raylm.data.table import TokenTable
-    from raylm.data.windows import WindowedData
+    from raylm.data.batching.streaming import WindowedData
+    from raylm.data.estimate import Survey
+    from raylm.data.tokenization.table import TokenTable
 
 logger = logging.getLogger(__name__)
 
@@ -91,7 +92,7 @@ def _tokenize(resolved: ResolvedRun, where: str, rejected: Path) -> "tuple[Token
     if config.objective.is_online:
         table, report = _read_prompts(resolved, sources, files)
     else:
-        from raylm.data.store import tokenize_files
+        from raylm.data.tokenization.pipeline import tokenize_files
 
         table, report = tokenize_files(sources, section, resolved.tokenizer, seed=config.run.seed, files=files)
     report.write_rejected(rejected)
@@ -105,9 +106,9 @@ def _read_prompts(
     resolved: ResolvedRun, sources: Sequence[SourceSection], files: Sequence[SourceFile]
 ) -> "tuple[TokenTable, DataReport]":
     """Reads the rows of datasets as prompts. Raises ConfigError if they lack an argument of a reward function."""
-    from raylm.data.online_prompts import read_prompts
-    from raylm.training.rollouts.rewards import check_arguments, prompt_use
-    from raylm.training.rollouts.rounds import read_prompts_at
+    from raylm.data.tokenization.prompts import read_prompts
+    from raylm.rollouts.collector import read_prompts_at
+    from raylm.rollouts.rewards import check_arguments, prompt_use
 
     config = resolved.config
     assert config.rollout is not None
@@ -126,8 +127,8 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
     windows, until `training.max_steps`."""
     import ray
 
-    from raylm.data.survey import survey
-    from raylm.data.windows import WindowedData
+    from raylm.data.batching.streaming import WindowedData
+    from raylm.data.estimate import survey
 
     config = resolved.config
     source = resolved.tokenizer

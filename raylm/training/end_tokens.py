@@ -13,19 +13,19 @@ from typing import Any
 
 from torch import Tensor
 
-from raylm.config.sections import ModelSection
-from raylm.config.tree import TrainConfig
-from raylm.data.online_prompts import end_token_ids
-from raylm.data.remote import scheme_of
-from raylm.data.rows import first_rows
-from raylm.data.sources import SourceFile
-from raylm.data.templates.table import end_tokens
-from raylm.models.adapters import base_of
+from raylm.config.shared import ModelSection
+from raylm.config.train import TrainConfig
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.rows import first_rows
+from raylm.data.templates.resolve import end_tokens
+from raylm.data.tokenization.prompts import end_token_ids
 from raylm.models.folder import as_folder, folder_with, read_json
-from raylm.models.generation import GENERATION_FILE
+from raylm.models.generation_config import GENERATION_FILE
 from raylm.models.load import structure_of
-from raylm.models.output_rows import read_output_rows
-from raylm.training.prepare import prepare_model
+from raylm.models.output_embeddings import read_output_rows
+from raylm.models.prepare import prepare_model
+from raylm.models.structure import base_of
+from raylm.utils.filesystem import scheme_of
 
 logger = logging.getLogger(__name__)
 

@@ -5,18 +5,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
-from raylm.runs.checkpoint import read_meta
+from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
 
 if TYPE_CHECKING:
     import numpy as np
 
-    from raylm.data.cache import Cache
-    from raylm.training.batch import Batch
-    from raylm.training.rollouts.rounds import RoundMaker
-    from raylm.training.user_code import Pickled
+    from raylm.data.batching.batch import Batch
+    from raylm.data.tokenization.cache import Cache
+    from raylm.rollouts.collector import RoundMaker
+    from raylm.utils.imports import Pickled
 
 
 @dataclass(frozen=True, slots=True)

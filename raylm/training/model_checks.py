@@ -4,17 +4,17 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-from raylm.config.tree import TrainConfig
-from raylm.data.online_prompts import end_token_ids
-from raylm.data.sources import SourceFile
+from raylm.config.train import TrainConfig
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.prompts import end_token_ids
 from raylm.errors import ModelError
-from raylm.models.heads import check_heads
+from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import structure_of
 from raylm.models.rope import rope_overrides
+from raylm.objectives.load import check_config, tokenizer_source
+from raylm.objectives.roles import policy_of, reward_model_of, teacher_of
 from raylm.training.end_tokens import learned_end_ids, warn_about_untrained_ends
-from raylm.training.loading import check_config, tokenizer_source
-from raylm.training.prepare import check_method
-from raylm.training.roles import policy_of, reward_model_of, teacher_of
+from raylm.training.method_checks import check_method
 
 logger = logging.getLogger(__name__)
 

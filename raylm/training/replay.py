@@ -12,22 +12,22 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from raylm.config.base import flat_settings
 from raylm.config.load import load_config
-from raylm.config.settings import flat_settings
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.identity import UNKNOWN
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
-from raylm.runs.checkpoint import list_checkpoints, read_meta
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import read_hosts, this_host
+from raylm.runs.fingerprint import UNKNOWN
 from raylm.runs.metrics import read_metrics
-from raylm.runs.rows import Stage, list_stages
+from raylm.runs.row_log import Stage, list_stages
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
-from raylm.training.before_start import check_run
+from raylm.training.checks import check_run
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_workers
 from raylm.training.start import start_run
-from raylm.words import counted
+from raylm.utils.formatting import counted
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,8 @@ class Replay:
 def replay(
     run_dir: Path, step: int, overrides: Mapping[str, Any] | Sequence[str] = (), *, may_use_driver: bool = False
 ) -> Replay:
-    """Repeats a step from the nearest checkpoint. See `raylm.replay`. may_use_driver: see `fit` in ray_trainer.py."""
+    """Repeats a step from the nearest checkpoint. See `raylm.replay`. may_use_driver: see `fit` in
+    training/launch/ray_train.py."""
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
     run = RunDir(run_dir.resolve())

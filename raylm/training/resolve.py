@@ -13,32 +13,31 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.addresses import has_hidden_argument
 from raylm.config.data import SourceSection
 from raylm.config.deepspeed import read_deepspeed_json
 from raylm.config.rollout import RewardSection
-from raylm.config.training import CheckpointSection
-from raylm.config.tree import TrainConfig
-from raylm.data.recorded import for_objective
-from raylm.data.remote import scheme_of
-from raylm.data.rows import check_first_rows
-from raylm.data.sources import SourceFile, list_files
+from raylm.config.train import TrainConfig
+from raylm.config.trainer import CheckpointSection
+from raylm.data.sources.feedback import for_objective
+from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.rows import check_first_rows
 from raylm.errors import ConfigError, nearest
-from raylm.models.adapter_files import adopt_settings
 from raylm.models.folder import as_folder, exported_model, locate, resolve_commit
+from raylm.models.lora.files import adopt_settings
 from raylm.optim.checks import check_optimizer_use
 from raylm.runs.metrics import metrics_of
-from raylm.runs.mirror import join_address
 from raylm.runs.run_dir import RunDir, locate_run_dir, storage_address
-from raylm.runs.sinks.follow import check_sinks
+from raylm.runs.trackers.uploader import check_sinks
 from raylm.training.callbacks.load import load_callback
-from raylm.training.code_digests import digest_code
-from raylm.training.identity import keep_time
+from raylm.training.code_fingerprints import digest_code
+from raylm.training.fingerprint import keep_time
 from raylm.training.resume import find_origin, read_earlier_identity
-from raylm.training.user_code import load_function
+from raylm.utils.filesystem import join_address, scheme_of
+from raylm.utils.imports import load_function
+from raylm.utils.urls import has_hidden_argument
 
 if TYPE_CHECKING:
-    from raylm.data.store import TokenizerSource
+    from raylm.data.tokenization.pipeline import TokenizerSource
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +78,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     if not config.objective.is_online:
         for files in (train_files, eval_files):
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
-    from raylm.data.store import TokenizerSource
+    from raylm.data.tokenization.pipeline import TokenizerSource
 
     config = _with_commits(config)
     model = config.model
@@ -192,8 +191,12 @@ def _check_settings(config: TrainConfig) -> None:
     is_default = metric == CheckpointSection().metric
     if not is_default and metric not in known and not (config.evaluation and re.fullmatch("eval/.+/accuracy", metric)):
         raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", nearest(metric, known))
-    for name in config.callbacks:
+    for name in config.training.callbacks:
         load_callback(name).check(config)
+    if config.evaluation:
+        from raylm.training.callbacks.tasks import TaskScores
+
+        TaskScores().check(config)
     if config.objective.function:
         load_function(config.objective.function, "objective.function")
     rollout = config.rollout

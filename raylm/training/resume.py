@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.addresses import hide_secrets
-from raylm.config.tree import TrainConfig
-from raylm.data.remote import scheme_of, shown
+from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.optim.schedules import learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
-from raylm.runs.checkpoint import check_identity, checkpoint_folders, newest_checkpoint, read_meta
+from raylm.runs.checkpoints.layout import check_identity, checkpoint_folders, newest_checkpoint, read_meta
+from raylm.runs.checkpoints.mirror import check_unused, fetch, newest_in_mirror, read_mirrored_meta
 from raylm.runs.metrics import read_metrics
-from raylm.runs.mirror import check_unused, fetch, newest_in_mirror, read_mirrored_meta
 from raylm.runs.run_dir import RunDir, find_lasting_result
+from raylm.utils.filesystem import scheme_of, shown
+from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 

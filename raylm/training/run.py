@@ -6,20 +6,21 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
-from raylm.models.probe import read_probe
-from raylm.runs.checkpoint import newest_checkpoint, read_meta
+from raylm.models.export.probe import read_probe
+from raylm.runs.checkpoints.layout import newest_checkpoint, read_meta
+from raylm.runs.checkpoints.mirror import copy_results
+from raylm.runs.control import stop_on_signals
 from raylm.runs.metrics import METRICS_FILE, EventsWriter, latest_metrics, read_events, read_metrics
-from raylm.runs.mirror import copy_results, join_address
-from raylm.runs.report import phase_seconds, write_report
+from raylm.runs.reports.run_report import phase_seconds, write_report
 from raylm.runs.run_dir import RunDir
-from raylm.runs.sinks.follow import send_metrics
-from raylm.runs.stopping import stop_on_signals
-from raylm.training.before_start import check_run
+from raylm.runs.trackers.uploader import send_metrics
 from raylm.training.callbacks.load import pickle_callbacks
+from raylm.training.checks import check_run
 from raylm.training.job import Outcome, WorkerJob
 from raylm.training.start import StartedRun, start_run
+from raylm.utils.filesystem import join_address
 
 if TYPE_CHECKING:
     from raylm.training.callbacks import Callback
@@ -54,7 +55,7 @@ class TrainResult:
 def run_training(
     config: TrainConfig, callbacks: "Sequence[Callback]" = (), *, may_use_driver: bool = False
 ) -> TrainResult:
-    """Runs a training and returns its results. may_use_driver: see `fit` in ray_trainer.py.
+    """Runs a training and returns its results. may_use_driver: see `fit` in training/launch/ray_train.py.
 
     Errors in the configuration, the data files, the model's configuration and the run directory are raised before Ray
     starts and before a model is loaded. An earlier run in the directory changes only after all checks. Raises
@@ -101,10 +102,10 @@ def run_training(
 
 def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> Outcome:
     """Trains a run on its data, and waits until this machine sees the results. Raises the error that ended the
-    workers. may_use_driver: see `fit` in ray_trainer.py."""
+    workers. may_use_driver: see `fit` in training/launch/ray_train.py."""
     import ray
 
-    from raylm.training.ray_trainer import TrainData, fit
+    from raylm.training.launch.ray_train import TrainData, fit
 
     assert started.data is not None
     job = started.job

@@ -1,234 +1,463 @@
-"""Executes the calls of `raylm.Session` in a training worker.
+"""`raylm.Session`: your own training loop, with the workers, strategies and engines of raylm (docs/sessions.md).
 
-A session is a normal run whose steps are taken by `SessionSteps` in place of `train_step`. So strategies, callbacks,
-checkpoints and engines are those of a run.
+The workers run in the background as in `raylm.train`, and wait for calls. They are other processes, so they share
+no random generators with the user's code. A thread waits for their end.
 """
 
-import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
-from itertools import islice, repeat
-from typing import Any
+import asyncio
+import atexit
+import json
+import logging
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
-import torch
-from torch import Tensor
 
-from raylm.data.stream import MicroBatch
-from raylm.errors import ConfigError, TrainingError
-from raylm.models.adapters import output_layer
-from raylm.training.batch import Batch, empty_batch
-from raylm.training.batch_reader import BatchReader
-from raylm.training.callbacks.base import Callback, Run
-from raylm.training.callbacks.checkpoints import Checkpoints
-from raylm.training.callbacks.evaluation import forward_all
-from raylm.training.callbacks.initial_policy import InitialPolicy
-from raylm.training.callbacks.rollouts import RatedAnswers
-from raylm.training.job import SessionCalls
-from raylm.training.loop import add_gradients, run_loop, step_seed
-from raylm.training.losses import labeled_positions, token_log_probs
-from raylm.training.objectives import NextToken, sequence_of_labels
-from raylm.training.user_code import Pickled
+from raylm.config.data import SourceSection
+from raylm.config.load import load_config
+from raylm.config.objective import ANSWERS, OBJECTIVES, PAIRS, PROMPTS, ROW_KINDS
+from raylm.config.rollout import RolloutSection
+from raylm.config.search_space import flat_overrides
+from raylm.config.train import TrainConfig
+from raylm.data.batching.packing import best_fit
+from raylm.data.batching.reader import MicroBatch
+from raylm.data.schema import IGNORE_INDEX
+from raylm.data.sources.readers import RawRow
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.pipeline import raw_table, row_tokenizer
+from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
+from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.table import TokenTable
+from raylm.errors import ConfigError, DataError, TrainingError
+from raylm.optim.registry import optimizer_row
+from raylm.runs.checkpoints.layout import checkpoint_name, newest_checkpoint
+from raylm.runs.metrics import EventsWriter
+from raylm.runs.progress import OPEN_END
+from raylm.runs.trackers.uploader import send_metrics
+from raylm.training.checks import check_run
+from raylm.training.job import Outcome
+from raylm.training.run import write_end
+from raylm.training.start import StartedRun, start_run
+from raylm.utils.cluster import results_of, start_actor
+from raylm.utils.formatting import join_names
+from raylm.utils.imports import pickle_for_workers
 
-Loss = Callable[[list[Tensor], Mapping[str, Any]], Tensor]
-"""Function of the log-probabilities of the trained tokens of a row, (tokens,) fp32 or two of them for a pair, and of
-the row. Returns its loss, 0-d."""
+if TYPE_CHECKING:
+    from raylm.rollouts.engine import Answer
+    from raylm.training.worker.session import Loss, PackResult
 
+logger = logging.getLogger(__name__)
 
-class SessionEnd(Exception):
-    """Ends the workers of a session."""
+Row = Mapping[str, Any] | Sequence[int]
+"""A row of any dataset format (docs/data.md), or token ids, all of which are trained."""
+_FILE = SourceFile("rows")
+_DEFAULTS = {
+    "data.train": [],
+    "run.dir": "runs/session",
+    "schedule.name": "constant",
+    "checkpoint.keep_last": OPEN_END,
+    "checkpoint.asynchronous": False,
+    "cluster.max_failures": 0,
+}
+_YOUR_LOOP = "your loop takes the steps, and ends the training"
+_NO_EVALUATION = "it does not evaluate. Call `forward` on your evaluation rows"
+_NO_LENGTH = "its number of steps is unknown. Pass learning_rate to `optimizer_step`"
+_REFUSED = {
+    "data.eval": _NO_EVALUATION,
+    "data.eval_share": _NO_EVALUATION,
+    "evaluation": _NO_EVALUATION,
+    "training.early_stopping_patience": _NO_EVALUATION,
+    "training.max_steps": _YOUR_LOOP,
+    "training.num_epochs": _YOUR_LOOP,
+    "training.max_time_s": _YOUR_LOOP,
+    "checkpoint.saves_per_epoch": "it has no epochs. Call `save`",
+    "schedule.warmup_ratio": _NO_LENGTH,
+}
+"""Settings that ask for something that a session does not do -> the reason."""
+_UNUSED = (
+    "data.train",
+    "data.max_rows",
+    "data.sample",
+    "data.shuffle",
+    "data.window_tokens",
+    "data.on_bad_row",
+    "data.max_bad_share",
+    "training.global_batch_size",
+    "training.micro_batch_size",
+)
+"""Settings that select and order the rows of `raylm train`. A session that continues a run may have them."""
+_ENGINE_SETTINGS = ("temperature", "max_tokens", "num_engines", "engine")
+"""Keys of section `rollout` that a session uses."""
 
 
 @dataclass(frozen=True, slots=True)
-class Pack:
-    """Sequences that are computed together. rows: their rows in order, for a Loss. num_stored: the number of stored
-    sequences of each row; a pair is stored as one."""
+class Result:
+    """loss: in nats, the mean over all tokens with loss, over pairs, or over rows with a function of your own.
+    log_probs: of the trained tokens in nats, (tokens,) fp32 for each row in their order; a pair has two. Empty for
+    other objectives than `sft`."""
 
-    batch: MicroBatch
-    rows: Sequence[Mapping[str, Any]] = ()
-    num_stored: Sequence[int] = ()
+    loss: float
+    log_probs: list[np.ndarray]
 
 
 @dataclass(frozen=True, slots=True)
-class PackResult:
-    """sums: of the loss and the objective's metrics over the units (labels, pairs or rows). log_probs: (tokens,) fp32
-    for each sequence."""
+class Sample:
+    """An answer of the model. row: its tokens as a row to train on, with the prompt but without loss on it. log_probs:
+    (tokens,) fp32 in nats, under the model that gave it. is_truncated: whether it has reached `max_tokens`."""
 
-    sums: list[float]
-    units: int
-    tokens: int
-    loss_tokens: int
-    log_probs: list[np.ndarray] = field(default_factory=list)
-
-
-class Sampler(RatedAnswers):
-    """Starts the engines when a session first asks for answers. `start` of the base class needs all ranks."""
-
-    _is_started = False
-
-    def answer(self, run: Run, requests: Sequence[Any]) -> list[Any]:
-        """Returns the answers to each request, from the current weights. Called by all ranks."""
-        if not self._is_started:
-            super().start(run)
-            self._is_started = True
-        weights = self._publish(run)
-
-        def answer(engines: Any) -> list[tuple[int, Any]]:
-            answers = sorted(engines.answer(weights, requests), key=lambda one: one[0])
-            engines.rest()
-            return answers
-
-        return [answers for _, answers in self._wait(run, self._submit(answer), "generates answers")]
-
-    def start(self, run: Run) -> None:
-        """Does nothing: not every session needs engines."""
-
-    def close(self, run: Run) -> None:
-        """See Callback."""
-        if self._is_started:
-            super().close(run)
+    text: str
+    row: dict[str, list[int]]
+    log_probs: np.ndarray
+    is_truncated: bool
 
 
-def run_session(run: Run, callbacks: Sequence[Callback], calls: SessionCalls) -> None:
-    """Executes calls until the session ends."""
-    sampler = Sampler(calls.start_engines)
-    with suppress(SessionEnd):
-        run_loop(run, repeat(()), [*callbacks, sampler], SessionSteps(run, callbacks, calls, sampler))
+class Channel:
+    """Brings the calls of a session to its workers, one after the other. An asynchronous Ray actor."""
+
+    def __init__(self, num_workers: int) -> None:
+        self._calls = [asyncio.Queue[Any]() for _ in range(num_workers)]
+        self._results, self._lock = asyncio.Queue[tuple[int, Any]](), asyncio.Lock()
+
+    async def call(self, name: str, arguments: Mapping[str, Any]) -> list[Any]:
+        """Returns the results of all workers. An interrupted call still ends before the next one begins."""
+        async with self._lock:
+            for calls in self._calls:
+                calls.put_nowait((name, arguments))
+            results = [await self._results.get() for _ in self._calls]
+        return [result for _, result in sorted(results, key=lambda one: one[0])]
+
+    async def receive(self, rank: int) -> Any:
+        """Returns the next call for a worker."""
+        return await self._calls[rank].get()
+
+    async def reply(self, rank: int, result: Any) -> None:
+        """Accepts the result of a worker."""
+        self._results.put_nowait((rank, result))
 
 
-class SessionSteps:
-    """Takes the steps of a session: executes calls until one of them asks for the optimizer step."""
+class Session:
+    """A model that you train with your own loop.
 
-    def __init__(self, run: Run, callbacks: Sequence[Callback], calls: SessionCalls, sampler: Sampler) -> None:
-        """callbacks: all callbacks of the run. Raises ConfigError on a GPU that needs fp16."""
-        if run.scaler:  # several calls add to the same gradients, which it would scale again
-            problem = "is fp16 on this GPU, which cannot be used in a session."
-            raise ConfigError("training.precision", problem, "Set training.precision=fp32.")
-        self._run, self._calls, self._sampler = run, calls, sampler
-        self._reader = BatchReader(run.config.model)
-        (self._checkpoints,) = (one for one in callbacks if isinstance(one, Checkpoints))
-        self._initial = next((one for one in callbacks if isinstance(one, InitialPolicy)), None)
+    The gradients of all calls of `forward_backward` are added until `optimizer_step`. Use it as a context manager, or
+    call `close`; else it is closed when Python exits. All methods raise RaylmError. If a worker is lost, the error
+    names the last saved state.
+    """
 
-    def __call__(self, *_: Any, max_grad_norm: float, **__: Any) -> tuple[list[float], float, int, int]:
-        """See `train_step`. An error that all ranks have, or that of a single rank, does not end the session."""
-        run = self._run
-        while True:
-            name, arguments = self._calls.receive(run.beat)
-            if name == "end":
-                raise SessionEnd
+    def __init__(self, model: str | Path, settings: Mapping[str, Any] | None = None) -> None:
+        """model: hub id or folder. settings: those of `raylm train` by dotted key, such as `{"training.method": "lora",
+        "cluster.num_workers": 2}`. `rollout.temperature`, `rollout.engine` and `rollout.num_engines` are for `sample`.
+
+        Returns when the workers have loaded the model.
+        """
+        self._config, self._sampling = _read_settings(model, settings or {})
+        self._gradients: PackResult | None = None
+        self._num_samples = 0
+        self._workers: Future[Outcome] = Future()
+        with ExitStack() as stack:
+            self._start(stack)
+            self._open = stack.pop_all()
+        atexit.register(self.close)
+
+    def _start(self, stack: ExitStack) -> None:
+        resolved = check_run(self._config)
+        self._config = config = resolved.config
+        max_tokens = config.data.max_seq_len - 1
+        self._rows = row_tokenizer([_FILE], config.data, resolved.tokenizer)
+        self._prompts = PromptReader([_FILE], config.data, resolved.tokenizer, max_tokens=max_tokens)
+        started = stack.enter_context(start_run(resolved, engines=self._sampling))
+        self._run = started.job.run
+        self._start_from = started.job.start_from
+        stack.enter_context(send_metrics(config, self._run.path))
+        self._start_workers(started)
+        stack.callback(self._end_workers)
+        self._call("discard")  # waits until the workers are ready
+        stack.callback(self._wait_for_workers)  # not before, because they may wait for resources for a long time
+
+    def _start_workers(self, started: StartedRun) -> None:
+        import ray
+
+        from raylm.training.launch.ray_train import TrainData, fit
+
+        node = ray.get_runtime_context().get_node_id()
+        self._channel = start_actor(node, Channel, self._config.cluster.max_workers)
+        with_engines = self._config.model_copy(update={"rollout": self._sampling})
+        data = TrainData(None, ray.put((None, None)), session=(self._channel, with_engines))
+
+        def run_workers() -> None:
             try:
-                if name == "optimizer_step":
-                    result = self._optimizer_step(max_grad_norm, **arguments)
-                    self._calls.reply(result[1])
-                    return result
-                self._calls.reply(getattr(self, name)(**arguments))
-            except Exception as error:
-                if run.strategy.world_size > 1 and not isinstance(error, TrainingError):
-                    raise
-                self.discard()
-                self._calls.reply(error)
+                self._workers.set_result(fit(started.job, data, started.resources))
+            except BaseException as error:  # the next call raises it
+                self._workers.set_exception(error)
 
-    def discard(self) -> None:
-        """Deletes the gradients since the last step."""
-        self._run.strategy.optimizer.zero_grad(set_to_none=True)
+        EventsWriter(self._run.path).write("starting the workers")
+        # A daemon, because Python waits for all other threads before it calls `close` at its exit.
+        threading.Thread(target=run_workers, name="raylm-session", daemon=True).start()
 
-    def save(self) -> int:
-        """Writes a checkpoint. Returns its step."""
-        self._checkpoints.save(self._run)
-        return self._run.step
+    def forward_backward(self, rows: Iterable[Row], loss: "Loss | None" = None) -> Result:
+        """Computes the loss of some rows, and adds its gradients to those since the last step.
 
-    def sample(self, requests: Sequence[Any]) -> list[Any]:
-        """Returns the answers to each request on rank 0."""
-        answers = self._sampler.answer(self._run, requests)
-        return answers if self._run.strategy.rank == 0 else []
+        loss: your own loss for a row, in place of the objective of the settings. It gets the log-probabilities of the
+        trained tokens, as a list with one (tokens,) fp32 tensor, or two for a pair, and the row. It returns a tensor
+        without dimensions, and runs in the workers.
+        """
+        result, total = self._compute(rows, loss, trains=True)
+        self._gradients = _add([self._gradients, total]) if self._gradients else total
+        return result
 
-    def compute(self, packs: Sequence[Pack], function: Pickled | None, *, trains: bool) -> list[PackResult]:
-        """Returns the results of this rank's packs: every `world_size`-th one. trains: whether to add the gradients of
-        the summed loss to those since the last step. function: a Loss."""
-        run, strategy = self._run, self._run.strategy
-        own = packs[strategy.rank :: strategy.world_size]
-        loss: Loss | None = function.load() if function else None
-        # All ranks make the same number of passes, which are collectives.
-        missing = math.ceil(len(packs) / strategy.world_size) - len(own)
-        batches = [*self._reader.read(pack.batch for pack in own), *(empty_batch() for _ in range(missing))]
-        if loss is None and self._initial is not None:
-            run.micro_batches = batches
-            self._initial.before_step(run)
-            run.micro_batches = ()
-        remaining = iter(own)
-        results: list[PackResult] = []
+    def forward(self, rows: Iterable[Row]) -> Result:
+        """Computes loss and log-probabilities without gradients, in evaluation mode. Also accepts pairs."""
+        return self._compute(rows, None, trains=False)[0]
 
-        def compute(causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
-            if loss is None:
-                sums, units, log_probs = self._objective(causal, hidden, batch)
-            else:
-                sums, units, log_probs = _own_loss(loss, causal, hidden, batch, next(remaining, None))
-            tensors = [one.detach().float().cpu().numpy() for one in log_probs]
-            results.append(PackResult(sums.tolist(), units, batch.num_tokens, batch.loss_tokens, tensors))
-            return sums
+    def optimizer_step(self, learning_rate: float | None = None) -> float:
+        """Updates the weights with the mean of the gradients since the last step. Every label, pair or row has the same
+        weight, however it was divided into calls.
 
-        with strategy.module.computing(compute):
-            if trains:
-                torch.manual_seed(step_seed(run) + strategy.rank)
-                add_gradients(strategy, batches, units=1, precision=run.precision, beat=run.beat)
-            else:
-                for _ in forward_all(run, batches, "computes log-probabilities"):
-                    pass
-        return results[: len(own)]
+        learning_rate: default `optimizer.learning_rate`. Returns the norm of the gradient before it was clipped to
+        `optimizer.max_grad_norm`.
+        """
+        if self._gradients is None:
+            raise TrainingError("optimizer_step", "there are no gradients.", "Call forward_backward first.")
+        results, self._gradients = self._gradients, None
+        return float(self._call("optimizer_step", results=results, learning_rate=learning_rate)[0])
 
-    def _objective(self, causal: Any, hidden: Tensor, batch: Batch) -> tuple[Tensor, int, Sequence[Tensor]]:
-        """Returns the sums and the units of the objective of the configuration. The next-token loss has the
-        log-probabilities too."""
-        objective = self._run.strategy.module.objective
-        sums = objective(causal, hidden, batch)
-        is_plain = type(objective) is NextToken and not self._run.config.loss.label_smoothing
-        log_probs = (-objective.losses).split(_labels_of_sequences(batch)) if is_plain else ()
-        return sums, objective.count(batch), log_probs
+    def sample(
+        self, prompts: Iterable[str | Row], *, max_tokens: int = 256, samples: int = 1, greedy: bool = False
+    ) -> list[list[Sample]]:
+        """Answers prompts with vLLM and the weights of this moment. The first call starts the engine.
 
-    def _optimizer_step(
-        self, max_grad_norm: float, *, results: PackResult, learning_rate: float | None
-    ) -> tuple[list[float], float, int, int]:
-        """Updates the weights with the mean of the gradients. results: sums over all calls since the last step."""
-        strategy, section = self._run.strategy, self._run.config.optimizer
-        groups = strategy.optimizer.param_groups
-        for parameter in (one for group in groups for one in group["params"] if one.grad is not None):
-            parameter.grad.div_(max(1, results.units))
-        norm = torch.as_tensor(strategy.grad_norm())
-        if not math.isfinite(norm):
-            problem = "the gradient is not finite; the weights were not updated."
-            raise TrainingError(f"step {self._run.step + 1}", problem, "Lower the learning rate, or check the loss.")
-        if norm > max_grad_norm:
-            strategy.clip_gradients(max_grad_norm, norm)
-        factor = 1.0 if learning_rate is None else learning_rate / section.learning_rate
-        for group in groups:
-            group["lr"] *= factor
-        strategy.optimizer_step()
-        means = [value / max(1, results.units) for value in results.sums]
-        return means, float(norm), results.tokens, results.loss_tokens
+        prompts: questions, rows of any dataset format, or token ids. max_tokens: maximum length of an answer. samples:
+        number of answers to each prompt. greedy: return the most likely answer.
+        """
+        from raylm.rollouts.engine import Prompt, Request
+
+        if self._config.method.quantized:
+            problem = "the engines would answer with the original weights."
+            raise ConfigError(f"training.method={self._config.training.method}", problem, "Set training.method=lora.")
+        requests = []
+        for ids in map(self._prompt, prompts):
+            self._num_samples += 1  # the seed of an answer depends on it
+            key = None if greedy else str(self._num_samples)
+            requests.append(Request(Prompt("", ids, json.dumps(ids)), key, samples, max_tokens))
+        answers = self._call("sample", requests=requests)[0]
+        return [[_sample_of(answer) for answer in some] for some in answers]
+
+    def save(self, name: str | None = None) -> Path:
+        """Writes a checkpoint of weights and optimizer, and returns its folder. name: of a link to it, which also keeps
+        it from `checkpoint.keep_last`.
+
+        `raylm export RUN` exports it, and `training.resume` continues from it, in a session or with `raylm train`.
+        """
+        path = self._run.checkpoints / checkpoint_name(self._call("save")[0])
+        if name in (None, path.name):
+            return path
+        link = path.with_name(str(name))
+        if link.exists() and not link.is_symlink():
+            raise ConfigError(str(link), "exists.", "Choose another name.")
+        link.unlink(missing_ok=True)
+        link.symlink_to(path.name)
+        return link
+
+    def close(self) -> None:
+        """Ends the workers and engines. Changes since the last `save` are lost."""
+        atexit.unregister(self.close)
+        self._open.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _end_workers(self) -> None:
+        if not self._workers.done():
+            self._channel.call.remote("end", {})
+
+    def _wait_for_workers(self) -> None:
+        self._end_workers()
+        if self._workers.exception() is None:
+            write_end(self._run, self._workers.result())
+
+    def _call(self, name: str, **arguments: Any) -> list[Any]:
+        """Returns the results of all workers. Raises their errors."""
+        import ray
+
+        if not self._workers.done():
+            pending = self._channel.call.remote(name, arguments)
+            try:
+                while not self._workers.done():
+                    if ray.wait([pending], timeout=1)[0]:
+                        [results] = results_of([pending])
+                        if error := next((one for one in results if isinstance(one, Exception)), None):
+                            self._gradients = None
+                            raise error
+                        return list(results)
+            except KeyboardInterrupt:
+                self._gradients = None
+                self._channel.call.remote("discard", {})  # after the interrupted call
+                raise
+        saved = newest_checkpoint(self._run.checkpoints) or self._start_from
+        remedy = f"Continue with training.resume={saved}." if saved else "Nothing was saved."
+        reason = self._workers.exception()
+        raise TrainingError(
+            "session", f"the workers have ended: {reason or 'the session is closed'}", remedy
+        ) from reason
+
+    def _compute(self, rows: Iterable[Row], loss: "Loss | None", *, trains: bool) -> "tuple[Result, PackResult]":
+        """Returns the result for the user, and the sums over all rows."""
+        from raylm.training.worker.session import Pack
+
+        rows = [row if isinstance(row, Mapping) else {"input_ids": list(row)} for row in rows]
+        table = self._tokenize(rows, trains=trains, has_own_loss=loss is not None)
+        members = self._pack(table, keeps_rows_together=loss is not None)
+        packs = []
+        for sequences in members:
+            numbers, counts = np.unique(table.rows[sequences], return_counts=True)
+            rows_of_loss = [rows[number] for number in numbers] if loss else []
+            packs.append(Pack(MicroBatch(table, sequences), rows_of_loss, counts.tolist()))
+        remedy = "Create such values within the function."
+        function = loss and pickle_for_workers(loss, "the loss function", remedy=remedy)
+        parts = self._call("compute", packs=packs, function=function, trains=trains)
+        results = [parts[number % len(parts)][number // len(parts)] for number in range(len(packs))]
+        total = _add(results)
+        return Result(total.sums[0] / max(1, total.units), _log_probs_by_row(table, members, results)), total
+
+    def _pack(self, table: TokenTable, *, keeps_rows_together: bool) -> list[np.ndarray]:
+        """Returns the stored sequences of each micro-batch, in ascending order. A row has several if its chat template
+        changes earlier turns, or with `data.truncation=split`. Raises DataError."""
+        groups = np.arange(len(table.lengths))
+        if keeps_rows_together:
+            groups = table.rows
+        if not self._config.data.packing and len(np.unique(groups)) < len(groups):
+            number = int(groups[np.flatnonzero(np.diff(groups) == 0)[0]])
+            problem = "has several sequences, which your loss needs in one micro-batch."
+            raise DataError(f"rows: row {number}", problem, "Set data.packing=true.")
+        lengths = np.bincount(groups, table.lengths).astype(int)
+        capacity = max(self._config.row_tokens, *lengths) if self._config.data.packing else 1
+        return [np.flatnonzero(np.isin(groups, packed)) for packed in best_fit(np.minimum(lengths, capacity), capacity)]
+
+    def _tokenize(self, rows: Sequence[Any], *, trains: bool, has_own_loss: bool) -> TokenTable:
+        """Returns the tokens of rows. Raises DataError for the first one that cannot be used."""
+        import ray
+
+        raw = _raw_table(rows)
+        found = self._rows.table(raw)
+        table, report = make_table([found], [_FILE], [SourceSection(path=_FILE.path)])
+        if not has_own_loss:  # which gets all columns
+            report.check_unused_content(raw["text"].to_pylist())
+        for bad in report.rejected:
+            raise DataError(bad.where, bad.problem)
+        if not rows:
+            raise DataError("rows", "are empty.")
+        if trains and not has_own_loss:
+            report.check_kind("rows", self._config.objective)
+        if len(report.kinds) > 1:
+            kinds = join_names([ROW_KINDS[kind] for kind in report.kinds])
+            raise DataError("rows", f"contain {kinds}.", "Pass each kind in a call of its own.")
+        return replace(table, refs=[ray.put(found)])
+
+    def _prompt(self, prompt: "str | Row") -> list[int]:
+        """Returns the token ids of a prompt. Raises DataError."""
+        if not isinstance(prompt, str | Mapping):
+            return list(prompt)
+        row = {"prompt": prompt} if isinstance(prompt, str) else prompt
+        raw = _raw_table([row])
+        table = self._prompts.table(raw)
+        _, report = make_table([table], [_FILE], [SourceSection(path=_FILE.path)], NO_REWARDS)
+        report.check_unused_content(raw["text"].to_pylist())
+        (found,) = table.to_pylist()
+        if found["reason"]:
+            raise DataError("a prompt", found["problem"])
+        return list(found["input_ids"])
 
 
-def _labels_of_sequences(batch: Batch) -> list[int]:
-    return torch.bincount(sequence_of_labels(batch), minlength=len(batch.seq_lengths)).tolist()
+def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[TrainConfig, RolloutSection]:
+    """Returns the configuration of the workers, and that of the engines. Raises ConfigError."""
+    flat = flat_overrides(dict(settings))
+    assert isinstance(flat, dict)
+    engines = {key.removeprefix("rollout."): value for key, value in flat.items() if key.startswith("rollout.")}
+    others = {key: value for key, value in flat.items() if not key.startswith("rollout.")}
+    name = others.get("objective.name")
+    if name in OBJECTIVES and OBJECTIVES[name].rows == PROMPTS:  # else the error would ask for rewards
+        raise ConfigError(f"objective.name={name}", "cannot be used in a session.", "See docs/sessions.md.")
+    config = load_config(TrainConfig, {"model.path": str(model), **_DEFAULTS}, _without_unused(others))
+    objective, training, optimizer = config.objective, config.training, config.optimizer
+    unsupported = {
+        f"objective.name={objective.name}": objective.row.rows not in (ANSWERS, PAIRS) or objective.distills,
+        f"optimizer.name={optimizer.name}": optimizer_row(optimizer.name).estimates_curvature,
+        "training.strategy=deepspeed": config.strategy == "deepspeed",
+        "training.precision=fp16": training.precision == "fp16",
+        "training.sequence_parallel_size": training.sequence_parallel_size > 1,
+        "cluster.num_workers=[min, max]": config.cluster.is_elastic,
+        f"schedule.name={config.schedule.name}": config.schedule.name not in ("constant", "inverse_sqrt"),
+        "run.storage_path with an address": "://" in (config.run.storage_path or ""),
+    }
+    for setting, is_used in unsupported.items():
+        if is_used:
+            raise ConfigError(setting, "cannot be used in a session.", "See docs/sessions.md.")
+    for key in engines:
+        if key.partition(".")[0] not in _ENGINE_SETTINGS:
+            raise ConfigError(f"rollout.{key}", "cannot be used in a session.", "See docs/sessions.md.")
+    return config, load_config(RolloutSection, {"max_tokens": config.data.max_seq_len}, engines)
 
 
-def _own_loss(
-    function: Loss, causal: Any, hidden: Tensor, batch: Batch, pack: Pack | None
-) -> tuple[Tensor, int, Sequence[Tensor]]:
-    """Returns the summed loss of a user's function, the number of rows, and the log-probabilities. pack: None for a
-    batch without rows."""
-    labeled = labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
-    sequences = log_probs.split(_labels_of_sequences(batch))
-    rows = list(zip(pack.rows, pack.num_stored, strict=True)) if pack else []
-    remaining = iter(sequences)
-    losses = [log_probs.sum() * 0]  # a batch without rows takes part in the backward pass
-    for row, num_stored in rows:
-        is_pair = len(batch.values) > 0
-        answers = list(islice(remaining, 2)) if is_pair else [torch.cat(list(islice(remaining, num_stored)))]
-        loss = function(answers, row)
-        if not isinstance(loss, Tensor) or loss.shape:
-            problem = f"returned {getattr(loss, 'shape', loss)!r}."
-            raise ConfigError("the loss function", problem, "Return the loss of the row: a tensor without dimensions.")
-        losses.append(loss)
-    return torch.stack([torch.stack(losses).sum()]), len(rows), sequences
+def _without_unused(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings that a session uses, and warns of the others. Raises ConfigError for those that ask for
+    something that it does not do."""
+    for key, value in settings.items():
+        reason = _REFUSED.get(key) or _REFUSED.get(key.partition(".")[0])
+        if reason and value:
+            raise ConfigError(key, f"cannot be used in a session: {reason}.", "Remove it.")
+    if unused := [key for key in _UNUSED if key in settings and settings[key] not in (None, [])]:
+        logger.warning("A session does not use %s, because its rows come from your calls", join_names(unused))
+    used = {key: value for key, value in settings.items() if key not in _UNUSED}
+    num_workers = used.get("cluster.num_workers", 1)
+    # Any number of workers can share the rows of a call.
+    return {**used, "training.global_batch_size": num_workers} if isinstance(num_workers, int) else used
+
+
+def _raw_table(rows: Sequence[Mapping[str, Any]]) -> Any:
+    texts = [json.dumps(row, default=_as_list) for row in rows]
+    return raw_table(0, [RawRow(index, 0, text) for index, text in enumerate(texts)])
+
+
+def _as_list(value: Any) -> Any:
+    """Converts arrays and tensors in a row."""
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    raise TypeError(f"a row contains {type(value).__name__}, which JSON does not support")
+
+
+def _log_probs_by_row(
+    table: TokenTable, members: Sequence[np.ndarray], results: "Sequence[PackResult]"
+) -> list[np.ndarray]:
+    """Returns `Result.log_probs`. members: the stored sequences of each result, of which a pair is one."""
+    stored: dict[int, list[np.ndarray]] = {}
+    for sequences, result in zip(members, results, strict=True):
+        size = len(result.log_probs) // len(sequences)
+        for position, sequence in enumerate(sequences):
+            stored[int(sequence)] = result.log_probs[size * position : size * (position + 1)]
+    log_probs = []
+    for _, sequences_of_row in groupby(sorted(stored), key=table.rows.__getitem__):
+        sides = zip(*(stored[sequence] for sequence in sequences_of_row), strict=True)
+        log_probs += [np.concatenate(parts) for parts in sides]  # a copy, because Ray's arrays are read-only
+    return log_probs
+
+
+def _add(results: "Sequence[PackResult]") -> "PackResult":
+    """Returns the sums of all results, without log-probabilities."""
+    sums = [sum(column) for column in zip(*(one.sums for one in results), strict=False)]
+    counts = {name: sum(getattr(one, name) for one in results) for name in ("units", "tokens", "loss_tokens")}
+    return replace(results[0], sums=sums, log_probs=[], **counts)
+
+
+def _sample_of(answer: "Answer") -> Sample:
+    (tokens,) = answer.sequences
+    labels = [IGNORE_INDEX] * len(tokens.prompt_ids) + list(tokens.token_ids)
+    row = {"input_ids": [*tokens.prompt_ids, *tokens.token_ids], "labels": labels}
+    return Sample(answer.text, row, np.array(tokens.log_probs, np.float32), answer.is_truncated)

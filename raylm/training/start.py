@@ -15,14 +15,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from raylm.addresses import hide_secrets
 from raylm.config.data import DataSection
 from raylm.config.rollout import RolloutSection
-from raylm.data.files import strip_time
-from raylm.data.sources import name_files
-from raylm.files import write_whole
-from raylm.identity import UNKNOWN, identify
-from raylm.ray_session import ray_session
+from raylm.data.sources.files import strip_time
+from raylm.data.sources.resolve import name_files
+from raylm.rollouts.origin import check_replayed_run, set_stale_rounds_aside
 from raylm.runs.attempts import (
     Attempt,
     DatasetRecord,
@@ -31,10 +28,11 @@ from raylm.runs.attempts import (
     describe_changes,
     read_attempts,
 )
+from raylm.runs.fingerprint import UNKNOWN, identify
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END, watch_run
 from raylm.runs.run_dir import RunDir, begin_run, lasting_settings, open_run_dir
-from raylm.training.before_start import check_processor
+from raylm.training.checks import check_processor
 from raylm.training.datasets import (
     PreparedData,
     describe_steps,
@@ -43,16 +41,18 @@ from raylm.training.datasets import (
     reference_caches,
     warn_of_length,
 )
-from raylm.training.identity import identity_of, settings_identity
+from raylm.training.fingerprint import identity_of, settings_identity
 from raylm.training.job import WorkerJob
-from raylm.training.nodes import Resources, find_resources
+from raylm.training.launch.nodes import Resources, find_resources
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
-from raylm.training.rollouts.origin import check_replayed_run, set_stale_rounds_aside
+from raylm.utils.cluster import ray_session
+from raylm.utils.files import write_whole
+from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
-    from raylm.data.plan import RunPlan
-    from raylm.data.windows import WindowedData
+    from raylm.data.batching.sampler import RunPlan
+    from raylm.data.batching.streaming import WindowedData
 
 logger = logging.getLogger(__name__)
 

@@ -10,10 +10,10 @@ from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, Tail, read_events
 from raylm.runs.worker_log import WorkerLog
 from raylm.tuning.journal import SweepState, Trial
 from raylm.tuning.space import describe
-from raylm.words import align_columns, clock, counted
+from raylm.utils.formatting import align_columns, clock, counted
 
 if TYPE_CHECKING:
-    from raylm.tuning.session import Session
+    from raylm.tuning.controller import Session
 
 MAX_ROWS = 20
 

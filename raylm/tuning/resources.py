@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 from typing import Literal
 
 from raylm.config.sweep import ResourcesSection
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
-from raylm.training.nodes import Resources, worker_slots
-from raylm.words import counted
+from raylm.training.launch.nodes import Resources, worker_slots
+from raylm.utils.formatting import counted
 
 DATA_CPUS = 1
 """CPUs that each trial needs to tokenize its data, unless the sweep has prepared them."""

@@ -14,12 +14,12 @@ from typing import Any
 
 from raylm.config.load import dump_yaml
 from raylm.errors import CheckpointError
-from raylm.files import write_whole
-from raylm.runs.checkpoint import find_checkpoint
+from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.run_dir import RunDir
 from raylm.training.resolve import with_absolute_inputs
-from raylm.tuning.candidates import Candidates
 from raylm.tuning.journal import Report, SweepState, Trial
+from raylm.tuning.trial_configs import Candidates
+from raylm.utils.files import write_whole
 
 logger = logging.getLogger(__name__)
 

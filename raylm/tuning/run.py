@@ -9,23 +9,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.addresses import hide_secrets
 from raylm.config.load import load_config, to_yaml
 from raylm.config.sweep import SweepConfig
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, RunDirError
-from raylm.files import write_whole
-from raylm.locks import lock_file
-from raylm.ray_session import inside_ray_job, is_local, ray_session
+from raylm.runs.control import on_first_signal
 from raylm.runs.progress import show_progress
-from raylm.runs.stopping import on_first_signal
-from raylm.tuning.candidates import Candidates, data_key
+from raylm.tuning.controller import Session
 from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, read_journal
 from raylm.tuning.progress import SweepProgress
 from raylm.tuning.resources import local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.search import Search
-from raylm.tuning.session import Session
+from raylm.tuning.trial_configs import Candidates, data_key
+from raylm.utils.cluster import inside_ray_job, is_local, ray_session
+from raylm.utils.files import write_whole
+from raylm.utils.locks import lock_file
+from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 
@@ -176,7 +176,7 @@ def _run(
                 resources, concurrency = plan_resources(built, config.resources, config.concurrency, nodes)
             session = Session(candidates, search, journal, resources, retry_failed=retry_failed)
             if session.has_more():
-                from raylm.tuning.tune_run import run_on_tune
+                from raylm.tuning.ray_tune import run_on_tune
 
                 data = _prepare(candidates, built)
                 with closing(session), on_first_signal(session.interrupt), show_progress(SweepProgress(session).lines):
@@ -188,7 +188,7 @@ def _run(
 
 def _prepare(candidates: Candidates, built: Sequence[TrainConfig]) -> dict[str, Any]:
     """Tokenizes each dataset of the trials once. Returns prepared data by key."""
-    from raylm.training.before_start import check_before_start
+    from raylm.training.checks import check_before_start
     from raylm.training.datasets import prepare_data
 
     data: dict[str, Any] = {}

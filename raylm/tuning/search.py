@@ -9,10 +9,10 @@ import zlib
 from functools import partial
 from typing import Any
 
-from raylm.config.space import DimensionSection
-from raylm.tuning.candidates import Candidates
+from raylm.config.search_space import DimensionSection
 from raylm.tuning.journal import SweepState, Trial
 from raylm.tuning.space import Settings, draw, walk
+from raylm.tuning.trial_configs import Candidates
 
 
 class Search:

@@ -4,10 +4,10 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from raylm.config.space import DimensionSection
+from raylm.config.search_space import DimensionSection
 from raylm.errors import ConfigError
-from raylm.optim.table import optimizer_row
-from raylm.words import format_value
+from raylm.optim.registry import optimizer_row
+from raylm.utils.formatting import format_value
 
 Settings = dict[str, Any]
 Space = Mapping[str, Sequence[DimensionSection]]

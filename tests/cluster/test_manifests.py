@@ -13,7 +13,7 @@ import raylm
 from raylm.cli import parse
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 
 ROOT = Path(__file__).parents[2]
 CRDS = Path(os.environ.get("RAYLM_SHARED", "/nonexistent")) / "kuberay-crds"

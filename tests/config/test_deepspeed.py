@@ -8,7 +8,7 @@ import pytest
 
 from raylm.config.deepspeed import deepspeed_config
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
 BASE = {"model": {"path": "model"}, "data": {"train": "data.json"}, "training.strategy": "deepspeed"}

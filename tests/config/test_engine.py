@@ -8,7 +8,7 @@ import pytest
 import raylm
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.serving.plan import plan_server
 

@@ -4,10 +4,10 @@ import pytest
 import yaml
 
 from raylm.config.evaluation import TaskFile
-from raylm.config.inference import GenerateConfig
+from raylm.config.generate import GenerateConfig
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.sweep import SweepConfig
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
 BASE = {"model": {"path": "model"}, "data": {"train": "data.json"}}

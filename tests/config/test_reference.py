@@ -6,7 +6,7 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.reference import TREES, explain, settings_of
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
 PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"

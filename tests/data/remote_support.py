@@ -11,8 +11,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from raylm.config.data import DataSection, SourceSection
-from raylm.data.readers import read_rows
-from raylm.data.sources import list_files
+from raylm.data.sources.readers import read_rows
+from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
 
 ROWS = [{"question": f"wie {number}?", "answer": "ja " * (1 + number % 3)} for number in range(20)]

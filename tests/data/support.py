@@ -7,10 +7,10 @@ from typing import Any
 import pyarrow as pa
 
 from raylm.config.data import DataSection
-from raylm.data.readers import RawRow
-from raylm.data.sources import SourceFile
-from raylm.data.store import TokenizerSource, raw_table, row_tokenizer
-from raylm.data.tokenize import RowTokenizer
+from raylm.data.sources.readers import RawRow
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.pipeline import TokenizerSource, raw_table, row_tokenizer
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
 
 
 def user(text: str) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from raylm.data.preview import mark_trained, token_texts
-from raylm.data.tokenizer import load_tokenizer
+from raylm.models.tokenizer import load_tokenizer
 
 TEXTS = [
     "My kettle hums.  Remove the scale , please !\n\n    indented",

@@ -11,11 +11,11 @@ import pytest
 from raylm.cli import main
 from raylm.config.data import DataSection
 from raylm.data.convert import convert
+from raylm.data.estimate import survey
 from raylm.data.preview import preview_rows
-from raylm.data.rows import iterate_rows
+from raylm.data.sources.rows import iterate_rows
 from raylm.data.stats import data_stats, stats_lines
-from raylm.data.store import TokenizerSource
-from raylm.data.survey import survey
+from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.errors import DataError
 from tests.data.support import bot, call, chat, result, user
 
@@ -144,7 +144,7 @@ def test_an_estimate_reads_the_same_rows(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_bytes: int
 ) -> None:
     """Also an estimate from the first rows of large files."""
-    monkeypatch.setattr("raylm.data.survey.SMALL_BYTES", small_bytes)
+    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", small_bytes)
     (tmp_path / "a").mkdir()
     _written(tmp_path / "a" / "1.jsonl", *[chat("a", "b")] * 600)
     _written(tmp_path / "a" / "2.jsonl", "{")

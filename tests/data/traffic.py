@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.data import DataSection, SourceSection
-from raylm.data import sources
 from raylm.data.preview import mark_trained, preview_rows
-from raylm.data.readers import read_rows
-from raylm.data.store import TokenizerSource
+from raylm.data.sources import resolve
+from raylm.data.sources.readers import read_rows
+from raylm.data.tokenization.pipeline import TokenizerSource
 
 _ANSWER_KEYS = ("index", "answer", "is_cut", "answer_ids", "reasoning", "tool_calls")
 
@@ -40,11 +40,11 @@ class Traffic:
         return SourceSection(path=str(self.folder), format=form, **filters)
 
     def rows(self, form: str = "conversation", **filters: Any) -> list[Any]:
-        [file] = sources.list_files([self.source(form, **filters)])
+        [file] = resolve.list_files([self.source(form, **filters)])
         return [json.loads(row.text) if row.text else row.problem for row in read_rows(file.path, file.options)]
 
     def unused(self, form: str = "conversation", **filters: Any) -> dict[str, int]:
-        return sources.count_unused_records(sources.list_files([self.source(form, **filters)]))
+        return resolve.count_unused_records(resolve.list_files([self.source(form, **filters)]))
 
     def preview(self, form: str, model: Path) -> list[str]:
         """Returns the text of each sequence, with brackets around the tokens that carry loss."""

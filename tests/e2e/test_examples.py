@@ -6,10 +6,10 @@ import pytest
 
 import raylm
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_ROWS
-from raylm.training.before_start import check_run
+from raylm.training.checks import check_run
 from tests.data.traffic import Traffic
 from tests.tiny import build_tiny_model
 

@@ -1,7 +1,8 @@
 """The loop of docs/feedback.md, with the file and the commands of that page: a server records, a scripted user rates,
 SmolLM2 learns from it, and the new model replaces the old one.
 
-Needs the Hugging Face hub. tests/serving/test_consent.py and tests/data/test_recorded.py test the parts.
+Needs the Hugging Face hub. tests/serving/recording/test_consent.py and tests/data/sources/test_feedback.py test the
+parts.
 """
 
 import re

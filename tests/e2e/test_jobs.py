@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.runs.metrics import read_events, read_metrics
 from tests.conftest import PAIRS, write_conversations
 from tests.integration.sweep_support import write_sweep

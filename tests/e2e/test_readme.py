@@ -16,7 +16,7 @@ from raylm.cli import parse
 from raylm.cli.training import sweep_overrides
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]

@@ -8,7 +8,7 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
-from raylm.data.templates.table import chat_template
+from raylm.data.templates.resolve import chat_template
 from raylm.engines.tool_parsers import (
     TOOL_PARSERS,
     model_may_choose,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raylm.config.evaluation import TaskSection
-from raylm.data.sources import list_files
+from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.tasks import Question, load_tasks, read_questions
 

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raylm.models.attention import SEGMENTS, VARLEN
+from raylm.models.attention.packed import SEGMENTS, VARLEN
 from tests.models.test_families import FAMILIES
+from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
-from tests.training.ranks import Ranks
 
 pytestmark = pytest.mark.integration
 
@@ -35,7 +35,7 @@ PROGRAM = """
 import sys
 from multiprocessing.connection import Connection
 import tests.gpu.pretended  # before everything that asks PyTorch for a GPU
-from tests.training.ranks import _serve
+from tests.ranks import _serve
 
 _serve(Connection(int(sys.argv[1])))
 """
@@ -115,10 +115,10 @@ def test_the_host_waits_for_the_gpu_once_in_a_step(process: Ranks, model: Path, 
 
 def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -> str:
     """Trains packed rows of a family for a step. Returns the attention that `auto` uses."""
-    from raylm.config.sections import ModelSection
+    from raylm.config.shared import ModelSection
     from raylm.models.load import attention_of
-    from raylm.training.hardware import autocast
-    from raylm.training.module import LossModule, check_model
+    from raylm.objectives.module import LossModule, check_model
+    from raylm.utils.device import autocast
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.models import test_families as families
 
@@ -188,13 +188,13 @@ def peak_at_scale(rank: int, world_size: int) -> float:
     from torch.testing._internal.distributed.fake_pg import FakeStore
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    import raylm.models.attention as attention
-    import raylm.training.module as module_file
+    import raylm.models.attention.packed as attention
+    import raylm.objectives.module as module_file
     import raylm.training.strategies.fsdp as fsdp
-    from raylm.config.training import FsdpSection, OptimizerSection
+    from raylm.config.trainer import FsdpSection, OptimizerSection
+    from raylm.data.batching.batch import batch_of
     from raylm.optim.build import build_optimizer
-    from raylm.training.batch import batch_of
-    from raylm.training.loop import add_gradients
+    from raylm.training.step import add_gradients
     from tests.gpu.pretended import GPU, pretended_gpu
 
     def real_mesh(*arguments: Any, make: Any = fsdp.init_device_mesh, **options: Any) -> Any:
@@ -244,8 +244,8 @@ def test_a_rank_of_64_gathers_a_large_vocabulary_only_when_it_is_needed(process:
 def losses_of_rows(rank: int, world_size: int, model: Path, data: Path) -> list[list[float]]:
     """Returns the losses that `raylm evaluate` measures on the CPU and on the pretended GPU."""
     from raylm.config.evaluation import EvaluateConfig
-    from raylm.data.sources import list_files
-    from raylm.evaluation.likelihood import Scorer
+    from raylm.data.sources.resolve import list_files
+    from raylm.evaluation.loglikelihood import Scorer
     from raylm.evaluation.tasks import read_raw
     from tests.gpu.pretended import pretended_gpu
 

@@ -14,12 +14,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylm.config.inference import GenerateConfig
-from raylm.data.readers import RawRow
+from raylm.config.generate import GenerateConfig
+from raylm.data.sources.readers import RawRow
 from raylm.errors import DataError, RunDirError
-from raylm.inference.identity import describe, differences
+from raylm.inference.batches import batches_of
+from raylm.inference.fingerprint import describe, differences
 from raylm.inference.output import check_output, write_answers
-from raylm.inference.reading import batches_of
 from raylm.inference.result_log import ResultLog
 
 RUN = {"settings": {"temperature": 0.0, "seed": 1}, "input": {"a.jsonl": "1", "b.jsonl": "2"}}

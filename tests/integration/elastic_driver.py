@@ -69,7 +69,7 @@ def main(settings: dict[str, Any]) -> None:
     import ray
 
     import raylm
-    from raylm.runs.checkpoint import newest_checkpoint
+    from raylm.runs.checkpoints.layout import newest_checkpoint
 
     run_dir = Path(settings["run.dir"])
     head = ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)

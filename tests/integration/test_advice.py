@@ -1,7 +1,7 @@
 """Errors that stop a started run say how to continue. Each test follows this advice to the end of the run.
 
-Those of rewards and agents are in tests/training/test_rounds.py and test_online.py, and that of a session whose worker
-is lost in tests/test_session.py.
+Those of rewards and agents are in tests/rollouts/test_collector.py and test_online.py, and that of a session whose
+worker is lost in tests/training/test_session.py.
 """
 
 import errno
@@ -17,7 +17,7 @@ import torch
 
 import raylm
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, ConfigError, RaylmError, RunDirError, TrainingError
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run, StepResult

@@ -19,15 +19,15 @@ import torch
 
 import raylm
 from examples.vision.tiny import write_data
-from raylm.addresses import hide_folders
 from raylm.config.load import load_config, read_yaml
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RunDirError
 from raylm.models.folder import model_files
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.training.run import TrainResult
+from raylm.utils.urls import hide_folders
 from tests import in_driver
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint

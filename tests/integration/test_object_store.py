@@ -13,7 +13,7 @@ DRIVER = f"""
 import json, sys
 import ray
 import raylm
-from raylm.ray_session import LOCAL_ENVIRONMENT
+from raylm.utils.cluster import LOCAL_ENVIRONMENT
 import os
 os.environ.update(LOCAL_ENVIRONMENT)
 ray.init(address="local", num_cpus=4, object_store_memory={STORE_BYTES}, include_dashboard=False, log_to_driver=False)

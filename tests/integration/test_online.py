@@ -17,11 +17,11 @@ from pyarrow import feather
 
 import raylm
 from raylm.config.load import dump_yaml, load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.runs.checkpoint import sha256_of
+from raylm.rollouts.engine import Prompt, Request, Weights, start_engines
+from raylm.runs.checkpoints.layout import sha256_of
 from raylm.runs.metrics import read_events, read_metrics
-from raylm.training.rollouts.engine import Prompt, Request, Weights, start_engines
 from tests import in_driver
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint

@@ -14,7 +14,7 @@ import psutil
 import pytest
 import yaml
 
-from raylm.runs.checkpoint import newest_checkpoint
+from raylm.runs.checkpoints.layout import newest_checkpoint
 from raylm.runs.metrics import read_metrics
 from tests.conftest import PAIRS, command_line
 from tests.integration.sweep_support import ROOT, write_sweep

@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raylm.data import store as store_module
-from raylm.data.stream import MicroBatch, missing_batches, planned_batches
-from raylm.data.table import gather
+from raylm.data.batching.reader import MicroBatch, missing_batches, planned_batches
+from raylm.data.tokenization import pipeline as store_module
+from raylm.data.tokenization.table import gather
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import PreparedData, plan_order, prepare_data, reference_caches
 from raylm.training.job import WorkerJob
-from raylm.training.ray_trainer import TrainData, _worker_data
+from raylm.training.launch.ray_train import TrainData, _worker_data
 from raylm.training.resolve import resolve
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model

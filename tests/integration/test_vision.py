@@ -11,15 +11,15 @@ from examples.vision.tiny import write_data
 from raylm.cli import main
 from raylm.config.data import DataSection
 from raylm.config.load import load_config
-from raylm.config.sections import ModelSection
-from raylm.config.tree import TrainConfig
-from raylm.data.plan import plan_run
-from raylm.data.store import TokenizerSource, tokenize_files
-from raylm.data.stream import planned_batches
-from raylm.data.table import gather
+from raylm.config.shared import ModelSection
+from raylm.config.train import TrainConfig
+from raylm.data.batching.prefetch import BatchReader
+from raylm.data.batching.reader import planned_batches
+from raylm.data.batching.sampler import plan_run
+from raylm.data.tokenization.pipeline import TokenizerSource, tokenize_files
+from raylm.data.tokenization.table import gather
 from raylm.errors import DataError
-from raylm.training.batch_reader import BatchReader
-from raylm.training.before_start import check_run
+from raylm.training.checks import check_run
 from tests import in_driver
 
 EXAMPLE = Path(__file__).parents[2] / "examples/vision/sft.yaml"
@@ -60,7 +60,7 @@ def test_micro_batches_have_the_images_of_their_rows(ray_cluster: Any, vision_mo
 ASK_VLLM = """
 import json, sys
 from pathlib import Path
-from raylm.data.images import as_data_url
+from raylm.data.formats.images import as_data_url
 from vllm import LLM, SamplingParams
 
 model, data = map(Path, sys.argv[1:])
@@ -78,7 +78,7 @@ answers = engine.chat(chats, SamplingParams(temperature=0, max_tokens=8), use_tq
 """
 
 
-@pytest.mark.slow  # the parts are tested above, in tests/data/test_images.py and in tests/training/test_images.py
+@pytest.mark.slow  # the parts are tested above, and in the two files test_images.py
 def test_the_example_learns_to_see(
     ray_cluster: Any, vision_model_dir: Path, tmp_path: Path, vllm: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -14,17 +14,17 @@ import torch
 from transformers import AutoConfig
 from transformers.models.auto import AutoModelForCausalLM
 
-from raylm.config.sections import ModelSection
-from raylm.config.training import LisaSection, LoraSection, OptimizerSection
+from raylm.config.shared import ModelSection
+from raylm.config.trainer import LisaSection, LoraSection, OptimizerSection
+from raylm.data.batching.batch import batch_of
 from raylm.errors import ModelError
-from raylm.models.adapters import add_lora
-from raylm.models.attention import SEGMENTS, resolve_attention
+from raylm.models.attention.packed import SEGMENTS, resolve_attention
 from raylm.models.load import check_chunked_attention, load_model
+from raylm.models.lora.apply import add_lora
+from raylm.objectives.module import LossModule, check_model
 from raylm.optim.build import build_optimizer
-from raylm.training.batch import batch_of
 from raylm.training.callbacks.lisa import Lisa
-from raylm.training.loop import train_step
-from raylm.training.module import LossModule, check_model
+from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 
 CPU = torch.device("cpu")

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from raylm.data.tokenizer import load_tokenizer
 from raylm.errors import ModelError
 from raylm.models.folder import as_folder
 from raylm.models.gguf_tokenizer import PRE_TOKENIZERS, load_gguf_tokenizer
+from raylm.models.tokenizer import load_tokenizer
 from tests.models.gguf_file import TOKENS, write_gguf
 from tests.tiny import smollm2_gguf
 

@@ -8,10 +8,10 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from raylm.data.batching.batch import batch_of
 from raylm.models.precision import convert_weights
-from raylm.training.batch import batch_of
-from raylm.training.hardware import autocast
-from raylm.training.module import LossModule
+from raylm.objectives.module import LossModule
+from raylm.utils.device import autocast
 
 SIZES = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 48, "num_attention_heads": 4, "head_dim": 8}
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from raylm.config.load import load_config
-from raylm.config.sections import ModelSection, RopeSection
-from raylm.config.tree import TrainConfig
+from raylm.config.shared import ModelSection, RopeSection
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import check_max_seq_len, load_model
 from raylm.models.load import load_config as load_model_config

@@ -6,7 +6,7 @@ import pytest
 
 from raylm.cli import main
 from raylm.optim.listing import HEADER, cells_of, optimizer_facts
-from raylm.optim.table import OPTIMIZERS
+from raylm.optim.registry import OPTIMIZERS
 
 DOCS = Path(__file__).parents[2] / "docs" / "optimizers.md"
 LMFLOW = (

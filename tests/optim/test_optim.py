@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.training import OptimizerSection
+from raylm.config.trainer import OptimizerSection
 from raylm.errors import ConfigError
 from raylm.optim.build import build_optimizer, check_optimizer, option_names
-from raylm.optim.table import OPTIMIZERS
+from raylm.optim.registry import OPTIMIZERS
 
 
 def test_adamw_matches_the_algorithm_of_its_paper() -> None:
@@ -122,7 +122,7 @@ def test_invalid_options_of_our_optimizers_are_rejected(name: str, options: dict
 
 
 def test_the_error_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "raylm.optim.eight_bit", raising=False)
+    monkeypatch.delitem(sys.modules, "raylm.optim.bnb_8bit", raising=False)
     monkeypatch.setitem(sys.modules, "bitsandbytes.optim", None)
     with pytest.raises(ConfigError, match=r"adamw_8bit needs the package bitsandbytes\. pip install 'raylm\[quant"):
         check_optimizer(OptimizerSection(name="adamw_8bit"))

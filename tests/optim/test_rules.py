@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.training import OptimizerSection
+from raylm.config.trainer import OptimizerSection
 from raylm.optim.build import build_optimizer, is_hidden
-from raylm.optim.table import OPTIMIZERS
+from raylm.optim.registry import OPTIMIZERS
 from raylm.planning.optimizer_state import state_bytes
-from raylm.training.state import collect_state, restore_state
+from raylm.runs.checkpoints.state import collect_state, restore_state
 from raylm.training.strategies.base import select_trained
 from tests.optim import rules, rules_small_state
 
@@ -150,7 +150,7 @@ def test_each_expert_is_updated_as_a_separate_matrix(
 ) -> None:
     """Mixture-of-experts models store the weights of all experts in one tensor (experts, rows, columns)."""
     # In bfloat16, the order of a sum changes the result too much.
-    monkeypatch.setattr("raylm.optim.matrices.has_native_bf16", lambda device: False)
+    monkeypatch.setattr("raylm.optim.matrix_optimizers.has_native_bf16", lambda device: False)
     rng = np.random.default_rng(3)
     start, gradients = rng.standard_normal(shape), rng.standard_normal((STEPS, *shape))
     whole = [("layers.0.mlp.experts.down_proj", torch.nn.Parameter(torch.tensor(start)))]

@@ -1,7 +1,7 @@
 import pytest
 from pydantic import ValidationError
 
-from raylm.config.training import ScheduleSection
+from raylm.config.trainer import ScheduleSection
 from raylm.optim.schedules import learning_rate_factor
 
 

@@ -14,19 +14,19 @@ from safetensors.numpy import save_file
 
 import raylm
 from raylm.config.load import load_config
-from raylm.config.training import OptimizerSection
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
+from raylm.config.trainer import OptimizerSection
+from raylm.data.batching.batch import batch_of
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.models.load import load_model
+from raylm.models.prepare import prepare_model
+from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
+from raylm.planning.estimate import Plan
 from raylm.planning.memory import LAYOUTS, Memory, layout_name
 from raylm.planning.optimizer_state import state_bytes
-from raylm.planning.plan import Plan
 from raylm.planning.report import _parts, _totals, plan_lines
-from raylm.training.batch import batch_of
-from raylm.training.loop import train_step
-from raylm.training.module import LossModule
-from raylm.training.prepare import prepare_model
+from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 from tests import in_driver
 from tests.conftest import PAIRS
@@ -207,19 +207,19 @@ def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: py
     path = tmp_path / "large.jsonl"
     path.write_text("\n".join(map(json.dumps, rows)))
     plan = make_plan(f"data.train={path}")
-    monkeypatch.setattr("raylm.data.survey.SMALL_BYTES", 10**9)
+    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 10**9)
     exact = make_plan(f"data.train={path}")
     assert (plan.data_source, exact.data_source) == ("sample", "tokenized")
     assert plan.sequences == pytest.approx(len(rows), rel=0.05)
     assert plan.steps == pytest.approx(exact.steps, rel=0.05)
     assert plan.tokens == pytest.approx(exact.tokens, rel=0.05)
     assert any("about" in line for line in plan_lines(plan))
-    monkeypatch.setattr("raylm.data.survey.SMALL_BYTES", 2**20)
+    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 2**20)
     monkeypatch.setattr("raylm.training.datasets.SAMPLE_SEQUENCES", 500)
     packed_sample = make_plan(f"data.train={path}")
     assert packed_sample.steps_per_epoch == pytest.approx(plan.steps_per_epoch, rel=0.05)
     assert (packed_sample.steps, packed_sample.tokens) == pytest.approx((plan.steps, plan.tokens), rel=0.05)
-    monkeypatch.setattr("raylm.data.survey.MAX_SEQUENCES", 700)  # the estimate takes the same memory for any size
+    monkeypatch.setattr("raylm.data.estimate.MAX_SEQUENCES", 700)  # the estimate takes the same memory for any size
     small_table = make_plan(f"data.train={path}")
     assert (small_table.sequences, small_table.steps) == pytest.approx((plan.sequences, plan.steps), rel=0.05)
 
@@ -279,7 +279,7 @@ CHAT = {"messages": [{"role": "user", "content": "hi"}, {"role": "assistant", "c
 def test_rows_that_would_stop_a_run_stop_its_plan(
     make_plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_bytes: int, setting: str
 ) -> None:
-    monkeypatch.setattr("raylm.data.survey.SMALL_BYTES", small_bytes)
+    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", small_bytes)
     path = tmp_path / "rows.jsonl"
     path.write_text("\n".join(map(json.dumps, [CHAT, CHAT, {"messages": []}, *[CHAT] * 6])))
     data = f"data.{setting}={path}"
@@ -298,7 +298,7 @@ def test_a_small_sample_of_a_large_file_is_estimated(
     make_plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first rows of the file need not hold a row of the sample."""
-    monkeypatch.setattr("raylm.data.survey.SMALL_BYTES", 0)
+    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 0)
     path = tmp_path / "rows.jsonl"
     path.write_text("\n".join(map(json.dumps, [CHAT, {"messages": []}, *[CHAT] * 4998])))
     assert make_plan(f"data.train={path}", "data.sample=0.002").sequences == pytest.approx(10, abs=1)
@@ -308,7 +308,7 @@ def test_a_small_sample_of_a_large_file_is_estimated(
 def test_rows_beyond_those_that_a_run_takes_are_not_judged(
     make_plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.data.survey.SMALL_BYTES", 0)
+    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 0)
     path = tmp_path / "rows.jsonl"
     path.write_text("\n".join(map(json.dumps, [*[CHAT] * 3, *[{"messages": []}] * 9])))
     plan = make_plan(f"data.train={path}", "data.max_rows=3")

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
+from raylm.runs.control import STOP_FILE, hold, is_held, reason_to_stop
 from raylm.runs.run_dir import RunDir, begin_run, locate_run_dir, open_run_dir
-from raylm.runs.stopping import STOP_FILE, hold, is_held, reason_to_stop
 
 
 def _config(run_dir: Path | str, *overrides: str) -> TrainConfig:

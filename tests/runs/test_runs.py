@@ -6,8 +6,8 @@ import pytest
 
 from raylm.config.load import dump_yaml
 from raylm.errors import RunDirError
-from raylm.runs.listing import compare_runs, difference_lines, summarize_runs, table_lines
 from raylm.runs.metrics import EventsWriter
+from raylm.runs.reports.listing import compare_runs, difference_lines, summarize_runs, table_lines
 from tests.training.support import Rows, make_config, run_in_process
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.serving.adapter_support import build_adapter
 from tests.serving.admission_support import KEYS, PRIVACY_FILTER
+from tests.serving.lora.support import build_adapter
 from tests.serving.servers import ENGINE, Running, running_server, set_default_sampling
 from tests.suites import SharedProcesses
 from tests.tiny import build_tiny_model
@@ -75,6 +75,6 @@ def shared_server(
 
 @pytest.fixture
 def server(shared_server: SharedServer) -> Running:
-    """The shared server behind HAProxy. test_endpoint.py stops it at its end, so other modules that use it should
+    """The shared server behind HAProxy. test_server.py stops it at its end, so other modules that use it should
     come first in alphabetical order."""
     return shared_server.get()

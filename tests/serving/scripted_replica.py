@@ -13,13 +13,13 @@ import httpx
 from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 
-from raylm.serving.admission.api_key import ApiKey, digest
-from raylm.serving.admission.guard import Guard, GuardSettings
-from raylm.serving.feedback import add_feedback_route
-from raylm.serving.recording import Recorded, Recorder
-from raylm.serving.request_checks import check_requests
-from raylm.serving.usage import Metered, watch
-from tests.serving.test_usage import Engine
+from raylm.serving.middleware.admission import Guard, GuardSettings
+from raylm.serving.middleware.auth import ApiKey, digest
+from raylm.serving.middleware.usage import Metered, watch
+from raylm.serving.recording.feedback import add_feedback_route
+from raylm.serving.recording.recorder import Recorded, Recorder
+from raylm.serving.request_validation import check_requests
+from tests.serving.middleware.test_usage import Engine
 
 KEYS = tuple(ApiKey(name, digest(name), record=name != "private") for name in ("alice", "bob", "private"))
 """Each key is its name."""

@@ -17,7 +17,7 @@ import psutil
 from openai import OpenAI
 
 from raylm.config.serving import ModelArgs
-from raylm.serving.build import replica_environment
+from raylm.serving.application import replica_environment
 from tests.conftest import command_line, is_running, long_temp_dir
 from tests.ports import free_port
 from tests.vllm_programs import VllmPrograms
@@ -39,7 +39,7 @@ import logging
 import sys
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.serving.endpoint import serve
+from raylm.serving.server import serve
 
 logging.basicConfig(format="%(message)s")
 logging.getLogger("raylm").setLevel(logging.INFO)
@@ -200,7 +200,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving import replica
-from raylm.serving.admission.access_log import write_to
+from raylm.serving.middleware.access_log import write_to
 from raylm.serving.plan import plan_server
 
 

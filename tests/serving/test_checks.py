@@ -16,14 +16,14 @@ from safetensors.torch import save_file
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ClusterError, ConfigError, ModelError, RaylmError, ServingError
-from raylm.serving.build import _deployment, plan_for_serve, replica_environment
+from raylm.serving.application import _deployment, plan_for_serve, replica_environment
 from raylm.serving.checks import check_port
 from raylm.serving.engine_args import command_line
-from raylm.serving.gateway.relay import EngineReplica
+from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import _wait, no_process_left
 from raylm.serving.proxy import choose_proxy, controller_environment, make_private, start_proxy
-from raylm.serving.running import engine_reason
+from raylm.serving.status import engine_reason
 from tests.ports import free_port
 
 TWO_CORES = [{"CPU": 2.0}]

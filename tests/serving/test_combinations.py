@@ -26,12 +26,12 @@ from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
 import raylm
 from examples.vision.tiny import COLORS
 from raylm.config.data import SourceSection
-from raylm.data.images import as_data_url
-from raylm.data.readers import read_rows
-from raylm.data.sources import list_files
-from raylm.engines.offline import cpu_lacks
+from raylm.data.formats.images import as_data_url
+from raylm.data.sources.readers import read_rows
+from raylm.data.sources.resolve import list_files
+from raylm.engines.vllm_engine import cpu_lacks
 from raylm.errors import RaylmError
-from raylm.ray_session import ray_session
+from raylm.utils.cluster import ray_session
 from tests import in_driver
 from tests.ports import free_port
 from tests.serving.servers import KEY, PLAIN

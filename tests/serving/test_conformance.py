@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from raylm.config.serving import ServeArgs
-from raylm.serving.build import replica_environment
+from raylm.serving.application import replica_environment
 from raylm.serving.engine_args import command_line
 from tests.serving.comparison import Answer, answer_of, whole_texts
 from tests.serving.request_table import MODEL, ODD_REQUESTS, REFUSED_BY_US, REQUESTS, Request, completion

@@ -23,13 +23,13 @@ from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.serving import history
+from raylm.serving import revisions
 from raylm.serving.deploy import _cluster, _exclusively, delete, deploy_app, deployed, roll_back
-from raylm.serving.history import Revision
 from raylm.serving.plan import ServePlan, plan_server
+from raylm.serving.revisions import Revision
 from tests.conftest import engine_processes
 from tests.ports import free_port
-from tests.serving.adapter_support import build_adapter
+from tests.serving.lora.support import build_adapter
 from tests.tiny import build_tiny_model
 
 PROMPT = [5, 6, 7, 8, 9]
@@ -130,17 +130,17 @@ def remembered(ray_cluster: Any, served_model_dir: Path, tmp_path: Path) -> Iter
     gone = tmp_path / "gone"
     shutil.copytree(served_model_dir, gone)
     for model in (gone, served_model_dir):
-        history.append(plan(model=str(model), name="m"))
+        revisions.append(plan(model=str(model), name="m"))
     shutil.rmtree(gone)
-    yield history.revisions()
-    history.store([])
+    yield revisions.revisions()
+    revisions.store([])
 
 
 def test_a_rollback_where_nothing_runs_goes_on_from_what_is_remembered(remembered: list[Revision]) -> None:
     for _ in range(2):  # and forgets nothing when it fails
         with pytest.raises(ModelError, match="gone"):
             roll_back()
-    assert history.revisions() == remembered
+    assert revisions.revisions() == remembered
 
 
 def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
@@ -151,7 +151,7 @@ def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
         taken.listen()
         with pytest.raises(ServingError, match="port"):
             deploy_app(ServeConfig(model=str(served_model_dir), port=taken.getsockname()[1]))
-    assert history.revisions() == remembered
+    assert revisions.revisions() == remembered
 
 
 @pytest.mark.parametrize(

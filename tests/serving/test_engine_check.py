@@ -18,8 +18,8 @@ import pytest
 
 from raylm.config.serving import ModelArgs
 from raylm.errors import ModelError, ServingError
-from raylm.models.probe import probe_digest, read_probe
-from raylm.serving.adapters.requests import check_bases
+from raylm.models.export.probe import probe_digest, read_probe
+from raylm.serving.lora.routes import check_bases
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.replica import Replica
 

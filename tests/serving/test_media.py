@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raylm.config.serving import ServeArgs
-from raylm.serving.build import replica_environment
+from raylm.serving.application import replica_environment
 from raylm.serving.replica import _parse
 
 OPENED: list[str] = []

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.serving.adapter_support import greedy, merged_model
+from tests.serving.lora.support import greedy, merged_model
+from tests.serving.lora.test_server import COMMON, TOKENS, agree, ask
 from tests.serving.request_table import completion
 from tests.serving.servers import MODEL, Running, running_server
-from tests.serving.test_adapter_server import COMMON, TOKENS, agree, ask
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

@@ -1,7 +1,8 @@
 """A server without a gateway behind the Python proxy, on the Ray of the test session; and an engine that cannot start.
 
-test_gateway.py checks certificates and requests behind this proxy, test_guarded_routes.py the templates of requests,
-test_guard_queue.py and test_guard_time.py the limits, and test_leaving.py a replica that cannot start in Ray Serve.
+tests/serving/gateway/test_server.py checks certificates and requests behind this proxy,
+tests/serving/middleware/test_vllm_routes.py the templates of requests, tests/serving/middleware/test_queue.py and
+tests/serving/middleware/test_timeout.py the limits, and test_proxy.py a replica that cannot start in Ray Serve.
 """
 
 import json
@@ -15,12 +16,12 @@ import pytest
 from openai import OpenAI
 
 from raylm.config.serving import ModelArgs, ServeConfig
-from raylm.serving.build import replica_environment
-from raylm.serving.endpoint import serve
+from raylm.serving.application import replica_environment
+from raylm.serving.server import serve
 from tests.conftest import engine_processes
 from tests.ports import free_port
 from tests.serving.admission_support import self_signed, wait_until_idle
-from tests.serving.test_endpoint import greedy_chat
+from tests.serving.test_server import greedy_chat
 from tests.vllm_programs import VllmPrograms
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.serving.endpoint import serve
+from raylm.serving.server import serve
 from tests.ports import free_port
 from tests.waiting import wait_until
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import torch
 
-from raylm.config.speculation import SpeculationSection
-from raylm.engines.drafts import engine_options
-from raylm.serving.adapters.survey import CPU_EXTENSION
+from raylm.config.speculative import SpeculationSection
+from raylm.engines.speculative import engine_options
+from raylm.serving.lora.checks import CPU_EXTENSION
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
 

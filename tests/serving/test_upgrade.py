@@ -11,13 +11,13 @@ import pytest
 from raylm.config.load import parse_overrides
 from raylm.config.serving import ServeConfig, load_server
 from raylm.errors import ServingError
-from raylm.serving.build import build_application
-from raylm.serving.current import _options_of, _with_key_of_deployment
-from raylm.serving.history import with_plan
+from raylm.serving.application import build_application
 from raylm.serving.plan import ServePlan, plan_server
+from raylm.serving.revisions import with_plan
+from raylm.serving.running_plan import _options_of, _with_key_of_deployment
 from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
-from raylm.training.user_code import load_function
-from tests.serving.adapter_support import build_adapter
+from raylm.utils.imports import load_function
+from tests.serving.lora.support import build_adapter
 
 FILTER = "record=traffic record_filter=privacy.py:clean"
 EVERYTHING = f"{FILTER} api_key_file=key adapters=root aliases=[c] limits.max_concurrent=2 limits.max_request_mib=1"

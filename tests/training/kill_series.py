@@ -18,9 +18,9 @@ from pathlib import Path
 
 import torch
 
-from raylm.runs.checkpoint import checkpoint_folders, newest_checkpoint, open_state, read_meta
+from raylm.runs.checkpoints.layout import checkpoint_folders, newest_checkpoint, open_state, read_meta
+from raylm.runs.checkpoints.mirror import fetch, newest_in_mirror
 from raylm.runs.metrics import read_metrics
-from raylm.runs.mirror import fetch, newest_in_mirror
 from tests.training.support import Rows, make_config, run_in_process
 
 STEPS = 60

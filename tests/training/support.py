@@ -9,21 +9,21 @@ import numpy as np
 import torch
 
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
-from raylm.data.cache import Cache
-from raylm.data.plan import RunPlan
-from raylm.runs.checkpoint import open_state, read_meta
+from raylm.config.train import TrainConfig
+from raylm.data.batching.batch import Batch, batch_of
+from raylm.data.batching.sampler import RunPlan
+from raylm.data.tokenization.cache import Cache
+from raylm.objectives.build import make_module
+from raylm.objectives.load import load_weights
+from raylm.objectives.module import LossModule
+from raylm.objectives.roles import policy_of
+from raylm.runs.checkpoints.layout import open_state, read_meta
+from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir
-from raylm.training.batch import Batch, batch_of
 from raylm.training.datasets import plan_order
-from raylm.training.identity import settings_identity
+from raylm.training.fingerprint import settings_identity
 from raylm.training.job import WorkerData, WorkerJob
-from raylm.training.loading import load_weights
-from raylm.training.module import LossModule
-from raylm.training.prepare import make_module
-from raylm.training.roles import policy_of
-from raylm.training.state import Piece
-from raylm.training.worker import run_worker
+from raylm.training.worker.main import run_worker
 
 CPU = torch.device("cpu")
 

@@ -6,13 +6,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from raylm.config.sections import ModelSection
-from raylm.config.training import OptimizerSection
+from raylm.config.shared import ModelSection
+from raylm.config.trainer import OptimizerSection
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model, structure_of
+from raylm.models.prepare import freeze
 from raylm.optim.build import build_optimizer
-from raylm.runs.checkpoint import newest_checkpoint
-from raylm.training.prepare import freeze
+from raylm.runs.checkpoints.layout import newest_checkpoint
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 

@@ -12,14 +12,14 @@ import torch
 import raylm
 from examples.vision.tiny import write_data
 from raylm.config.data import DataSection
-from raylm.config.sections import ModelSection
-from raylm.data.sources import list_files
-from raylm.data.store import TokenizerSource, read_files, row_tokenizer
+from raylm.config.shared import ModelSection
+from raylm.data.batching.batch import Batch, append_sequences, batch_of
+from raylm.data.batching.prefetch import BatchReader
+from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
 from raylm.models.load import load_model
-from raylm.training.batch import Batch, append_sequences, batch_of
-from raylm.training.batch_reader import BatchReader
-from raylm.training.module import LossModule, check_model, try_shared_prompts
-from tests.training.ranks import Ranks, train_rank
+from raylm.objectives.module import LossModule, check_model, try_shared_prompts
+from tests.ranks import Ranks, train_rank
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 

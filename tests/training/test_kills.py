@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from raylm.runs.checkpoint import newest_checkpoint
+from raylm.runs.checkpoints.layout import newest_checkpoint
 from raylm.runs.metrics import read_metrics
 from tests.training.kill_series import STEPS
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process

@@ -12,14 +12,14 @@ from transformers import AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
 
 import raylm
 from raylm.config.load import dump_yaml, load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model
-from raylm.runs.checkpoint import CheckpointMeta
+from raylm.models.prepare import prepare_model
+from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.run_dir import RunDir
-from raylm.training.before_start import check_before_start
-from raylm.training.finish import export
-from raylm.training.prepare import prepare_model
+from raylm.training.checks import check_before_start
+from raylm.training.export import export
 from raylm.training.resolve import resolve, with_absolute_paths
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process

@@ -11,11 +11,11 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from raylm.config.data import DataSection
-from raylm.config.sections import ModelSection, RopeSection
-from raylm.data.online_prompts import end_token_ids
-from raylm.engines.offline import model_options
+from raylm.config.shared import ModelSection, RopeSection
+from raylm.data.tokenization.prompts import end_token_ids
+from raylm.engines.vllm_engine import model_options
 from raylm.errors import ConfigError, ModelError
-from raylm.training.before_start import check_run
+from raylm.training.checks import check_run
 from tests.conftest import PAIRS
 from tests.tiny import CHATML, build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process

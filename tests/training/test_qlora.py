@@ -11,18 +11,18 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
-from raylm.config.sections import ModelSection
-from raylm.config.training import LoraSection
-from raylm.data.tokenizer import load_tokenizer
+from raylm.config.shared import ModelSection
+from raylm.config.trainer import LoraSection
 from raylm.errors import ConfigError, ModelError
-from raylm.merging import run_merge
-from raylm.models.adapters import add_lora
-from raylm.models.blocks import decoder_blocks
 from raylm.models.load import load_model
-from raylm.models.quantize import quantize_weights, use_4bit
-from raylm.runs.checkpoint import newest_checkpoint
-from raylm.training.before_start import check_before_start
+from raylm.models.lora.apply import add_lora
+from raylm.models.nf4 import quantize_weights, use_4bit
+from raylm.models.structure import decoder_blocks
+from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.training.checks import check_before_start
 from raylm.training.resolve import resolve
+from raylm.weights.merge import run_merge
 from tests.conftest import PAIRS
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 

@@ -7,12 +7,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from raylm.config.sections import ModelSection
+from raylm.config.shared import ModelSection
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
+from raylm.objectives.module import LossModule
 from raylm.optim.checks import check_optimizer_use
-from raylm.runs.checkpoint import list_checkpoints
-from raylm.training.module import LossModule
+from raylm.runs.checkpoints.layout import list_checkpoints
 from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows()

@@ -11,16 +11,16 @@ import pytest
 import torch
 
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
-from raylm.runs.checkpoint import CheckpointMeta, list_checkpoints, prune
+from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune
+from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
-from raylm.training.before_start import check_run
-from raylm.training.checkpoint_writer import CheckpointWriter
+from raylm.training.checks import check_run
 from raylm.training.job import WorkerJob
 from raylm.training.start import start_run
-from raylm.training.state import Piece
 from tests.tiny import build_tiny_model
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")

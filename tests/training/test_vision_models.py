@@ -9,10 +9,10 @@ import pytest
 import torch
 from PIL import Image
 
-from raylm.config.sections import ModelSection
-from raylm.models.attention import SEGMENTS
+from raylm.config.shared import ModelSection
+from raylm.models.attention.packed import SEGMENTS
 from raylm.models.load import load_model
-from raylm.training.module import LossModule, check_model
+from raylm.objectives.module import LossModule, check_model
 from tests.training.support import CPU, load_module, make_config
 from tests.training.test_images import PictureRows
 from tests.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model

@@ -6,9 +6,9 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
-from raylm.optim.table import OPTIMIZERS
-from raylm.tuning.candidates import Candidates, inline_base
+from raylm.optim.registry import OPTIMIZERS
 from raylm.tuning.run import outline_sweep
+from raylm.tuning.trial_configs import Candidates, inline_base
 from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]

@@ -6,9 +6,9 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.sweep import ResourcesSection
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
-from raylm.training.nodes import Resources
+from raylm.training.launch.nodes import Resources
 from raylm.tuning.resources import local_cpus, plan_resources
 
 

@@ -7,10 +7,10 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
-from raylm.config.tree import TrainConfig
-from raylm.tuning.candidates import Candidates
+from raylm.config.train import TrainConfig
 from raylm.tuning.journal import Report, SweepState, Trial
 from raylm.tuning.results import finish_sweep, trial_rows
+from raylm.tuning.trial_configs import Candidates
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 
 from raylm.config.sweep import SchedulerSection
 from raylm.tuning.journal import Report, SweepState, Trial
-from raylm.tuning.tune_run import make_scheduler
+from raylm.tuning.ray_tune import make_scheduler
 
 STOP, CONTINUE = "STOP", "CONTINUE"
 

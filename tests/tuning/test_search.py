@@ -8,9 +8,9 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
-from raylm.tuning.candidates import Candidates
 from raylm.tuning.journal import Report, SweepState, Trial
 from raylm.tuning.search import Search
+from raylm.tuning.trial_configs import Candidates
 
 BASE = {"model": {"path": "m"}, "data": {"train": "d"}}
 

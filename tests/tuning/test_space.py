@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ConfigError
-from raylm.optim.table import OPTIMIZERS
+from raylm.optim.registry import OPTIMIZERS
 from raylm.tuning.space import draw, grid, sort_keys
 
 

@@ -9,9 +9,9 @@ import pytest
 
 import raylm
 from raylm.config.load import load_config
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError, RunDirError
-from raylm.runs.checkpoint import open_state, read_meta
+from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.tuning.journal import read_journal
 from tests.conftest import PAIRS

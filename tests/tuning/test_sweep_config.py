@@ -6,9 +6,9 @@ import pytest
 import yaml
 
 from raylm.config.load import load_config
-from raylm.config.space import DimensionSection
+from raylm.config.search_space import DimensionSection
 from raylm.config.sweep import SweepConfig
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
 GOOD: dict[str, Any] = {

@@ -8,13 +8,13 @@ from types import MappingProxyType
 from typing import Any
 
 from raylm.data.schema import RowProblem
-from raylm.data.templates.answers import TOOL, AnswerRenderer, Rendered
+from raylm.data.templates.assistant_spans import TOOL, AnswerRenderer, Rendered
+from raylm.data.templates.dropped_text import find_dropped, mark_texts
 from raylm.data.templates.jinja import UNSUPPORTED, Renderer
-from raylm.data.templates.literal import control_tokens
-from raylm.data.templates.patterns import find_dropped, mark_texts
 from raylm.data.templates.reasoning import Markers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
+from raylm.data.templates.special_tokens import control_tokens
 
 
 class ChatTemplate:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from typing import Any
 
-from raylm.data.templates.literal import control_tokens
+from raylm.data.templates.special_tokens import control_tokens
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylm.data.schema import RowProblem
-from raylm.data.templates.answers import TOOL, prefix_length
+from raylm.data.templates.assistant_spans import TOOL, prefix_length
 from raylm.data.templates.jinja import Renderer
 from raylm.data.templates.reasoning import APRIEL_MARKERS, Markers
 

@@ -9,7 +9,7 @@ class Segment:
 
     loss: whether the model is trained to produce it. literal: it is the name of a control token in a message, which
     stays text. turn: index of the message if it belongs to an answer, else -1. image: address of the image whose text
-    this is (data/images.py), else empty.
+    this is (data/formats/images.py), else empty.
     """
 
     text: str

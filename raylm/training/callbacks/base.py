@@ -4,15 +4,15 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.tree import TrainConfig
+from raylm.config.train import TrainConfig
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 
 if TYPE_CHECKING:
     import numpy as np
 
-    from raylm.training.batch import Batch
+    from raylm.data.batching.batch import Batch
+    from raylm.optim.grad_scaler import LossScaler
     from raylm.training.job import WorkerJob
-    from raylm.training.scaling import LossScaler
     from raylm.training.strategies.base import Strategy
 
 
@@ -137,3 +137,8 @@ class Callback:
 
     def close(self, run: Run) -> None:
         """Called at the end, also after an error."""
+
+
+def step_seed(run: Run) -> int:
+    """Returns the seed of the next step, which is the same on all ranks."""
+    return run.config.run.seed * 1_000_003 + run.step * 4_099

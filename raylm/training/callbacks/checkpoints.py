@@ -8,13 +8,13 @@ from pathlib import Path
 import torch
 
 from raylm.errors import CheckpointError
-from raylm.runs.checkpoint import CheckpointMeta, open_state, read_meta
-from raylm.runs.mirror import Mirror
-from raylm.runs.stopping import REQUESTED
+from raylm.runs.checkpoints.layout import CheckpointMeta, open_state, read_meta
+from raylm.runs.checkpoints.mirror import Mirror
+from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.checkpoint_writer import CheckpointWriter
-from raylm.training.state import Piece
 
 DEFAULT_INTERVAL_STEPS = 500
 

@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor
 
-from raylm.runs.checkpoint import read_meta
+from raylm.data.batching.batch import Batch, empty_batch
+from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.metrics import read_metrics
-from raylm.training.batch import Batch, empty_batch
-from raylm.training.callbacks.averages import averaged_weights
 from raylm.training.callbacks.base import Callback, Run, StepResult
+from raylm.training.callbacks.ema import averaged_weights
 from raylm.training.callbacks.interval import Interval
-from raylm.training.hardware import autocast
+from raylm.utils.device import autocast
 
 
 class Evaluation(Callback):

@@ -6,10 +6,10 @@ other rows for each prompt. It needs no gradient, so it is computed before each 
 
 import torch
 
-from raylm.training.batch import keep_first_sequences
+from raylm.data.batching.batch import keep_first_sequences
+from raylm.objectives.preference import KtoObjective
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
-from raylm.training.objectives import KtoObjective
 
 
 class KtoBaseline(Callback):

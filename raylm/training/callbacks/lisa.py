@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from raylm.config.training import LisaSection
+from raylm.config.trainer import LisaSection
 from raylm.errors import ConfigError
-from raylm.models.blocks import decoder_blocks
+from raylm.models.structure import decoder_blocks
 from raylm.training.callbacks.base import Callback, Run
-from raylm.words import counted
+from raylm.utils.formatting import counted
 
 logger = logging.getLogger(__name__)
 

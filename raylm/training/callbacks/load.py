@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from raylm.errors import ConfigError
 from raylm.training.callbacks.base import Callback
-from raylm.training.user_code import Pickled, load_function, pickle_for_workers
+from raylm.utils.imports import Pickled, load_function, pickle_for_workers
 
 
 def load_callback(name: str) -> Callback:

@@ -7,7 +7,7 @@ import torch
 
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.training.hardware import matmul_peak_flops, memory_gib
+from raylm.utils.device import matmul_peak_flops, memory_gib
 
 
 class Metrics(Callback):

@@ -16,13 +16,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from raylm.data.cache import Cache
+from raylm.data.batching.batch import Batch
+from raylm.data.tokenization.cache import Cache
 from raylm.errors import last_line
-from raylm.training.batch import Batch
+from raylm.objectives.base import sequence_log_probs
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
-from raylm.training.objectives import sequence_log_probs
-from raylm.words import counted
+from raylm.utils.formatting import counted
 
 logger = logging.getLogger(__name__)
 

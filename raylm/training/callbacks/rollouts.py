@@ -14,18 +14,18 @@ import torch
 
 from raylm.config.rollout import RolloutSection
 from raylm.errors import UnscoredError
-from raylm.locks import work_folder
 from raylm.optim.build import averaging_beta
-from raylm.runs.checkpoint import CheckpointMeta, checkpoint_name
+from raylm.rollouts.advantages import has_signal
+from raylm.rollouts.batches import batches_of_step, number_answers
+from raylm.rollouts.engine import Weights, place_for_weights
+from raylm.rollouts.scores import describe_rewards
+from raylm.runs.checkpoints.layout import CheckpointMeta, checkpoint_name
+from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.training.checkpoint_writer import CheckpointWriter
-from raylm.training.rollouts.advantages import has_signal
-from raylm.training.rollouts.batches import batches_of_step, number_answers
-from raylm.training.rollouts.engine import Weights, place_for_weights
-from raylm.training.rollouts.scores import describe_rewards
+from raylm.utils.locks import work_folder
 
 if TYPE_CHECKING:
-    from raylm.training.rollouts.rounds import RoundMaker
+    from raylm.rollouts.collector import RoundMaker
 
 logger = logging.getLogger(__name__)
 

@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable
 
 from raylm.errors import ConfigError, nearest
+from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, is_held, reason_to_stop
 from raylm.runs.metrics import read_metrics
-from raylm.runs.stopping import NO_IMPROVEMENT, REQUESTED, is_held, reason_to_stop
 from raylm.training.callbacks.base import Callback, Run, StepResult
 
 _HOLD_POLL_S = 0.05

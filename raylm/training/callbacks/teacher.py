@@ -8,14 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.config.sections import ModelSection
-from raylm.models.adapters import OutputLayer, base_of, output_layer
-from raylm.training.batch import Batch
+from raylm.config.shared import ModelSection
+from raylm.data.batching.batch import Batch
+from raylm.models.structure import OutputLayer, base_of, output_layer
+from raylm.objectives.distillation import DistillObjective
+from raylm.objectives.load import load_checked, tokenizer_source
+from raylm.objectives.roles import teacher_of
 from raylm.training.callbacks.base import Callback, Run
-from raylm.training.distill import DistillObjective
-from raylm.training.hardware import autocast
-from raylm.training.loading import load_checked, tokenizer_source
-from raylm.training.roles import teacher_of
+from raylm.utils.device import autocast
 
 
 class Teacher(Callback):
@@ -36,7 +36,7 @@ class Teacher(Callback):
 
     def before_step(self, run: Run) -> None:
         """Adds the log-probabilities of the teacher to the answers of policy gradients, in place of those of the model
-        before training (callbacks/initial_policy.py)."""
+        before training (online_reference.py)."""
         objective: Any = run.strategy.module.objective
         if isinstance(objective, DistillObjective):
             return

@@ -9,10 +9,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from raylm.training.batch import Batch
-from raylm.training.loading import FrozenModel, freeze_model
-from raylm.training.module import LossModule
-from raylm.training.state import Piece, collect_state, restore_state, share_of
+from raylm.data.batching.batch import Batch
+from raylm.objectives.load import FrozenModel, freeze_model
+from raylm.objectives.module import LossModule
+from raylm.runs.checkpoints.state import Piece, collect_state, restore_state, share_of
 
 BuildOptimizer = Callable[[Sequence[tuple[str, nn.Parameter]]], torch.optim.Optimizer]
 """Function that creates an optimizer for named parameters. It is called after the strategy has sharded them."""
@@ -101,7 +101,7 @@ class Strategy:
         select_trained(self.optimizer, self.module.trainable(), names)
 
     def pieces(self) -> dict[str, Piece]:
-        """Returns this rank's pieces of the trainable weights and the optimizer state (training/state.py).
+        """Returns this rank's pieces of the trainable weights and the optimizer state (runs/checkpoints/state.py).
 
         If several ranks have the same tensor, only one returns it. The pieces are not copies, so the next step changes
         them. All ranks must call this method.

@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from raylm.training.batch import Batch
+from raylm.data.batching.batch import Batch
 from raylm.training.strategies.base import Strategy
 
 

@@ -1,6 +1,6 @@
 """ZeRO with DeepSpeed: each rank has a shard of the optimizer state (stage 1), the gradients (2) and the weights (3).
 
-DeepSpeed shards and gathers weights and reduces gradients, but raylm updates the weights (strategies/owned.py).
+DeepSpeed shards and gathers weights and reduces gradients, but raylm updates the weights (sharded_optimizer.py).
 DeepSpeed's optimizers have one step count for many parameters. LISA and the checkpoints need separate optimizer state
 for each parameter.
 
@@ -25,16 +25,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from raylm.dtypes import DTYPES
-from raylm.models.adapters import base_of
-from raylm.models.blocks import decoder_blocks
+from raylm.data.batching.batch import Batch, append_sequences
 from raylm.models.precision import weights_as_stored
+from raylm.models.structure import base_of, decoder_blocks
 from raylm.models.vision import vision_parts
-from raylm.training.batch import Batch, append_sequences
-from raylm.training.module import LossModule
-from raylm.training.state import Piece, check_weights, read_range, restore_weights, share_of
+from raylm.objectives.module import LossModule
+from raylm.runs.checkpoints.state import Piece, check_weights, read_range, restore_weights, share_of
 from raylm.training.strategies.base import BuildOptimizer, Strategy
-from raylm.training.strategies.owned import OwnedOptimizer, Part, RangeOptimizer
+from raylm.training.strategies.sharded_optimizer import OwnedOptimizer, Part, RangeOptimizer
+from raylm.utils.dtypes import DTYPES
 
 
 class DeepspeedStrategy(Strategy):

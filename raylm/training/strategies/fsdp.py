@@ -30,18 +30,18 @@ from torch.distributed.fsdp import (
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
-from raylm.config.training import FsdpSection
-from raylm.dtypes import DTYPES
+from raylm.config.trainer import FsdpSection
+from raylm.data.batching.batch import Batch
 from raylm.errors import ConfigError
-from raylm.models.blocks import decoder_blocks, vocabulary_layers
+from raylm.models.nf4 import quantize_weights, scales_as_parameters
 from raylm.models.precision import convert_weights
-from raylm.models.quantize import quantize_weights, scales_as_parameters
-from raylm.training.batch import Batch
-from raylm.training.loading import FrozenModel
-from raylm.training.module import LossModule
-from raylm.training.state import EMA, Piece, State, collect_state, read_range, restore_state, shape_of
+from raylm.models.structure import decoder_blocks, vocabulary_layers
+from raylm.objectives.load import FrozenModel
+from raylm.objectives.module import LossModule
+from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, read_range, restore_state, shape_of
 from raylm.training.strategies.base import BuildOptimizer, Strategy
-from raylm.training.strategies.owned import OwnedOptimizer, Part
+from raylm.training.strategies.sharded_optimizer import OwnedOptimizer, Part
+from raylm.utils.dtypes import DTYPES
 
 
 class FsdpStrategy(Strategy):

@@ -1,0 +1,73 @@
+"""The commands vocab extend, optim list and adapter merge."""
+
+import dataclasses
+import json
+from typing import Any
+
+import raylm
+from raylm.cli.arguments import add_command, add_group
+from raylm.utils.formatting import format_share
+
+
+def add_vocabulary(commands: Any) -> None:
+    """Declares vocab extend."""
+    vocabulary = add_group(commands, "vocab", "extend vocabularies")
+    extend = add_command(vocabulary, "extend", _extend, "add tokens to a tokenizer and its model")
+    extend.add_argument("model", help="hub id, folder, or GGUF file")
+    extend.add_argument("--output", required=True, help="folder for the extended model")
+    extend.add_argument("--corpus", nargs="+", metavar="FILE", help="datasets to learn tokens from, in any format")
+    extend.add_argument("--size", type=int, metavar="N", help="number of tokens to learn")
+    extend.add_argument("--min-frequency", type=int, metavar="N", help="tokens that a learned token must save")
+    extend.add_argument("--tokens", metavar="FILE", help="text file; each line becomes one token")
+    extend.add_argument("--special", nargs="+", metavar="TOKEN", help="control tokens, such as '<|act|>'")
+
+
+def add_optimizers(commands: Any) -> None:
+    """Declares optim list."""
+    optimizers = add_group(commands, "optim", "inspect optimizers")
+    add_command(optimizers, "list", _optimizers, "list the optimizers, their state and supported strategies")
+
+
+def add_adapters(commands: Any) -> None:
+    """Declares adapter merge."""
+    adapter = add_group(commands, "adapter", "work with LoRA adapters")
+    merge = add_command(adapter, "merge", _merge, "merge an adapter into its base model")
+    merge.add_argument("adapter", help="adapter folder, such as RUN/adapter")
+    merge.add_argument("--output", required=True, help="folder for the merged model")
+    merge.add_argument("--base", help="base model (default: from the adapter's configuration)")
+    merge.add_argument("--dtype", default="auto", metavar="auto|bf16|fp16|fp32", help="data type, as export.dtype")
+
+
+def _extend(options: Any) -> None:
+    from raylm.config.data import SourceSection
+    from raylm.weights.vocabulary.corpus import iterate_texts
+
+    names = ("model", "output", "corpus", "size", "min_frequency", "special")
+    arguments = {name: getattr(options, name) for name in names if getattr(options, name) is not None}
+    if options.tokens:
+        arguments["tokens"] = tuple(iterate_texts([SourceSection(path=options.tokens)]))
+    result = raylm.extend_vocabulary(arguments)
+    if options.json:
+        print(json.dumps(dataclasses.asdict(result)))
+        return
+    print(f"model           {result.output}")
+    print(f"new tokens      {result.tokens} given, {result.pieces} learned, ids from {result.first_new_id}")
+    print(f"rows            {result.rows} (before: {result.rows_before})")
+
+
+def _optimizers(options: Any) -> None:
+    from raylm.optim.listing import optimizer_facts, table_lines
+
+    print(json.dumps(optimizer_facts()) if options.json else "\n".join(table_lines()))
+
+
+def _merge(options: Any) -> None:
+    result = raylm.merge_adapter(options.adapter, options.output, base=options.base, dtype=options.dtype)
+    if options.json:
+        print(json.dumps(dataclasses.asdict(result)))
+        return
+    print(f"model           {result.output} ({result.dtype})")
+    print(f"base            {result.base}")
+    if result.kept_share is not None:
+        print(f"keeps           {format_share(result.kept_share)} of the training's change")
+    print(f"largest logit difference from the unmerged model: {result.logit_difference:.3g}")

@@ -1,0 +1,322 @@
+"""The configuration of a training run, and the rules between its sections."""
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any, Self
+
+from pydantic import model_validator
+
+from raylm.config.base import Section
+from raylm.config.data import DataSection
+from raylm.config.evaluation import EvaluationSection
+from raylm.config.metrics import MetricsSection
+from raylm.config.objective import ANSWERS, LABELED, PAIRS, ObjectiveSection
+from raylm.config.rollout import RolloutSection
+from raylm.config.shared import ClusterSection, ModelSection, RunSection
+from raylm.config.trainer import (
+    METHODS,
+    CheckpointSection,
+    DeepspeedSection,
+    ExportSection,
+    FsdpSection,
+    LisaSection,
+    LoraSection,
+    LossSection,
+    MethodRow,
+    OptimizerSection,
+    ScheduleSection,
+    TrainingSection,
+)
+
+
+def _section_rule(section: str, setting: str, *users: str) -> "Rule":
+    return (
+        lambda c: getattr(c, section) is not None and getattr(c.training, setting) not in users,
+        f"section {section} excludes training.{setting}={{1.{setting}}}. Set training.{setting}={' or '.join(users)}, "
+        f"or remove the section: {section}=null",
+    )
+
+
+EXCLUSIONS = (
+    ("training.method=qlora", "training.strategy=deepspeed", "which cannot shard 4 bits. Set training.strategy=fsdp"),
+    ("training.precision=fp16", "cluster.use_gpu=false", "which makes it slow. Set training.precision=auto"),
+    ("training.precision=fp16", "training.strategy=deepspeed", "Set training.precision=bf16 or fp32"),
+    ("training.ema_decay", "training.method=lisa", "which deletes the state of frozen blocks. Remove it"),
+    ("training.ema_decay", "training.strategy=deepspeed", "Set training.strategy=fsdp, or remove it"),
+    ("training.compile", "training.strategy=deepspeed", "which gathers weights in a block. Set strategy=fsdp"),
+    ("training.compile", "training.method=qlora", "whose 4-bit kernels cannot be compiled. Set training.method=lora"),
+    ("training.method=new_rows", "objective.name=reward", "which trains a score head. Set training.method=lora"),
+    ("training.method=qlora", "rollout", "whose engines answer with the original weights. Set training.method=lora"),
+    ("data.window_tokens", "data.eval_share", "which needs all rows before the first step. Use data.eval"),
+    ("data.window_tokens", "data.max_rows", "which needs all rows before the first step. Use training.max_steps"),
+    ("objective.function", "loss.label_smoothing", "which belongs to the next-token loss. Remove it"),
+    ("objective.function", "optimizer.name=sophia", "whose curvature is that of the next-token loss. Use adamw"),
+    ("run.overwrite", "training.resume", "which continues the earlier run. Set run.overwrite=false"),
+)
+"""Settings that cannot be combined, with the reason and the remedy. Without a value: if the setting is used."""
+Rule = tuple[Callable[["TrainConfig"], Any], str]
+RULES: tuple[Rule, ...] = (
+    (
+        lambda c: c.training.strategy == "single" and c.cluster.max_workers > 1,
+        "training.strategy=single excludes cluster.num_workers={0.cluster.max_workers}. Set training.strategy=auto, "
+        "or cluster.num_workers=1",
+    ),
+    (
+        lambda c: c.cluster.is_elastic and c.micro_batches_per_step < c.cluster.max_workers,
+        "training.global_batch_size={1.global_batch_size} has fewer micro-batches ({0.micro_batches_per_step}) than "
+        "cluster.num_workers has workers ({0.cluster.max_workers})",
+    ),
+    (
+        lambda c: (
+            not c.cluster.is_elastic
+            and c.training.sequence_parallel_size == 1
+            and c.micro_batches_per_step % c.cluster.max_workers
+        ),
+        "training.global_batch_size={1.global_batch_size} must be a multiple of training.micro_batch_size x "
+        "cluster.num_workers = {1.micro_batch_size} x {0.cluster.max_workers}",
+    ),
+    (
+        lambda c: (
+            c.model.rope is not None
+            and c.model.rope.type == "dynamic"
+            and (c.data.packing or c.training.micro_batch_size > 1)
+        ),
+        "model.rope.type=dynamic excludes data.packing and training.micro_batch_size above 1: its frequencies depend "
+        "on the longest sequence of a batch. Set data.packing=false and micro_batch_size=1, or use yarn",
+    ),
+    (
+        lambda c: c.rollout is not None and "://" in (c.run.storage_path or ""),
+        "objective.name={0.objective.name} needs a folder that all nodes share. Set run.storage_path to one",
+    ),
+    _section_rule("lora", "method", "lora", "qlora"),
+    _section_rule("lisa", "method", "lisa"),
+    _section_rule("fsdp", "strategy", "fsdp"),
+    _section_rule("deepspeed", "strategy", "deepspeed"),
+    (
+        lambda c: (size := c.fsdp_or_default.shard_size) and (c.cluster.is_elastic or c.cluster.max_workers % size),
+        "fsdp.shard_size={0.fsdp.shard_size} does not divide cluster.num_workers={0.cluster.num_workers}. Set "
+        "cluster.num_workers to a multiple of it",
+    ),
+    (
+        lambda c: (
+            (size := c.training.sequence_parallel_size) > 1 and (c.cluster.is_elastic or c.cluster.max_workers % size)
+        ),
+        "training.sequence_parallel_size={1.sequence_parallel_size} does not divide cluster.num_workers="
+        "{0.cluster.num_workers}. Set cluster.num_workers to a multiple of it",
+    ),
+    (
+        lambda c: (
+            c.training.sequence_parallel_size > 1
+            and (c.model.attention, c.objective.name, c.training.compile, c.loss.neftune_alpha)
+            != ("segments", "sft", False, 0)
+        ),
+        "training.sequence_parallel_size needs model.attention=segments and objective.name=sft, and excludes "
+        "training.compile and loss.neftune_alpha. Change these settings",
+    ),
+    (
+        lambda c: c.training.freeze and not c.method.freezes,
+        "training.freeze excludes training.method={1.method}, which does not train the base weights. Set "
+        f"training.method={' or '.join(name for name, row in METHODS.items() if row.freezes)}, or remove it",
+    ),
+    (
+        lambda c: "://" in c.run.dir,
+        "run.dir={0.run.dir} is an address. Set run.storage_path to the address, and run.dir to a name",
+    ),
+    (
+        lambda c: (c.training.evaluates_at_intervals or c.training.eval_on_start) and not c.data.has_evaluation,
+        "training.evals_per_epoch, eval_interval_steps and eval_on_start need data.eval. Set data.eval or "
+        "data.eval_share, or remove them",
+    ),
+    (
+        lambda c: c.exports_best and not (c.training.evaluates_at_intervals and c.checkpoint.keep_best),
+        "export.which=best, the default with early stopping, needs evaluations during the run and "
+        "checkpoint.keep_best=true. Set training.evals_per_epoch and checkpoint.keep_best, or export.which=last",
+    ),
+    (
+        lambda c: c.objective.row.rows != ANSWERS and (c.loss != LossSection() or c.data.loss_on == "all"),
+        "section loss and data.loss_on=all are for objective.name=sft, not {0.objective.name}. Remove them",
+    ),
+    (
+        lambda c: c.objective.row.rows in (PAIRS, LABELED) and c.data.truncation in ("keep_end", "split"),
+        "data.truncation={0.data.truncation} excludes objective.name={0.objective.name}: both answers need the same "
+        "prompt. Set data.truncation=drop or keep_start",
+    ),
+    (
+        lambda c: c.data.window_tokens and not c.training.max_steps,
+        "data.window_tokens needs training.max_steps, because the number of rows is unknown at the start. `raylm plan` "
+        "without data.window_tokens estimates the steps of an epoch",
+    ),
+    (
+        lambda c: c.data.window_tokens and (c.objective.row.needs_reference or c.objective.is_online),
+        "data.window_tokens excludes objective.name={0.objective.name}, which needs all rows before the first step. "
+        "Remove it",
+    ),
+    (
+        lambda c: c.objective.is_online and not c.rollout,
+        "objective.name={0.objective.name} generates answers during training and needs their rewards. Set "
+        "rollout.rewards=file.py:function",
+    ),
+    (
+        lambda c: c.objective.distills and not c.objective.teacher,
+        "objective.name={0.objective.name} needs the model to learn from. Set objective.teacher to a larger model of "
+        "the same family",
+    ),
+    (
+        lambda c: c.objective.teacher and c.objective.settings.get("kl_weight") == 0,
+        "objective.teacher is the model of the KL term, which objective.kl_weight=0 disables. Set objective.kl_weight, "
+        "or objective.name=online_distill",
+    ),
+    (
+        lambda c: (
+            c.rollout
+            and not (c.rollout.rewards or c.rollout.converses)
+            and (c.objective.name != "online_distill" or c.data.has_evaluation)
+        ),
+        "objective.name={0.objective.name} with these data needs rewards of the answers. Set "
+        "rollout.rewards=file.py:function",
+    ),
+    (
+        lambda c: c.rollout and c.rollout.agent and c.rollout.environment,
+        "rollout.agent and rollout.environment exclude each other: an agent has its own tools. Remove one",
+    ),
+    (
+        lambda c: c.rollout and c.rollout.action_field and not c.rollout.is_remote,
+        "rollout.action_field applies only to an OpenEnv server. Remove it, or set rollout.environment=ws://HOST:PORT",
+    ),
+    (
+        lambda c: c.rollout and c.rollout.converses and c.rollout.timeout_s >= c.cluster.stuck_timeout_s,
+        "rollout.timeout_s={0.rollout.timeout_s:g} is not below cluster.stuck_timeout_s={0.cluster.stuck_timeout_s:g}, "
+        "so one slow conversation would restart the workers. Raise cluster.stuck_timeout_s, or lower rollout.timeout_s",
+    ),
+    (
+        lambda c: c.rollout and c.rollout.rewards and c.rollout.reward_timeout_s >= c.cluster.stuck_timeout_s,
+        "rollout.reward_timeout_s={0.rollout.reward_timeout_s:g} is not below cluster.stuck_timeout_s="
+        "{0.cluster.stuck_timeout_s:g}, so one slow call would restart the workers. Raise cluster.stuck_timeout_s, or "
+        "lower rollout.reward_timeout_s",
+    ),
+    (
+        lambda c: c.rollout and c.rollout.samples == 1 and c.objective.is_online and not c.objective.distills,
+        "objective.name={0.objective.name} compares the answers to a prompt. Set rollout.samples=2 or more",
+    ),
+    (
+        lambda c: c.rollout and not c.objective.is_online and not c.data.eval,
+        "with objective.name={0.objective.name}, section rollout measures the reward of answers to data.eval. Set "
+        "data.eval, or objective.name=grpo to train on answers",
+    ),
+    (
+        lambda c: c.rollout and c.rollout.max_tokens >= c.data.max_seq_len,
+        "rollout.max_tokens={0.rollout.max_tokens} leaves no space for prompts: data.max_seq_len="
+        "{0.data.max_seq_len} is the limit of prompt and answer together. Raise data.max_seq_len",
+    ),
+)
+"""Rules between settings: (condition that breaks the rule, message with problem and remedy). The message is formatted
+with the configuration and its section `training`."""
+
+
+class TrainConfig(Section):
+    """Configuration of `raylm train`, for the CLI, the SDK and jobs."""
+
+    model: ModelSection
+    data: DataSection
+    run: RunSection = RunSection()
+    training: TrainingSection = TrainingSection()
+    optimizer: OptimizerSection = OptimizerSection()
+    schedule: ScheduleSection = ScheduleSection()
+    objective: ObjectiveSection = ObjectiveSection()
+    rollout: RolloutSection | None = None
+    loss: LossSection = LossSection()
+    lora: LoraSection | None = None
+    lisa: LisaSection | None = None
+    fsdp: FsdpSection | None = None
+    deepspeed: DeepspeedSection | None = None
+    checkpoint: CheckpointSection = CheckpointSection()
+    export: ExportSection = ExportSection()
+    evaluation: EvaluationSection | None = None
+    metrics: MetricsSection = MetricsSection()
+    cluster: ClusterSection = ClusterSection()
+
+    @model_validator(mode="before")
+    @classmethod
+    def add_rollout(cls, values: Any) -> Any:
+        """`online_distill` needs no settings in section rollout."""
+        objective = values.get("objective") if isinstance(values, dict) else None
+        if isinstance(objective, dict) and objective.get("name") == "online_distill" and not values.get("rollout"):
+            return {**values, "rollout": {}}
+        return values
+
+    @model_validator(mode="after")
+    def check_rules(self) -> Self:
+        for setting, excluded, reason in EXCLUSIONS:
+            if self._has(setting) and self._has(excluded):
+                raise ValueError(f"{setting} excludes {excluded}{', ' if reason[0].islower() else '. '}{reason}")
+        for is_broken, message in RULES:
+            if is_broken(self):
+                raise ValueError(message.format(self, self.training))
+        return self
+
+    def _has(self, setting: str) -> bool:
+        key, _, value = setting.partition("=")
+        found = self.strategy if key == "training.strategy" else attrgetter(key)(self)
+        return str(found).lower() == value if value else bool(found)
+
+    @property
+    def method(self) -> MethodRow:
+        """Properties of `training.method`."""
+        return METHODS[self.training.method]
+
+    @property
+    def lora_or_default(self) -> LoraSection:
+        """LoRA settings, with defaults if the section is not set."""
+        return self.lora or LoraSection()
+
+    @property
+    def lisa_or_default(self) -> LisaSection:
+        """LISA settings, with defaults if the section is not set."""
+        return self.lisa or LisaSection()
+
+    @property
+    def fsdp_or_default(self) -> FsdpSection:
+        """FSDP settings, with defaults if the section is not set."""
+        return self.fsdp or FsdpSection()
+
+    @property
+    def deepspeed_or_default(self) -> DeepspeedSection:
+        """DeepSpeed settings, with defaults if the section is not set."""
+        return self.deepspeed or DeepspeedSection()
+
+    @property
+    def row_tokens(self) -> int:
+        """Length of a packed row in tokens: `data.max_seq_len`, or twice as much for objectives that need two sequences
+        per row."""
+        return self.data.max_seq_len * (2 if self.objective.row.rows in (PAIRS, LABELED) else 1)
+
+    @property
+    def exports_best(self) -> bool:
+        """Whether the weights of the best evaluation are exported, not those of the last step."""
+        if self.export.which == "auto":
+            return self.training.early_stopping_patience is not None
+        return self.export.which == "best"
+
+    @property
+    def micro_batches_per_step(self) -> int:
+        """Number of micro-batches in a global batch, over all ranks."""
+        return self.training.global_batch_size // self.training.micro_batch_size
+
+    def gradient_accumulation_steps(self, world_size: int | None = None) -> int:
+        """Returns the number of micro-batches per rank and step. world_size: default is the maximum of
+        `cluster.num_workers`."""
+        return -(-self.micro_batches_per_step // (world_size or self.cluster.max_workers))
+
+    @property
+    def shards_weights(self) -> bool:
+        """Whether each rank holds only a shard of the weights: with FSDP and ZeRO stage 3."""
+        return self.strategy == "fsdp" or (self.strategy == "deepspeed" and self.deepspeed_or_default.stage == 3)
+
+    @property
+    def strategy(self) -> str:
+        """Strategy with `auto` resolved. DeepSpeed stage 0 shards nothing, so it runs as `ddp`."""
+        if self.training.strategy == "deepspeed" and self.deepspeed_or_default.stage == 0:
+            return "ddp"
+        if self.training.strategy != "auto":
+            return self.training.strategy
+        return "single" if self.cluster.max_workers == 1 else "ddp"

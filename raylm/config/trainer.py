@@ -1,0 +1,323 @@
+"""The sections `training`, `optimizer`, `loss`, `schedule`, `checkpoint` and `export`, and those of methods and
+strategies."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import Field, model_validator
+
+from raylm.config.base import Location, Section
+from raylm.config.metrics import default_mode
+
+Precision = Literal["auto", "bf16", "fp16", "fp32"]
+ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MethodRow:
+    """Properties of a training method.
+
+    adapter: trains low-rank adapters, which are saved in a folder of their own.
+    merges: its changes are added to the base weights for the export.
+    quantized: the frozen weights are stored as NF4; the export adds the changes to the original weights.
+    freezes: supports `training.freeze`.
+    """
+
+    adapter: bool = False
+    merges: bool = False
+    quantized: bool = False
+    freezes: bool = False
+
+
+METHODS = {
+    "full": MethodRow(freezes=True),
+    "lora": MethodRow(adapter=True, merges=True),
+    "qlora": MethodRow(adapter=True, merges=True, quantized=True),
+    "lisa": MethodRow(freezes=True),
+    "new_rows": MethodRow(merges=True),
+}
+STRATEGIES = ("single", "ddp", "fsdp", "deepspeed")
+
+
+def _check_one_interval(section: Section, *names: str) -> None:
+    """Raises ValueError if more than one of these settings is used."""
+    used = [name for name in names if getattr(section, name) is not None]
+    if len(used) > 1:
+        raise ValueError(f"{used[1]} excludes {used[0]}. Remove one of them, or set {used[0]}=null")
+
+
+class TrainingSection(Section):
+    """Method, strategy, batch size and length of a training."""
+
+    method: Literal["full", "lora", "qlora", "lisa", "new_rows"] = "full"
+    """`full`: all weights. `lora`: low-rank adapters (section `lora`). `qlora`: adapters over decoder blocks in 4 bits.
+    `lisa`: a few decoder blocks at a time (section `lisa`). `new_rows`: only the rows that `raylm vocab extend` added
+    to the embedding and the output layer."""
+    strategy: Literal["auto", "single", "ddp", "fsdp", "deepspeed"] = "auto"
+    """How ranks share the work. `auto`: `single` for one worker, `ddp` for more. `fsdp` and `deepspeed` shard weights,
+    gradients and optimizer state among the ranks (sections `fsdp` and `deepspeed`)."""
+    num_epochs: Annotated[int, Field(ge=1)] | None = None
+    """Number of passes over the data. Default: 1, or with `max_steps` as many as it needs."""
+    max_steps: Annotated[int, Field(ge=1)] | None = None
+    """Number of optimizer steps. If `num_epochs` is set too, the run ends at the first of both."""
+    global_batch_size: int = Field(8, ge=1)
+    """Packed rows per optimizer step, over all ranks and accumulation steps."""
+    micro_batch_size: int = Field(1, ge=1)
+    """Packed rows per rank and forward pass."""
+    sequence_parallel_size: int = Field(1, ge=1)
+    """Number of ranks that split the tokens of each row among them, for long sequences (docs/long-context.md). Must
+    divide `cluster.num_workers`. Needs `model.attention=segments`."""
+    precision: Precision = "auto"
+    """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
+    the processor supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16); otherwise fp16 on GPUs (fp32
+    with `deepspeed`) and fp32 on CPUs."""
+    gradient_checkpointing: bool | Annotated[int, Field(ge=1)] = False
+    """Recompute activations in the backward pass, which takes less memory and about a third more time. A number n
+    applies it to every n-th decoder block only, starting with the first."""
+    freeze: tuple[str, ...] = ()
+    """Parameters that are not trained: patterns for parts of their names, such as `embed_tokens` or `layers.0`. `*`
+    matches any text: `norm` is the final norm, `*norm` are all. A pattern that matches no name is an error. For `full`
+    and `lisa`."""
+    vision_tower: bool = False
+    """Train the vision tower of a vision-language model too. With LoRA, also the projector, which other methods always
+    train."""
+    ema_decay: Annotated[float, Field(gt=0, lt=1)] | None = None
+    """Decay of a moving average of the weights, such as 0.999. It is smaller in the first steps. Evaluation and export
+    use the average. Not available with `lisa` and `deepspeed`."""
+    compile: bool = False
+    """Compile each decoder block with torch.compile. The first step takes minutes, later ones are faster. Needs a C++
+    compiler on CPUs. Not available with `deepspeed` and `qlora`."""
+    resume: Location | None = None
+    """Checkpoint to continue from: a path, or `auto` for the newest complete one in `run.dir`."""
+    eval_interval_steps: Annotated[int, Field(ge=1)] | None = None
+    """Steps between evaluations. Default: only at the end. Needs `data.eval`."""
+    evals_per_epoch: Annotated[int, Field(ge=1)] | None = None
+    """Evaluations per epoch, in place of `eval_interval_steps`. The last one is at the end of the epoch."""
+    eval_interval_minutes: Annotated[float, Field(gt=0)] | None = None
+    """Minutes of training between evaluations, in place of `eval_interval_steps`."""
+    eval_on_start: bool = False
+    """Also evaluate before step 1, which gives the loss of the base model. Needs `data.eval`."""
+    early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
+    """Stop after this many evaluations without a lower loss. Needs `training.eval_interval_steps` or
+    `training.evals_per_epoch`."""
+    max_time_s: Annotated[float, Field(gt=0)] | None = None
+    """Stop after this many seconds, with a checkpoint and an export. The time starts with the call and includes reading
+    the data."""
+    callbacks: tuple[Location, ...] = ()
+    """Your own callback classes: `file.py:Name` or `package.module:Name` (docs/training.md)."""
+
+    @property
+    def max_epochs(self) -> int:
+        """Maximum number of passes over the data. Each has at least one step."""
+        return self.num_epochs or self.max_steps or 1
+
+    @property
+    def evaluates_at_intervals(self) -> bool:
+        """Whether evaluations run before the last step."""
+        return bool(self.eval_interval_steps or self.evals_per_epoch or self.eval_interval_minutes)
+
+    @model_validator(mode="after")
+    def check_intervals(self) -> Self:
+        _check_one_interval(self, "eval_interval_steps", "evals_per_epoch", "eval_interval_minutes")
+        return self
+
+    @model_validator(mode="after")
+    def check_early_stopping(self) -> Self:
+        if self.early_stopping_patience is not None and not self.evaluates_at_intervals:
+            raise ValueError("early_stopping_patience needs evaluations during the run. Set training.evals_per_epoch")
+        return self
+
+    @model_validator(mode="after")
+    def check_batch_sizes(self) -> Self:
+        if self.global_batch_size % self.micro_batch_size:
+            raise ValueError(
+                f"global_batch_size ({self.global_batch_size}) must be a multiple of micro_batch_size "
+                f"({self.micro_batch_size})"
+            )
+        return self
+
+
+class OptimizerSection(Section):
+    """The optimizer and its learning rate (docs/optimizers.md)."""
+
+    name: str = "adamw"
+    """Name of the optimizer; `raylm optim list` prints all."""
+    learning_rate: float = Field(2e-5, gt=0)
+    """Peak learning rate."""
+    weight_decay: float = Field(0.0, ge=0)
+    """Weight decay of matrices, decoupled or L2 depending on the optimizer. Norms and biases never decay."""
+    decay_embeddings: bool = True
+    """Apply weight decay to embeddings too, and to an output layer that shares their weights."""
+    max_grad_norm: float = Field(1.0, gt=0)
+    """Maximum global norm of the gradient; larger gradients are clipped."""
+    learning_rates: dict[str, Annotated[float, Field(ge=0)]] = {}
+    """Peak learning rates for parameters whose name matches a pattern, such as `{"embed_tokens": 1e-6}`, as in
+    `training.freeze`. The first matching pattern applies. 0 freezes the parameter."""
+    options: dict[str, float | bool | str | tuple[float, ...]] = {}
+    """Further arguments of the optimizer, under its own names, such as `betas` or `eps`. `raylm optim list --json`
+    prints the defaults."""
+
+
+class LossSection(Section):
+    """Additional terms of the training loss. They do not apply to evaluation."""
+
+    label_smoothing: float = Field(0.0, ge=0, lt=1)
+    """Fraction of each target that is distributed evenly over the vocabulary (arXiv:1512.00567)."""
+    neftune_alpha: float = Field(0.0, ge=0)
+    """NEFTune (arXiv:2310.05914): adds uniform noise of up to alpha / sqrt(tokens of the sequence x hidden size) to the
+    embeddings."""
+
+
+class ScheduleSection(Section):
+    """Learning rate schedule."""
+
+    name: Literal["constant", "linear", "cosine", "polynomial", "wsd", "inverse_sqrt"] = "cosine"
+    """Shape after the warm-up. `wsd` is constant and decays linearly at the end. `inverse_sqrt` decays with
+    sqrt(warm-up steps / step), so it needs a warm-up."""
+    warmup_steps: int = Field(0, ge=0)
+    """Steps in which the learning rate rises linearly from 0."""
+    warmup_ratio: float = Field(0.0, ge=0, lt=1)
+    """Warm-up as a fraction of the steps of the run, such as 0.1, in place of `warmup_steps`."""
+    min_ratio: float = Field(0.0, ge=0, le=1)
+    """Final learning rate as a fraction of the peak. `inverse_sqrt` never goes below it."""
+    power: float = Field(1.0, gt=0)
+    """`polynomial`: exponent."""
+    decay_share: float = Field(0.1, gt=0, le=1)
+    """`wsd`: fraction of the steps after the warm-up in which the learning rate decays."""
+
+    @model_validator(mode="after")
+    def check_warmup(self) -> Self:
+        if self.warmup_ratio and self.warmup_steps:
+            raise ValueError("warmup_ratio excludes warmup_steps. Remove one of them, or set it to 0")
+        if self.name == "inverse_sqrt" and not (self.warmup_ratio or self.warmup_steps):
+            raise ValueError("name=inverse_sqrt needs a warm-up as its time scale. Set schedule.warmup_ratio")
+        return self
+
+
+class LoraSection(Section):
+    """Low-rank adapters (arXiv:2106.09685), implemented by PEFT. Used if `training.method` is `lora` or `qlora`."""
+
+    adapter: Location | None = None
+    """Folder of an adapter to continue from, saved by raylm or PEFT. It determines all other settings of this section
+    except `dropout`."""
+    rank: int = Field(16, ge=1)
+    """Rank of the adapters."""
+    alpha: float = Field(32.0, gt=0)
+    """Scale of the adapters: their output is multiplied by alpha / rank."""
+    dropout: float = Field(0.0, ge=0, lt=1)
+    """Dropout on the input of the adapters. Only for `objective.name=sft`; the others train without dropout."""
+    target_modules: Literal["all-linear"] | tuple[str, ...] = "all-linear"
+    """Names of the linear modules that get an adapter. `all-linear`: all except the output layer and, in
+    mixture-of-experts models, the layers with experts and routers."""
+    use_rslora: bool = False
+    """Scale by alpha / sqrt(rank) instead of alpha / rank (rank-stabilized LoRA, arXiv:2312.03732)."""
+    use_dora: bool = False
+    """Train magnitude and direction of the weights separately (DoRA, arXiv:2402.09353)."""
+    rank_pattern: dict[str, Annotated[int, Field(ge=1)]] = {}
+    """Ranks for modules whose name ends with a match of a pattern, such as `{"mlp.down_proj": 32}`."""
+    alpha_pattern: dict[str, Annotated[float, Field(gt=0)]] = {}
+    """Values of alpha by pattern, as for `rank_pattern`."""
+    modules_to_save: tuple[str, ...] = ()
+    """Modules that are fully trained and saved with the adapters, such as `norm`."""
+    new_rows: bool = True
+    """Also train and save the rows that `raylm vocab extend` added to the model. If false, the new tokens are not
+    learned."""
+    trainable_token_indices: tuple[Annotated[int, Field(ge=0)], ...] = ()
+    """Ids of further tokens whose rows in the embedding and the output layer are trained, such as an end token that a
+    base model has not learned. vLLM can then serve the exported model, but not the adapter."""
+
+
+class LisaSection(Section):
+    """Layerwise importance sampling (arXiv:2403.17919), with any optimizer. Used if `training.method` is `lisa`."""
+
+    num_active_layers: int = Field(2, ge=1)
+    """Number of decoder blocks that are trained at a time."""
+    interval_steps: int = Field(20, ge=1)
+    """Optimizer steps after which new blocks are selected."""
+
+
+class FsdpSection(Section):
+    """Sharding with PyTorch FSDP2. Used if `training.strategy` is `fsdp`."""
+
+    reshard_after_forward: bool = True
+    """Release the gathered weights of a block after its forward pass, and gather them again for the backward pass. If
+    false, they stay in memory: less communication, more memory (ZeRO-2)."""
+    shard_size: int | None = Field(None, ge=2)
+    """Number of ranks that shard one copy of the model (HSDP), such as the GPUs of a node. Only gradients are exchanged
+    between these groups, once per step. Must divide `cluster.num_workers`. Default: all ranks."""
+    cpu_offload: bool = False
+    """Keep weights, gradients and optimizer state in host memory. The GPU holds only the block that is being computed.
+    """
+
+
+class DeepspeedSection(Section):
+    """ZeRO (arXiv:1910.02054), implemented by DeepSpeed. Used if `training.strategy` is `deepspeed`."""
+
+    stage: int = Field(3, ge=0, le=3)
+    """What is sharded among the ranks: 0 nothing (the same as `ddp`), 1 optimizer state, 2 also gradients, 3 also
+    weights."""
+    offload_optimizer: bool = False
+    """Keep the optimizer state in host memory and update the weights there (stages 1 to 3)."""
+    offload_param: bool = False
+    """Keep the sharded weights in host memory (stage 3)."""
+    config: Location | dict[str, Any] | None = None
+    """Your own DeepSpeed configuration: path of a JSON file, or its content. `auto` values are filled in; a value that
+    contradicts raylm's settings is an error."""
+
+    @model_validator(mode="after")
+    def check_offload(self) -> Self:
+        if self.offload_param and self.stage != 3:
+            raise ValueError(f"offload_param=true excludes stage={self.stage}. Set deepspeed.stage=3, or remove it")
+        if self.offload_optimizer and self.stage == 0:
+            raise ValueError("offload_optimizer=true excludes stage=0. Set deepspeed.stage=1 or higher, or remove it")
+        return self
+
+
+class CheckpointSection(Section):
+    """Checkpoints for resuming a run."""
+
+    interval_steps: Annotated[int, Field(ge=1)] | None = None
+    """Steps between checkpoints; a run also ends with one. Default: 500."""
+    saves_per_epoch: Annotated[int, Field(ge=1)] | None = None
+    """Checkpoints per epoch, in place of `interval_steps`. The last one is at the end of the epoch."""
+    interval_minutes: Annotated[float, Field(gt=0)] | None = None
+    """Minutes of training between checkpoints, in place of `interval_steps`."""
+    keep_last: int = Field(2, ge=1)
+    """Number of newest checkpoints to keep."""
+    keep_best: bool = True
+    """Also keep the best checkpoint, see `metric`."""
+    metric: str = "eval/loss"
+    """Metric that selects the best checkpoint, such as `eval/piqa/accuracy`. Early stopping and `export.which=best` use
+    it too."""
+    mode: Literal["min", "max"] | None = None
+    """Whether a lower or a higher value is better. Default: `max` for accuracies and rewards, otherwise `min`."""
+    asynchronous: bool = True
+    """Write checkpoints while training continues. Needs host memory for a copy of the state of each rank."""
+    mirror: Location | None = None
+    """Folder or address (`s3://bucket/runs/a`) to which each checkpoint is copied. `training.resume=auto` continues
+    from it if `run.dir` has no checkpoint, and `training.resume` accepts the address of a checkpoint."""
+
+    @model_validator(mode="after")
+    def check_intervals(self) -> Self:
+        _check_one_interval(self, "interval_steps", "saves_per_epoch", "interval_minutes")
+        return self
+
+    def score(self, metrics: Mapping[str, float]) -> float | None:
+        """Returns the value of `metric`, with the opposite sign if a higher value is better. None if it is missing."""
+        value = metrics.get(self.metric)
+        is_maximized = (self.mode or default_mode(self.metric)) == "max"
+        return -value if value is not None and is_maximized else value
+
+
+class ExportSection(Section):
+    """The exported model folder."""
+
+    enabled: bool = True
+    """Write the model to `run.dir`/export when the training ends."""
+    which: Literal["auto", "last", "best"] = "auto"
+    """Weights to export: `last` (after the last step) or `best` (see `checkpoint.metric`). `auto`: `best` with
+    `training.early_stopping_patience`, else `last`."""
+    dtype: ExportDtype = "auto"
+    """Data type of the exported weights. `auto`: that of the base model, or the smallest wider one (fp16, fp32) if that
+    would keep less than 90 % of the training's change. fp32 for reward models."""

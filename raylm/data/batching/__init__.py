@@ -1,0 +1,1 @@
+"""Packs tokenized sequences into the micro-batches of each step."""

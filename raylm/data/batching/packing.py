@@ -1,0 +1,127 @@
+"""Best-fit packing of tokenized sequences into rows of fixed length.
+
+A row contains complete sequences, and attention never crosses a boundary (models/attention/packed.py). The plan depends
+only on (lengths, seed, epoch): tokens are read when a row is needed, and any position of any epoch can be read
+directly. The cost is a sort per window and a little padding. Concatenating and splitting would need no padding but cut
+conversations.
+"""
+
+from bisect import bisect_left, insort
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain
+from math import ceil
+
+import numpy as np
+
+from raylm.data.schema import IGNORE_INDEX
+from raylm.data.tokenization.table import Weights
+
+WINDOW = 4096
+"""Number of sequences that are packed together. Larger windows need less padding, smaller ones shuffle better."""
+
+
+@dataclass(frozen=True, slots=True)
+class EpochPlan:
+    """The sequences of each packed row of an epoch.
+
+    sequences: (n,) int64 indices of sequences, row after row. offsets: (rows + 1,) int64; row i contains
+    sequences[offsets[i]:offsets[i + 1]].
+    """
+
+    sequences: np.ndarray
+    offsets: np.ndarray
+
+    @property
+    def num_rows(self) -> int:
+        """Number of packed rows in the epoch."""
+        return len(self.offsets) - 1
+
+    def rows(self, first: int, count: int) -> np.ndarray:
+        """Returns the sequences of `count` packed rows. Rows after the end of the epoch are empty."""
+        start, end = np.minimum([first, first + count], self.num_rows)
+        return self.sequences[self.offsets[start] : self.offsets[end]]
+
+
+def plan_epoch(
+    lengths: np.ndarray,
+    *,
+    max_seq_len: int,
+    packing: bool,
+    shuffle: bool,
+    seed: int,
+    epoch: int,
+    weights: Weights | None = None,
+) -> EpochPlan:
+    """Plans the packed rows of an epoch. Each sequence is used once, or as often as its weight says.
+
+    lengths: (n,) tokens of each sequence, between 1 and max_seq_len. The result depends only on the arguments.
+    """
+    rng = np.random.default_rng([seed, epoch])
+    members = np.arange(len(lengths)) if weights is None else _repeat_by_weight(weights, seed, epoch)
+    order = rng.permutation(members) if shuffle else members
+    if not packing:
+        return EpochPlan(order.astype(np.int64), np.arange(len(order) + 1, dtype=np.int64))
+    sequences, sizes = [np.zeros(0, np.int64)], [np.zeros(1, np.int64)]
+    for start in range(0, len(order), WINDOW):
+        window = order[start : start + WINDOW]
+        packed = best_fit(lengths[window], max_seq_len)
+        row_order = rng.permutation(len(packed)) if shuffle else range(len(packed))
+        rows = [packed[index] for index in row_order]
+        sizes.append(np.fromiter(map(len, rows), np.int64, len(rows)))
+        sequences.append(window[np.fromiter(chain.from_iterable(rows), np.int64, len(window))])
+    return EpochPlan(np.concatenate(sequences).astype(np.int64), np.cumsum(np.concatenate(sizes)))
+
+
+def _repeat_by_weight(weights: Weights, seed: int, epoch: int) -> np.ndarray:
+    """Returns each sequence as often as the epoch uses it.
+
+    For the fraction of a weight, an epoch uses the next part of one permutation of the dataset, which starts again at
+    its end. So two epochs of weight 0.5 use each sequence once, and any epoch can be planned without the earlier ones.
+    """
+    times = np.floor(weights.by_source).astype(np.int64)[weights.sources]
+    for source, weight in enumerate(weights.by_source.tolist()):
+        members = np.flatnonzero(weights.sources == source)
+        part = weight % 1 * len(members)
+        if part:
+            order = np.random.default_rng([seed, source, 1]).permutation(members)
+            start, end = (ceil(round(part * number, 6)) for number in (epoch, epoch + 1))
+            times[order[np.arange(start, end) % len(members)]] += 1
+    return np.repeat(np.arange(len(times)), times)
+
+
+def best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
+    """Packs sequences with best-fit decreasing: the longest first, each into the fullest row with enough space.
+
+    Returns the indices of the sequences in each row, in ascending order.
+    """
+    rows: list[list[int]] = []
+    space: list[tuple[int, int]] = []  # (free tokens, row), sorted
+    for member in np.argsort(-lengths, kind="stable").tolist():
+        length = int(lengths[member])
+        position = bisect_left(space, (length, -1))
+        if position == len(space):
+            rows.append([member])
+            free, row = capacity - length, len(rows) - 1
+        else:
+            free, row = space.pop(position)
+            rows[row].append(member)
+            free -= length
+        insort(space, (free, row))
+    return sorted(sorted(row) for row in rows)
+
+
+def join_sequences(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
+    """Returns the columns of a micro-batch: its sequences one after the other, without padding.
+
+    input_ids: (tokens,) int32. labels: (tokens,) int32, the next token of the sequence, IGNORE_INDEX where it carries
+    no loss. seq_lengths: (sequences,) int32. A micro-batch without sequences gets one token without loss, because all
+    ranks take part in each collective.
+    """
+    if not input_ids:
+        input_ids, loss_masks = [np.zeros(1, np.int32)], [np.zeros(1, bool)]
+    ids, carries_loss = np.concatenate(input_ids), np.concatenate(loss_masks)
+    lengths = np.array([len(part) for part in input_ids], np.int32)
+    carries_loss[np.cumsum(lengths) - lengths] = False  # nothing predicts the first token of a sequence
+    labels = np.where(np.roll(carries_loss, -1), np.roll(ids, -1), IGNORE_INDEX)
+    return {"input_ids": ids, "labels": labels, "seq_lengths": lengths}

@@ -1,0 +1,98 @@
+"""Reads micro-batches and decodes their images in threads, ahead of the training step.
+
+Each worker reads its own, because pixels need many times the memory of a JPEG file. Almost all of the time is spent in
+Ray, Pillow and NumPy, where threads run in parallel.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from raylm.config.shared import ModelSection
+from raylm.data.batching.batch import Batch, batch_of
+from raylm.data.batching.reader import MicroBatch
+from raylm.data.tokenization.table import gather
+from raylm.errors import DataError
+from raylm.models.folder import as_folder
+
+THREADS = 4
+"""Number of threads of a worker, and of micro-batches that are read ahead."""
+MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
+
+
+class BatchReader:
+    """Reads the tokens and images of micro-batches."""
+
+    def __init__(self, section: ModelSection) -> None:
+        """section: the model, whose processor is loaded for the first image."""
+        self._section = section
+
+    def read(self, batches: Iterable[MicroBatch]) -> Iterator[Batch]:
+        """Yields the batches, in order."""
+        waiting: deque[Future[Batch]] = deque()
+        for batch in batches:
+            waiting.append(self._threads.submit(self._read, batch))
+            if len(waiting) > THREADS:
+                yield waiting.popleft().result()
+        while waiting:
+            yield waiting.popleft().result()
+
+    def _read(self, batch: MicroBatch) -> Batch:
+        found = gather(batch.table, batch.rows)
+        read = replace(
+            batch_of(found.input_ids, found.loss_masks),
+            step=batch.step,
+            epoch=batch.epoch,
+            rows=found.rows,
+            digests=found.digests,
+            values=torch.from_numpy(found.values),
+            group_sizes=(2,) * len(found.values),
+            images=self.pixels(found.images),
+        )
+        return read.pinned() if torch.cuda.is_available() else read
+
+    def pixels(self, images: list[str]) -> dict[str, Tensor]:
+        """Returns the arguments of the model for the images of a batch, none without images. images: see
+        data.images.load_image. Raises DataError if an image cannot be read or has changed."""
+        if not images:
+            return {}
+        from raylm.data.formats.images import load_image
+        from raylm.data.schema import RowProblem
+
+        try:
+            loaded = [load_image(image) for image in images]
+        except RowProblem as problem:
+            raise DataError("data.train and data.eval", problem.problem, problem.remedy) from None
+        inputs = self._processor.image_processor([loaded], return_tensors="pt")
+        return {name: inputs[name] for name in MODEL_INPUTS if name in inputs}
+
+    def blank_image(self) -> Batch:
+        """Returns a batch with the tokens and the pixels of a small image, without labels."""
+        from PIL import Image
+
+        from raylm.data.formats.images import position_token
+
+        processor = self._processor
+        inputs = processor(text=[position_token(processor)], images=[[Image.new("RGB", (32, 32))]], return_tensors="pt")
+        ids = inputs["input_ids"][0].numpy()
+        images = {name: inputs[name] for name in MODEL_INPUTS if name in inputs}
+        return replace(batch_of([ids], [np.zeros(len(ids), bool)]), images=images)
+
+    @cached_property
+    def _threads(self) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(max_workers=THREADS, thread_name_prefix="reader")
+
+    @cached_property
+    def _processor(self) -> Any:
+        from raylm.models.tokenizer import load_processor
+
+        section = self._section
+        folder = as_folder(section.path, section.revision)
+        return load_processor(folder, revision=section.revision, trust_remote_code=section.trust_remote_code)

@@ -1,0 +1,91 @@
+"""The order of a run: which packed rows each step reads.
+
+Global batch k depends only on (lengths, seed, epoch, k), so a run can start at any step without reading earlier data.
+The last batch of an epoch may be smaller. It is not filled from the next epoch, so that each epoch uses every sequence
+exactly once.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from raylm.data.batching.packing import EpochPlan, plan_epoch
+from raylm.data.tokenization.table import Weights
+
+
+@dataclass(frozen=True, slots=True)
+class RunPlan:
+    """The epochs of a run, divided into global batches of `global_batch_size` packed rows."""
+
+    epochs: tuple[EpochPlan, ...]
+    global_batch_size: int
+    num_steps: int
+    """Number of steps, limited by `max_steps`."""
+
+    def steps_in_epoch(self, epoch: int) -> int:
+        """Returns the number of global batches in an epoch, including a smaller last one."""
+        return -(-self.epochs[epoch].num_rows // self.global_batch_size)
+
+    @property
+    def steps_per_epoch(self) -> tuple[int, ...]:
+        """Number of global batches of each epoch."""
+        return tuple(map(self.steps_in_epoch, range(len(self.epochs))))
+
+    def tokens_per_step(self, lengths: np.ndarray) -> float:
+        """Returns the mean number of tokens in a global batch of the first epoch. lengths: tokens of each sequence."""
+        return float(lengths[self.epochs[0].sequences].sum()) / max(1, self.steps_in_epoch(0))
+
+    def used(self) -> np.ndarray:
+        """Returns the indices of all sequences that the run uses, ascending and without duplicates."""
+        sequences: list[np.ndarray] = [np.zeros(0, np.int64)]
+        left = self.num_steps
+        for epoch, plan in enumerate(self.epochs):
+            sequences.append(plan.rows(0, min(left, self.steps_in_epoch(epoch)) * self.global_batch_size))
+            left -= min(left, self.steps_in_epoch(epoch))
+        return np.unique(np.concatenate(sequences))
+
+    def rows(self, step: int, position: int, count: int = 1) -> tuple[int, np.ndarray]:
+        """Returns the epoch, and the sequences of `count` packed rows from `position` on in the global batch of `step`
+        (from 0). Rows after the end of the epoch are empty."""
+        first = 0
+        for epoch, plan in enumerate(self.epochs):
+            steps = self.steps_in_epoch(epoch)
+            if step < first + steps:
+                return epoch, plan.rows((step - first) * self.global_batch_size + position, count)
+            first += steps
+        raise IndexError(f"step {step} is past the end of the run ({first} steps)")
+
+
+def plan_run(
+    lengths: np.ndarray,
+    *,
+    max_seq_len: int,
+    packing: bool,
+    shuffle: bool,
+    seed: int,
+    num_epochs: int,
+    global_batch_size: int,
+    max_steps: int | None = None,
+    weights: Weights | None = None,
+) -> RunPlan:
+    """Plans a run over sequences of these lengths. Epochs after `max_steps` are not planned.
+
+    weights: how often an epoch uses each sequence. Default: once.
+    """
+    epochs: list[EpochPlan] = []
+    num_steps = 0
+    for epoch in range(num_epochs):
+        if max_steps is not None and num_steps >= max_steps:
+            break
+        plan = plan_epoch(
+            lengths,
+            max_seq_len=max_seq_len,
+            packing=packing,
+            shuffle=shuffle,
+            seed=seed,
+            epoch=epoch,
+            weights=weights,
+        )
+        epochs.append(plan)
+        num_steps += -(-plan.num_rows // global_batch_size)
+    return RunPlan(tuple(epochs), global_batch_size, num_steps if max_steps is None else min(num_steps, max_steps))

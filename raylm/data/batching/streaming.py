@@ -1,0 +1,304 @@
+"""Reads datasets that are too large to tokenize before a run starts: they are read, shuffled and packed in windows.
+
+An actor prepares the windows of a run for all workers. While they use one, Ray Data tokenizes the next. Each window
+contains rows of all datasets in proportion to their sizes, and ends with a smaller global batch. `windows.jsonl` in the
+run directory contains the position of each window in the files, so a resumed run continues there.
+"""
+
+import heapq
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from functools import reduce
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raylm.config.data import DataSection
+from raylm.config.objective import ObjectiveSection
+from raylm.data.batching.packing import plan_epoch
+from raylm.data.batching.reader import MicroBatch, planned_batches
+from raylm.data.batching.sampler import RunPlan
+from raylm.data.sources.readers import RawRow
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.pipeline import TokenizerSource, raw_tables, select_rows, tokenize_stage
+from raylm.data.tokenization.report import DataReport, describe_bad_share, make_table
+from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
+from raylm.data.tokenization.table import TokenTable
+from raylm.errors import DataError
+from raylm.utils.cluster import results_of
+
+WINDOWS_FILE, REJECTED_FILE = "windows.jsonl", "rejected.jsonl"
+CPUS_PER_TOKENIZER = 8
+"""CPUs of the cluster per tokenizing actor. One core tokenizes faster than most nodes train."""
+
+
+@dataclass(frozen=True, slots=True)
+class WindowedData:
+    """Datasets that are read in windows of `section.window_tokens`, repeatedly until the run ends.
+
+    sizes: estimated number of rows of each dataset, which determines their proportions. folder: the run directory.
+    max_seq_len: length of a packed row. steps_per_epoch: estimated from the first rows of each file. node: id of the
+    driver's node, whose run directory has `windows.jsonl`.
+    """
+
+    files: Sequence[SourceFile]
+    section: DataSection
+    objective: ObjectiveSection
+    source: TokenizerSource
+    sizes: Sequence[float]
+    folder: Path
+    seed: int
+    max_seq_len: int
+    global_batch_size: int
+    num_steps: int
+    steps_per_epoch: tuple[int, ...]
+    node: str
+
+    def summary(self) -> dict[str, Any]:
+        """Returns the total counts of all windows that the run has read, in the form of DataReport.summary."""
+        return dict(reduce(_sum, (line["data"] for line in _read_log(self.folder))))
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """Start of a window.
+
+    step: first step of the window, from 0. epoch: number of completed passes over the data. number: index of the window
+    in this pass. rows: for each dataset, the number of rows that this pass has read, and file and index of the last
+    one.
+    """
+
+    step: int = 0
+    epoch: int = 0
+    number: int = 0
+    rows: dict[int, tuple[int, ...]] = field(default_factory=dict)
+
+    def order(self) -> tuple[int, int, int]:
+        """Returns what identifies the window and sorts it. A window without usable rows has no step of its own."""
+        return self.step, self.epoch, self.number
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """The rows of a window and their order."""
+
+    start: Position
+    table: TokenTable
+    plan: RunPlan
+
+
+class WindowReader:
+    """An actor that prepares the windows of a run for all its workers."""
+
+    def __init__(self, data: WindowedData) -> None:
+        self._data = data
+        self._windows: Iterator[Window] = iter(())
+        self._known: list[Window] = []
+
+    def prepare(self, step: int) -> None:
+        """Reads the window of the first step while the workers load the model."""
+        if step < self._data.num_steps:
+            with suppress(Exception):  # `find` reads it again, and raises the error in a worker
+                self.find(step)
+
+    def find(self, step: int) -> Window:
+        """Returns the window that contains a step. Workers ask for one window after the other. After a restart, they
+        may begin at an earlier step."""
+        while True:
+            for window in self._known:
+                if window.start.step <= step < window.start.step + window.plan.num_steps:
+                    return window
+            if not self._known or step < self._known[0].start.step:
+                start = _find_window(self._data.folder, step)
+                self._known, self._windows = [], _prefetch(read_windows(self._data, start))
+            # An error ends the iterator. Then, no window is known, and the next call starts a new one.
+            former, self._known = self._known[-3:], []
+            self._known = [*former, next(self._windows)]
+
+
+def windowed_batches(reader: Any, size: int, *, num_steps: int, start_step: int = 0) -> Iterator[MicroBatch]:
+    """Same as `planned_batches`, with the windows of a WindowReader. Raises its errors, such as DataError."""
+    step = start_step
+    while step < num_steps:
+        (window,) = results_of([reader.find.remote(step)])
+        first = window.start.step
+        for batch in planned_batches(window.table, window.plan, size, start_step=step - first):
+            step = first + batch.step
+            if step == num_steps:
+                return
+            yield batch._replace(step=step, epoch=window.start.epoch)
+        step += 1
+
+
+def _prefetch(windows: Iterator[Window]) -> Iterator[Window]:
+    """Yields windows, and prepares the next one in a thread."""
+    with ThreadPoolExecutor(1) as thread:
+        following = thread.submit(next, windows, None)
+        while window := following.result():
+            following = thread.submit(next, windows, None)
+            yield window
+
+
+def _find_window(folder: Path, step: int) -> Position:
+    """Returns the start of the last known window that does not begin after `step`."""
+    starts = (Position(**line["start"]) for line in _read_log(folder))
+    start = max((start for start in starts if start.step <= step), key=Position.order, default=Position())
+    return replace(start, rows={int(dataset): tuple(position) for dataset, position in start.rows.items()})
+
+
+def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
+    """Yields the windows of a run from `start` on. Needs Ray.
+
+    Raises DataError for rows that stop a run (`data.on_bad_row`, `data.max_bad_share`), for unused content, and for
+    rows of another kind.
+    """
+    section = data.section
+    tokenizer = data.source.load()
+    while start.step < data.num_steps:
+        for blocks in split_windows(_tokenize(data, tokenizer, start), section.window_tokens or 1):
+            heads = [block.select(HEAD_SCHEMA.names) for block in blocks]
+            table, report = make_table(heads, data.files, section.train)
+            report.check_unused_content()
+            report.check_malformed(section.on_bad_row)
+            report.check_kind("data.train", data.objective)
+            _log_window(data.folder, start, report)
+            _check_total(data)
+            window = _plan_window(data, start, table, blocks)
+            start = _next_position(data, window, heads, report)
+            yield window
+            if start.step >= data.num_steps:
+                return
+        start = Position(start.step, start.epoch + 1)
+
+
+def _check_total(data: WindowedData) -> None:
+    """Raises DataError if too many of the rows that were read so far cannot be used."""
+    total = data.summary()
+    problem = describe_bad_share(total["used"], total["rejected"], data.section.max_bad_share)
+    if problem or not total["used"]:
+        raise DataError("data.train", problem or "no row can be used.", f"See {data.folder / REJECTED_FILE}.")
+
+
+def _plan_window(data: WindowedData, start: Position, table: TokenTable, blocks: Sequence[pa.Table]) -> Window:
+    import ray
+
+    epoch = plan_epoch(
+        table.lengths,
+        max_seq_len=data.max_seq_len,
+        packing=data.section.packing,
+        shuffle=data.section.shuffle,
+        seed=int(np.random.SeedSequence([data.seed, start.number]).generate_state(1)[0]),
+        epoch=start.epoch + start.number,  # of a weight of 0.1, each window uses another tenth
+        weights=table.weights,
+    )
+    num_steps = -(-epoch.num_rows // data.global_batch_size)
+    table = replace(table, refs=[ray.put(block) for block in blocks])
+    return Window(start, table, RunPlan((epoch,), data.global_batch_size, num_steps))
+
+
+def _next_position(data: WindowedData, window: Window, heads: Sequence[pa.Table], report: DataReport) -> Position:
+    """Returns the start of the next window in the same pass."""
+    start = window.start
+    rows = pa.concat_tables(heads)
+    files, indices = np.asarray(rows["file"]), np.asarray(rows["index"])
+    datasets = np.array([file.source for file in data.files])[files]
+    read = dict(start.rows)
+    for number in np.unique(datasets).tolist():
+        last = np.flatnonzero(datasets == number)[-1]
+        count = read.get(number, (0, 0, 0))[0] + report.sources[number].rows
+        read[number] = (count, int(files[last]), int(indices[last]))
+    return Position(start.step + window.plan.num_steps, start.epoch, start.number + 1, read)
+
+
+def split_windows(blocks: Iterable[pa.Table], window_tokens: int) -> Iterator[list[pa.Table]]:
+    """Splits tokenized rows into windows. A window ends with the row that completes `window_tokens`.
+
+    blocks: TOKENS_SCHEMA. The result depends only on the rows, not on their division into blocks.
+    """
+    window: list[pa.Table] = []
+    tokens, last = 0, (-1, -1)
+    for block in blocks:
+        if not block.num_rows:
+            continue
+        positions = np.stack([np.asarray(block["file"]), np.asarray(block["index"])], axis=1)
+        is_new_row = np.any(np.diff(positions, axis=0, prepend=[last]) != 0, axis=1)
+        lengths = np.where(np.asarray(pc.equal(block["reason"], "")), np.asarray(block["length"]), 0).astype(np.int64)
+        before = tokens + np.cumsum(lengths) - lengths
+        start = 0
+        while len(ends := np.flatnonzero(is_new_row & (before >= window_tokens))):
+            end = int(ends[0])
+            yield [*window, block.slice(start, end - start)] if end > start else window
+            window, start = [], end
+            before -= before[end]
+        window.append(block.slice(start))
+        tokens, last = int(before[-1] + lengths[-1]), tuple(positions[-1])
+    if window:
+        yield window
+
+
+def _tokenize(data: WindowedData, tokenizer: Any, start: Position) -> Iterator[pa.Table]:
+    """Yields the tokenized rows of a pass from `start` on. Ray Data tokenizes them in advance."""
+    import ray
+
+    cpus = int(ray.cluster_resources().get("CPU", 1))
+    actors = max(1, cpus // CPUS_PER_TOKENIZER)
+    raw = ray.data.from_items([{"pass": start.epoch}]).map_batches(
+        lambda _: raw_tables(mixed_rows(data, start)), batch_size=None, batch_format="pyarrow", num_cpus=0
+    )
+    # The actors reserve no CPU, because elastic workers reserve all CPUs of a cluster.
+    pool = ray.data.ActorPoolStrategy(size=actors)
+    dataset = tokenize_stage(
+        raw, data.files, data.section, data.source, tokenizer, pool, num_threads=max(1, cpus // actors), num_cpus=0
+    )
+    yield from dataset.iter_batches(batch_size=None, batch_format="pyarrow")
+
+
+def mixed_rows(data: WindowedData, start: Position) -> Iterator[tuple[int, RawRow]]:
+    """Yields (index of the file, row) of a pass from `start` on. The rows of each dataset are distributed evenly."""
+    datasets = [_rows_of(data, dataset, start) for dataset in range(len(data.sizes))]
+    return ((number, row) for _, number, row in heapq.merge(*datasets, key=itemgetter(0)))
+
+
+def _rows_of(data: WindowedData, dataset: int, start: Position) -> Iterator[tuple[float, int, RawRow]]:
+    """Yields (fraction of the dataset before the row, index of the file, row) for the rows after `start`."""
+    num_read, last_file, last_index = start.rows.get(dataset, (0, -1, -1))
+    for number, file in enumerate(data.files):
+        if file.source != dataset or number < last_file:
+            continue
+        for row in select_rows(number, file, data.section, data.seed):
+            if number != last_file or row.index > last_index:
+                yield (num_read + 0.5) / max(1.0, data.sizes[dataset]), number, row
+                num_read += 1
+
+
+def _read_log(folder: Path) -> list[dict[str, Any]]:
+    file = folder / WINDOWS_FILE
+    windows: list[dict[str, Any]] = []
+    for line in file.read_text().splitlines() if file.is_file() else ():
+        with suppress(json.JSONDecodeError):  # cut off by a full disk: the window is read again
+            windows.append(json.loads(line))
+    return windows
+
+
+def _log_window(folder: Path, start: Position, report: DataReport) -> None:
+    """Appends the start and the counts of a window to the log, unless they are already there."""
+    if all(Position(**note["start"]).order() != start.order() for note in _read_log(folder)):
+        report.write_rejected(folder / REJECTED_FILE, append=True)
+        with (folder / WINDOWS_FILE).open("a") as notes:
+            notes.write("\n" + json.dumps({"start": asdict(start), "data": report.summary()}))
+
+
+def _sum(one: Any, other: Any) -> Any:
+    """Adds the counts of two reports."""
+    if isinstance(one, dict):
+        return {**one, **other, **{key: _sum(one[key], other[key]) for key in one.keys() & other.keys()}}
+    if isinstance(one, list):
+        return list(map(_sum, one, other))
+    return one if isinstance(one, str) else one + other

@@ -1,0 +1,1 @@
+"""Parses the rows of each dataset format."""

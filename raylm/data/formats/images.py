@@ -1,0 +1,284 @@
+"""Images of dataset rows.
+
+An image is text until its training step. A tokenized row has the addresses of its images, and its length follows from
+their sizes: the text that a processor writes for an image depends only on the size, so `ImageText` gets it with a blank
+image. So packing, shuffling and resuming need no special case. The worker decodes the pixels in parallel with the
+training (data/batching/prefetch.py).
+
+Each image is already read once when the data are prepared, to find missing and damaged files before the run starts.
+"""
+
+import base64
+import binascii
+import hashlib
+import io
+import os
+import posixpath
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from difflib import get_close_matches
+from functools import cached_property, lru_cache
+from typing import Any
+
+import numpy as np
+
+from raylm.data.schema import IMAGE_MARK, Message, RowProblem, image_reference
+from raylm.data.templates.segments import Segment
+from raylm.errors import ModelError, RaylmError, first_line
+from raylm.utils.files import LFS_POINTER, is_lfs_pointer
+from raylm.utils.filesystem import key_of, open_object, reason, scheme_of, shown, with_key
+from raylm.utils.formatting import counted
+
+FORMATS = ("BMP", "GIF", "JPEG", "JPEG2000", "PNG", "PPM", "TIFF", "WEBP")
+MAX_BYTES, MAX_PIXELS = 64 * 2**20, 100_000_000
+PLACEHOLDER = "<image>"
+"""Position of an image in the texts of LLaVA and LLaMA-Factory."""
+_TRANSPOSED = (5, 6, 7, 8)
+"""EXIF orientations that exchange width and height."""
+
+
+def place_images(messages: Sequence[Message], images: Sequence[Any]) -> list[Message]:
+    """Returns messages with an IMAGE_MARK for each image, and its reference in `images`.
+
+    images: images of the row, for the positions without a reference of their own. Positions are content parts of type
+    `image`, or else `<image>` in texts. If there are none, the images precede the first user message. Raises RowProblem
+    if the numbers differ.
+    """
+    placed = [message.copy() for message in messages]
+    if not any(IMAGE_MARK in message["content"] for message in placed):
+        for message in placed:
+            message["content"] = message["content"].replace(PLACEHOLDER, IMAGE_MARK)
+    if not any(IMAGE_MARK in message["content"] for message in placed):
+        first = next((message for message in placed if message["role"] == "user"), placed[0])
+        first["content"] = IMAGE_MARK * len(images) + first["content"]
+    remaining = [image_reference(image) for image in images]
+    missing = 0
+    for message in placed:
+        if count := message["content"].count(IMAGE_MARK):
+            references = message.get("images") or [None] * count
+            missing += references.count(None)
+            message["images"] = [image or (remaining.pop(0) if remaining else None) for image in references]
+    if missing != len(images):
+        problem = f"has {counted(missing, 'position')} for images, but {counted(len(images), 'image')}."
+        raise RowProblem(problem, "Write <image> once for each image.")
+    return placed
+
+
+class ImageText:
+    """Inserts the text of images into rendered conversations, as the processor of the model does."""
+
+    def __init__(self, load_processor: Callable[[], Any] | None) -> None:
+        """load_processor: returns the processor of the model, or its tokenizer if it accepts only text. Called for the
+        first row with images. None to reject these rows."""
+        self._load = load_processor
+        self._size_of = lru_cache(maxsize=1024)(inspect_image)
+        self._text_of = lru_cache(maxsize=4096)(self._write)
+
+    @cached_property
+    def _processor(self) -> Any:
+        if self._load is None:
+            raise RowProblem("has images, but reward models can score only text.", "Remove the images.")
+        processor = self._load()
+        if not hasattr(processor, "image_processor"):
+            raise RowProblem("has images, but the model accepts only text.", "Use a vision-language model.")
+        return processor
+
+    @cached_property
+    def _accepts_images(self) -> bool:
+        with suppress(ModelError):  # some models for text name a processor that they lack
+            return self._load is not None and hasattr(self._load(), "image_processor")
+        return False
+
+    def check_marks(self, row: Any) -> None:
+        """Raises RowProblem if a parsed row has the text `<image>` but no image, and the model accepts images."""
+        has_mark = row.kind != "tokens" and not row.has_images and PLACEHOLDER in str(row.value)
+        if has_mark and self._accepts_images:
+            (column,) = get_close_matches("image_path", row.ignored_columns, 1, 0.45) or ["NAME"]
+            remedy = f"If they are in the column {column}, add `images: {column}` to the `columns` of the dataset."
+            raise RowProblem(f"contains {PLACEHOLDER}, but has no images.", remedy)
+
+    def check_ids(self, ids: np.ndarray) -> None:
+        """Raises RowProblem if the ids of a row without images, shape (tokens,), contain the token of an image."""
+        if self._accepts_images and self.image_token in ids:
+            raise RowProblem("has the token of an image, but no images.", "Write the row as messages with images.")
+
+    @cached_property
+    def image_token(self) -> int:
+        """Id of the token that stands for a part of an image."""
+        return int(self._processor.image_token_id)
+
+    def insert(
+        self, sequences: Sequence[Sequence[Segment]], messages: Sequence[Mapping[str, Any]], dataset: str
+    ) -> list[list[Segment]]:
+        """Returns the sequences of a conversation with a segment for each image, which carries no loss.
+
+        dataset: path of the dataset file, to which the paths of images are relative. Raises RowProblem if an image
+        cannot be used, or if the template did not write one position for each image.
+        """
+        token = position_token(self._processor)
+        images = [(at, locate_image(ref, dataset)) for at, one in enumerate(messages) for ref in one.get("images", ())]
+        result = []
+        for sequence in sequences:
+            last = max(segment.turn for segment in sequence)
+            expected = [image for at, image in images if at <= last]
+            found = sum(segment.text.count(token) for segment in sequence if not segment.literal)
+            if found != len(expected):
+                raise RowProblem(
+                    f"has {len(expected)} images, but its chat template writes {found}.",
+                    "Set data.template=auto, and remove control tokens from the texts.",
+                )
+            remaining = iter(expected)
+            parts: list[Segment] = []
+            for segment in sequence:
+                first, *others = [segment.text] if segment.literal else segment.text.split(token)
+                parts.append(replace(segment, text=first))
+                for text in others:
+                    size, image = self._size_of(next(remaining))
+                    parts += [Segment(self._text_of(size), False, image=image), replace(segment, text=text)]
+            result.append([part for part in parts if part.text])
+        return result
+
+    def _write(self, size: tuple[int, int]) -> str:
+        """Returns the text that the processor writes for an image of this size."""
+        from PIL import Image
+
+        options = {"return_text_replacement_offsets": True}
+        texts, images = [position_token(self._processor)], [[Image.new("RGB", size)]]
+        written = self._processor(text=texts, images=images, text_kwargs=options)
+        return str(written["text_replacement_offsets"][0][0]["replacement"])
+
+
+def position_token(processor: Any) -> str:
+    """Returns the token that chat templates write in place of an image."""
+    return str(getattr(processor, "boi_token", None) or processor.image_token)
+
+
+def locate_image(reference: str, dataset: str) -> str:
+    """Returns the absolute path or the address of an image. dataset: path or address of the dataset file."""
+    if reference.startswith("data:") or scheme_of(reference):
+        return reference
+    if scheme_of(dataset):
+        return with_key(dataset, posixpath.join(posixpath.dirname(key_of(dataset)), reference))
+    return os.path.abspath(os.path.join(os.path.dirname(dataset), os.path.expanduser(reference)))
+
+
+def as_content_parts(message: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a message in OpenAI's format, which has images as parts of its content."""
+    if "images" not in message:
+        return dict(message)
+    first, *texts = message["content"].split(IMAGE_MARK)
+    parts: list[dict[str, Any]] = [{"type": "text", "text": first}]
+    for image, text in zip(message["images"], texts, strict=True):
+        parts += [{"type": "image_url", "image_url": {"url": image}}, {"type": "text", "text": text}]
+    kept = {key: value for key, value in message.items() if key != "images"}
+    return {**kept, "content": [part for part in parts if part.get("text") != ""]}
+
+
+def inspect_image(location: str) -> tuple[tuple[int, int], str]:
+    """Returns width and height of an image, and its address with a digest for `load_image`.
+
+    Decodes the image, because the headers of damaged files may be correct; JPEG files at an eighth of their size.
+    Raises RowProblem.
+    """
+    with _naming(location):
+        data = _read(location)
+        image = _open(data)
+        size = image.size[::-1] if image.getexif().get(0x0112) in _TRANSPOSED else image.size
+        image.draft("RGB", (1, 1))
+        image.load()
+    return size, f"{_digest(data)} {location}"
+
+
+def load_image(address: str) -> Any:
+    """Returns an image for the processor of a model (PIL, RGB). address: as `inspect_image` returned it. Raises
+    RowProblem if the image cannot be read or has changed."""
+    digest, _, location = address.partition(" ")
+    with _naming(location):
+        data = _read(location)
+        if _digest(data) != digest:
+            raise RowProblem("has changed since the run was started.", "Start the run again.")
+        return _as_rgb(_open(data))
+
+
+def images_of(messages: Sequence[Mapping[str, Any]], dataset: str) -> list[Any]:
+    """Returns the images of messages (PIL, RGB). dataset: path of the dataset file. Raises RowProblem."""
+    images = []
+    for location in [locate_image(image, dataset) for message in messages for image in message.get("images", ())]:
+        with _naming(location):
+            images.append(_as_rgb(_open(_read(location))))
+    return images
+
+
+@contextmanager
+def _naming(location: str) -> Iterator[None]:
+    """Adds the name of the image to problems, and converts the errors of decoders to RowProblem."""
+    try:
+        yield
+    except RowProblem as problem:
+        raise RowProblem(f"image {image_name(location)} {problem.problem}", problem.remedy) from None
+    except Exception as error:  # each format has its own decoder
+        reason = first_line(error).rstrip(".")
+        raise RowProblem(f"image {image_name(location)} cannot be decoded: {reason}.") from None
+
+
+def _as_rgb(image: Any) -> Any:
+    """Converts an image as servers do: upright, with white in place of transparent parts."""
+    from PIL import Image, ImageOps
+
+    image = ImageOps.exif_transpose(image)
+    if image.mode in ("RGBA", "LA", "PA") or "transparency" in image.info:
+        image = image.convert("RGBA")
+        return Image.alpha_composite(Image.new("RGBA", image.size, "white"), image).convert("RGB")
+    return image.convert("RGB")
+
+
+def as_data_url(path: str) -> str:
+    """Returns an image file as a data: URL, for requests to a server. Raises RowProblem if it cannot be used."""
+    with _naming(path):
+        data = _read(path)
+        image = _open(data)
+        image.load()
+        return f"data:{image.get_format_mimetype()};base64,{base64.b64encode(data).decode()}"
+
+
+def _open(data: bytes) -> Any:
+    from PIL import Image, UnidentifiedImageError
+
+    try:
+        image = Image.open(io.BytesIO(data), formats=FORMATS)
+    except UnidentifiedImageError:
+        raise RowProblem(f"is not an image in a supported format ({', '.join(FORMATS)}).") from None
+    if image.width * image.height > MAX_PIXELS:
+        raise RowProblem(f"has {image.width} x {image.height} pixels, more than {MAX_PIXELS:,}.", "Make it smaller.")
+    if getattr(image, "is_animated", False) and image.format != "MPO":  # photos of phones, with a preview
+        raise RowProblem("is animated.", "Use one of its pictures.")
+    return image
+
+
+def _read(location: str) -> bytes:
+    try:
+        if location.startswith("data:"):
+            return base64.b64decode(location.partition(",")[2], validate=True)
+        with io.BufferedReader(open_object(location)) as file:
+            data = file.read(MAX_BYTES + 1)
+    except binascii.Error:
+        raise RowProblem("is not valid base64.") from None
+    except RaylmError as error:
+        raise RowProblem(error.problem) from None
+    except OSError as error:
+        raise RowProblem(f"cannot be read: {reason(error)}.") from None
+    if is_lfs_pointer(data):
+        raise RowProblem(*LFS_POINTER)
+    if len(data) > MAX_BYTES:
+        raise RowProblem(f"is larger than {MAX_BYTES // 2**20} MiB.", "Make it smaller.")
+    return data
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=8).hexdigest()
+
+
+def image_name(location: str) -> str:
+    """Returns the path or address of an image for messages."""
+    return f"{location[:30]}…" if location.startswith("data:") else shown(location)

@@ -1,0 +1,90 @@
+"""Gives a row the keys of its format: applies `columns`, and parses lists that are stored as JSON text."""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raylm.data.formats.content import is_messages, parse_container
+from raylm.data.formats.images import PLACEHOLDER
+from raylm.data.schema import LayoutProblem, RowProblem, from_json_text, kind_of
+
+Columns = Mapping[str, str | tuple[str, ...]]
+"""Key in the format -> column in the data, or columns that are joined."""
+
+IMAGE_KEYS = ("images", "image")
+MESSAGE_COLUMNS = ("messages", "conversations", "chosen_messages", "rejected_messages")
+TEXT_OR_MESSAGE_COLUMNS = ("prompt", "completion", "chosen", "rejected", "preferred_output", "non_preferred_output")
+_NO_TEXT_KEYS = (*IMAGE_KEYS, "history", "tools", "functions", "label")
+
+
+def rename_columns(instance: Any, columns: Columns) -> dict[str, Any]:
+    """Returns a row with the keys of the format. Lists that are stored as JSON text are parsed. Raises RowProblem."""
+    if not isinstance(instance, dict):
+        raise RowProblem(f"is {kind_of(instance)}, not an object.")
+    instance = _with_columns(instance, columns) if columns else instance
+    if "images" in instance or "image" in instance:
+        instance = _with_image_list(instance)
+    lists = {key: _parse_list(key, text) for key, text in instance.items() if type(text) is str and text[:1] == "["}
+    return {**instance, **lists} if lists else instance
+
+
+def mapped_columns(columns: Columns) -> set[str]:
+    """Returns the columns of the data that `columns` names."""
+    return {name for names in columns.values() for name in ([names] if isinstance(names, str) else names)}
+
+
+def _with_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:
+    mapped = mapped_columns(columns)
+    row = {key: value for key, value in instance.items() if key not in mapped}
+    for key, names in columns.items():
+        if not isinstance(names, str):
+            row[key] = _join(key, [instance[name] for name in names if instance.get(name) not in (None, "", [])])
+        elif names in instance:
+            row[key] = instance[names]
+        else:
+            raise LayoutProblem(f"has no column {names!r}, which is set in columns.")
+    return row
+
+
+def _join(key: str, values: Sequence[Any]) -> Any:
+    """Returns the values of several columns as one: lists of messages are concatenated, and other values become
+    paragraphs of a text."""
+    if key in _NO_TEXT_KEYS and len(values) == 1:
+        return values[0]
+    containers = [parse_container(value) for value in values]
+    if not any(map(is_messages, containers)):
+        return "\n\n".join(map(_as_text, values))
+    if len(containers) == 1:
+        return containers[0]
+    if not all(isinstance(container, list) for container in containers):
+        raise LayoutProblem(f"has messages and other values in the columns of {key}, which cannot be joined.")
+    return [message for container in containers for message in container]
+
+
+def _as_text(value: Any) -> str:
+    if isinstance(value, list):
+        return "\n".join(map(_as_text, value))
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _with_image_list(instance: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a row with all its images in the list `images`. Removes the key if the row has none and no position for
+    one, as rows without images in a dataset with images."""
+    images = instance.get("images") or instance.get("image")
+    row = {key: value for key, value in instance.items() if key not in IMAGE_KEYS}
+    if isinstance(images, str) and images[:1] == "[":
+        images = from_json_text(images)
+    if not images:
+        return {**row, "images": []} if PLACEHOLDER in str(row) else row
+    return {**row, "images": images if isinstance(images, list) else [images]}
+
+
+def _parse_list(key: str, text: str) -> Any:
+    """Returns the list that a JSON text contains, or the text if it has to stay text. Prompts and answers are parsed
+    only if they are lists of messages."""
+    if key in (*MESSAGE_COLUMNS, "history"):
+        return from_json_text(text)
+    if key in TEXT_OR_MESSAGE_COLUMNS:
+        value = from_json_text(text)
+        return value if is_messages(value) else text
+    return text

@@ -1,0 +1,229 @@
+"""Advice for datasets whose columns fit no format, or fit one that leaves content unused.
+
+`columns` is shown only after a test on rows of the dataset: they must be valid with it, and no column with content may
+be left. The rows are read again for this, because a column such as `context` is often missing in the row at fault.
+"""
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from raylm.config.data import SourceSection
+from raylm.data.formats.columns import Rows, suggest_columns
+from raylm.data.formats.content import PromptUse, has_value, is_content, is_frequent, is_messages, parse_container
+from raylm.data.formats.parse import FORMATS, ParsedRow, detect_format, parse_row
+from raylm.data.formats.parse_prompts import detect_prompt_format, parse_prompt_row
+from raylm.data.formats.renaming import Columns, rename_columns
+from raylm.data.schema import ROLE_ALIASES, ROLES, LayoutProblem, RowProblem, from_json_text, guess_role
+from raylm.data.sources.readers import place_in_file, read_rows
+from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, list_files
+from raylm.errors import DataError
+from raylm.utils.filesystem import scheme_of, shown
+from raylm.utils.formatting import counted, join_names
+
+_MAX_ROWS = 20_000
+_MAX_FILES = 20
+"""Limits of the search for examples in a dataset."""
+_NUM_EXAMPLES = 50
+"""Number of first rows that are examples, and maximum number of later rows that are, because they have other
+columns."""
+_UNQUOTED = re.compile(r"[\w./]([\w ./-]*[\w./-])?")
+_NO_ADVICE = "Name its columns with `columns`, or convert the rows to a format that has a place for all their parts."
+_OTHERWISE = "Otherwise, use `columns`, or convert the rows to a format that has a place for all their parts."
+_SEE_FORMATS = "`raylm data templates` lists the formats."
+
+
+@dataclass(frozen=True, slots=True)
+class UnusedContent:
+    """Columns with content that the detected format of a file does not use.
+
+    index, line: of the first row with such content. num_rows: number of rows with content in one of the columns, among
+    those that were read. prompts: set if the rows are used as prompts.
+    """
+
+    file: SourceFile
+    columns: tuple[str, ...]
+    index: int
+    line: int
+    num_rows: int
+    prompts: PromptUse | None = None
+
+    def error(self, texts: Sequence[str] = ()) -> DataError:
+        """Returns the error that stops a run. texts: all rows as JSON, if they are not from a file."""
+        if self.file.dataset:
+            raw_rows = (raw for raw in read_rows(self.file.path, self.file.options) if raw.index == self.index)
+            first_rows = list(_load_rows(raw.text for raw in islice(raw_rows, 1)))
+            examples = [*_read_examples(self.file.dataset), *first_rows]
+        else:
+            first_rows = list(_load_rows(texts[self.index : self.index + 1]))
+            examples = _choose_examples(_load_rows(texts))
+        detect = detect_prompt_format if self.prompts else detect_format
+        format_name = next((detect(rename_columns(row, self.file.columns)) for row in first_rows), "NAME")
+        names = join_names(self.columns)
+        subject = f"the column {names}, which has" if len(self.columns) == 1 else f"the columns {names}, which have"
+        problem = f"the detected format {format_name} does not use {subject} content ({counted(self.num_rows, 'row')})."
+        setting = _suggest_setting(examples, self.file.dataset, self.prompts)
+        ignore = f"set `format: {format_name}` for this dataset" if self.file.dataset else "remove it from the rows"
+        ignore = f"If this content is not meant for {'the prompt' if self.prompts else 'training'}, {ignore}."
+        if self.prompts and self.prompts.has_kwargs:
+            ignore += " If only a reward function needs a column, name it as an argument."
+        remedy = f"{setting} {ignore}" if setting else f"{ignore} {_OTHERWISE}"
+        return DataError(place_in_file(self.file.path, self.index, self.line), problem, remedy)
+
+
+class ContentCounter:
+    """Counts in how many rows of a file each unused column has content."""
+
+    def __init__(self, file: SourceFile, prompts: PromptUse | None = None) -> None:
+        self._file = file
+        self._prompts = prompts
+        self._num_with_value: Counter[str] = Counter()
+        self._num_with_content: Counter[str] = Counter()
+        self._first_rows: dict[str, tuple[int, int]] = {}
+
+    def add(self, index: int, line: int, unused_columns: Iterable[str], content_columns: Sequence[str]) -> None:
+        """Counts a row. content_columns: those of the unused columns that have content."""
+        self._num_with_value.update(unused_columns)
+        self._num_with_content.update(content_columns)
+        for name in content_columns:
+            self._first_rows.setdefault(name, (index, line))
+
+    def result(self) -> UnusedContent | None:
+        """Returns the columns that have content in enough rows to stop a run, or None if there are none."""
+        counts = self._num_with_content
+        names = tuple(name for name, count in counts.items() if is_frequent(count, self._num_with_value[name]))
+        if not names:
+            return None
+        index, line = self._first_rows[names[0]]
+        return UnusedContent(self._file, names, index, line, max(counts[name] for name in names), self._prompts)
+
+
+def add_advice(
+    problem: LayoutProblem, row: Mapping[str, Any], file: SourceFile | None, prompts: PromptUse | None = None
+) -> LayoutProblem:
+    """Returns the problem of a row with the `columns` that its dataset needs. prompts: set if it needs no answer."""
+    if file and file.dataset:
+        modified_ns = 0 if scheme_of(file.path) else Path(file.path).stat().st_mtime_ns
+        setting = _suggest_for_dataset(file.dataset.model_dump_json(), type(file.dataset), modified_ns, prompts)
+    else:
+        setting = _suggest_setting([row], None, prompts)
+    return LayoutProblem(problem.problem, f"{setting or _NO_ADVICE} {_SEE_FORMATS}")
+
+
+@lru_cache(maxsize=64)
+def _suggest_for_dataset(text: str, kind: type[SourceSection], modified_ns: int, prompts: PromptUse | None) -> str:
+    """Caches the advice, because all rows of a file can have the same problem. text: the dataset as JSON."""
+    dataset = kind.model_validate_json(text)
+    return _suggest_setting(_read_examples(dataset), dataset, prompts)
+
+
+def _suggest_setting(examples: Rows, dataset: SourceSection | None, prompts: PromptUse | None) -> str:
+    """Returns a sentence with the setting that uses all content of the examples, or "" if none was found."""
+    neutral = _neutral_columns(dataset.columns if dataset else {})
+    columns = {**suggest_columns(examples, prompts), **neutral}
+    if columns == neutral:
+        return ""
+    # A column that is left over, such as `text`, can have the name of a key of another format.
+    format_names = ("auto", *FORMATS) if dataset else ("auto",)
+    format_name = next((name for name in format_names if _uses_all_content(examples, name, columns, prompts)), None)
+    if format_name is None:
+        return ""
+    if dataset is None:
+        return f"Rename the keys of the rows as in `columns: {_as_yaml(columns)}` (new key: present key)."
+    setting = dataset.model_dump(mode="json", exclude_defaults=True, exclude={"format", "columns"})
+    setting["path"] = _short_path(dataset.path)
+    if format_name != "auto":
+        setting["format"] = format_name
+    return f"To use all columns with content, write the dataset as `{_as_yaml({**setting, 'columns': columns})}`."
+
+
+def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompts: PromptUse | None) -> bool:
+    counter = ContentCounter(SourceFile(""))
+    num_valid = 0
+    for example in examples:
+        try:
+            row = _parse(example, format_name, columns, prompts)
+        except LayoutProblem:
+            return False
+        except (RowProblem, RecursionError):
+            continue  # a fault of this row only, such as a missing answer
+        if prompts and not set(row.ignored_columns).isdisjoint(columns.keys() - NEUTRAL_KEYS):
+            return False
+        questions = [names for key, names in columns.items() if key in ("prompt", "instruction")]
+        if any(isinstance(names, tuple) and example.keys().isdisjoint(names) for names in questions):
+            return False  # the dataset mixes layouts, and the rows of this one would have no question
+        num_valid += 1
+        needed = [name for name in row.content_columns if not (prompts and prompts.may_omit(name))]
+        counter.add(0, 0, row.ignored_columns, needed)
+    return num_valid > 0 and 2 * num_valid >= len(examples) and counter.result() is None
+
+
+def _parse(row: Mapping[str, Any], format_name: str, columns: Columns, prompts: PromptUse | None) -> ParsedRow:
+    """Parses a row with any names of roles, for which there is separate advice."""
+    role_map = {name: guess_role(name) for name in _role_names(row) - {*ROLES, *ROLE_ALIASES, "function", "tool_call"}}
+    if prompts:
+        return parse_prompt_row(rename_columns(row, columns), format_name, role_map)
+    return parse_row(row, format_name, role_map, columns)
+
+
+def _role_names(row: Mapping[str, Any]) -> set[str]:
+    names: set[str] = set()
+    for value in map(parse_container, row.values()):
+        if isinstance(value, list) and is_messages(value):
+            names |= {str(message.get("role", message.get("from"))) for message in value}
+        elif isinstance(value, dict):
+            names |= _role_names({"messages": value.get("messages", [value])})
+    return names
+
+
+def _neutral_columns(columns: Columns) -> Columns:
+    return {key: names for key, names in columns.items() if key in NEUTRAL_KEYS}
+
+
+def _read_examples(dataset: SourceSection) -> list[Mapping[str, Any]]:
+    files: list[SourceFile] = []
+    with suppress(DataError):  # the problem of the row is still reported
+        files = list_files([dataset])[:_MAX_FILES]
+    texts = (raw.text for file in files for raw in islice(read_rows(file.path, file.options), _MAX_ROWS // len(files)))
+    return _choose_examples(_load_rows(texts))
+
+
+def _load_rows(texts: Iterable[str | None]) -> Iterator[Mapping[str, Any]]:
+    return (row for row in map(from_json_text, texts) if isinstance(row, dict))
+
+
+def _choose_examples(rows: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Returns the first rows, and later rows that have other columns with a value or with content."""
+    examples: list[Mapping[str, Any]] = []
+    layouts: set[frozenset[tuple[str, bool, bool]]] = set()
+    for row in rows:
+        layout = frozenset((name, has_value(value), is_content(name, value)) for name, value in row.items())
+        if len(examples) < _NUM_EXAMPLES or layout not in layouts:
+            examples.append(row)
+            layouts.add(layout)
+        if len(examples) == 2 * _NUM_EXAMPLES:
+            break
+    return examples
+
+
+def _short_path(path: str) -> str:
+    if not scheme_of(path) and Path(path).is_relative_to(Path.cwd()):
+        return str(Path(path).relative_to(Path.cwd()))
+    return shown(path)
+
+
+def _as_yaml(value: Any) -> str:
+    """Returns a value as YAML in one line."""
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{key}: {_as_yaml(inner)}" for key, inner in value.items()) + "}"
+    if isinstance(value, tuple):
+        return "[" + ", ".join(map(_as_yaml, value)) + "]"
+    is_plain = isinstance(value, str) and _UNQUOTED.fullmatch(value) and value.lower() != "null"
+    return value if is_plain else json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,404 @@
+"""Reads the answers that a server has recorded (data/sources/records.py), with the feedback on them, as rows of a
+dataset.
+
+Any replica can have written the feedback on an answer, so the folder is read as one file. Its rows depend on the
+objective (docs/feedback.md). Clients have written the content, so nothing in it is an error: each answer becomes rows
+that the parser of training accepts, or is counted under a reason.
+"""
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from pydantic import TypeAdapter, ValidationError
+
+from raylm.config.data import SourceSection
+from raylm.config.objective import ANSWERS, LABELED, PAIRS
+from raylm.data.formats.parse import parse_row
+from raylm.data.schema import IGNORE_INDEX, Message, RowProblem, UnusedRow, as_row_problem, parse_messages
+from raylm.data.sources.records import (
+    FEEDBACK_START,
+    Answer,
+    ChatRecord,
+    FeedbackRecord,
+    SingleAnswerRecord,
+    list_record_files,
+    parse_line,
+    read_lines,
+    time_text,
+)
+from raylm.errors import DataError
+from raylm.utils.filesystem import scheme_of
+
+_FORMATS = {ANSWERS: "tokens", PAIRS: "preference", LABELED: "kto"}
+_NEEDED = {
+    "auto": "",
+    "tokens": " that a user has accepted or corrected",
+    "conversation": " that a user has accepted or corrected",
+    "preference": " that a user has corrected",
+    "kto": " that a user has rated",
+}
+"""Format of the rows -> which answers it needs. `auto`: the questions alone."""
+_CUSTOM_PROMPT = ("chat_template", "documents", "truncate_prompt_tokens", "kv_transfer_params", "mm_payload")
+"""Parameters of vLLM with which the prompt does not follow from the messages."""
+_NOT_FROM_MESSAGES = "has a prompt that does not follow from its messages."
+_FLAG = TypeAdapter(bool)
+
+AnswerKey = tuple[str, int, str]
+"""Id of the response, index of the answer, and name of the API key."""
+
+
+@dataclass(frozen=True, slots=True)
+class Opinion:
+    """The feedback on an answer. better: the correction."""
+
+    rating: int | None = None
+    better: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedRow:
+    """A row as JSON text, and the name of its format."""
+
+    text: str
+    format: str
+
+
+def is_recorded(source: SourceSection) -> bool:
+    """Returns whether a dataset is a folder of recorded answers. Raises DataError if its settings do not fit."""
+    folder = Path(source.path).expanduser()
+    if not scheme_of(source.path) and folder.is_dir() and list_record_files(folder):
+        if source.format in _NEEDED:
+            return True
+        problem = f"recorded answers cannot be read as format {source.format}."
+        raise DataError(source.path, problem, f"Choose one of {', '.join(_NEEDED)}.")
+    if filters := [name for name in ("model", "rating", "since", "until", "exclude_keys") if getattr(source, name)]:
+        problem = f"contains no answers of a server, so it cannot be filtered by {filters[0]}."
+        raise DataError(source.path, problem, "Give the folder of `raylm serve record=…`, or remove the filter.")
+    return False
+
+
+def for_objective(source: SourceSection, rows: str) -> SourceSection:
+    """Returns a dataset with the format that an objective needs, if it has recorded answers. rows: a key of
+    ROW_KINDS."""
+    if source.format != "auto" or not is_recorded(source):
+        return source
+    return source.model_copy(update={"format": _FORMATS.get(rows, "auto")})
+
+
+class RecordReader:
+    """One pass over a folder. After it, `unused` has the number of answers and lines without rows by reason, and `keys`
+    the names of all API keys with answers."""
+
+    def __init__(self, folder: str, source: SourceSection) -> None:
+        self.unused = Counter[str]()
+        self.keys: set[str] = set()
+        self._folder = Path(folder)
+        self._source = source
+        self._since = time_text(source.since) if source.since else ""
+        self._until = time_text(source.until) if source.until else "~"  # after all digits
+        self._opinions: dict[AnswerKey, Opinion] = {}
+        self._num_single_answers = Counter[AnswerKey]()
+        self._filtered_ids: set[str] = set()
+        self._row_digests: set[bytes] = set()
+
+    def rows(self) -> Iterator[RecordedRow]:
+        """Yields the rows. Equal ones count once. Raises RowProblem if there are none, and OSError."""
+        self._read_feedback()
+        unmatched = set(self._opinions)
+        num_answers = 0
+        for record in self._read_chats():
+            num_answers += len(record.answers)
+            unmatched.difference_update((record.id, answer.index, record.key) for answer in record.answers)
+            yield from self._read_rows(record)
+        if unmatched:
+            self.unused["feedback_without_answer"] += len(unmatched)
+        if not self._row_digests:
+            needed = _NEEDED[self._source.format] if num_answers else ""
+            reasons = f" ({describe_counts(self.unused)})" if self.unused else ""
+            message = f"has {num_answers} recorded answers, but none{needed} within the filters{reasons}."
+            raise RowProblem(message, "See docs/feedback.md.")
+
+    def _read_feedback(self) -> None:
+        """Reads the feedback, in which later lines complete earlier ones, and the ids of earlier versions."""
+        feedback: list[FeedbackRecord] = []
+        for line in read_lines(self._folder):
+            if not line.startswith(FEEDBACK_START) and b'"answers":[' in line:
+                continue
+            record = parse_line(line)
+            if record is None or record.time >= self._until:
+                continue
+            if isinstance(record, FeedbackRecord):
+                feedback.append(record)
+            elif isinstance(record, SingleAnswerRecord):
+                self._num_single_answers[record.id, record.answers[0].index, record.key] += 1
+                if not record.prompt_ids:
+                    self._filtered_ids.add(record.id)
+        for entry in sorted(feedback, key=lambda entry: entry.time):
+            answer_key = (entry.feedback, entry.index, entry.key)  # only the key that has asked can rate
+            earlier = self._opinions.get(answer_key, Opinion())
+            self._opinions[answer_key] = Opinion(entry.rating or earlier.rating, entry.better or earlier.better)
+
+    def _read_chats(self) -> Iterator[ChatRecord]:
+        for line in read_lines(self._folder):
+            record = parse_line(line)
+            if record is None:
+                self.unused["damaged_line"] += 1
+            elif isinstance(record, ChatRecord):
+                self.keys.add(record.key)
+                if record.num_dropped:
+                    self.unused[record.dropped] += record.num_dropped
+                if record.id in self._filtered_ids:  # the other answers kept the tokens that the filter had removed
+                    record = msgspec.structs.replace(record, prompt_ids=())
+                yield record
+
+    def _read_rows(self, record: ChatRecord) -> Iterator[RecordedRow]:
+        """Yields the new rows of a record, and counts its answers that give none."""
+        form = self._source.format
+        selected = []
+        for answer in record.answers:
+            if reason := self._find_exclusion(record, answer):
+                self.unused[reason] += 1
+            else:
+                selected.append(answer)
+        num_equal = 1
+        if form == "auto":  # the question can be large, and is the same for all answers
+            num_equal = len(selected)
+            selected = selected[:1]
+        for answer in selected:
+            opinion = self._opinions.get((record.id, answer.index, record.key), Opinion())
+            try:
+                new_rows = list(filter(self._add_if_new, make_rows(record, answer, opinion, form)))
+            except RowProblem as problem:
+                self.unused[problem.reason] += num_equal
+                continue
+            if num_duplicates := num_equal - bool(new_rows):
+                self.unused["duplicate"] += num_duplicates
+            yield from new_rows
+
+    def _add_if_new(self, row: RecordedRow) -> bool:
+        digest = hashlib.sha256(row.text.encode(errors="surrogatepass")).digest()
+        is_new = digest not in self._row_digests
+        self._row_digests.add(digest)
+        return is_new
+
+    def _find_exclusion(self, record: ChatRecord, answer: Answer) -> str:
+        """Returns the reason why the dataset does not select an answer, or an empty text."""
+        source = self._source
+        answer_key = (record.id, answer.index, record.key)
+        opinion = self._opinions.get(answer_key)
+        needs_opinion = source.format != "auto" or source.rating is not None
+        exclusions = {
+            "not_stored": not read_flag(record.request, "store", default=True),  # earlier versions recorded "false"
+            "excluded_key": record.key in source.exclude_keys,
+            "other_time": not self._since <= record.time < self._until,
+            "other_model": source.model not in (None, record.model),
+            "no_feedback": needs_opinion and opinion is None,
+            "ambiguous_id": needs_opinion and self._num_single_answers[answer_key] > 1,
+            "other_rating": opinion is not None and source.rating not in (None, opinion.rating or -1),
+        }
+        return next((reason for reason, applies in exclusions.items() if applies), "")
+
+
+def describe_counts(counts: Mapping[str, int]) -> str:
+    """Returns `no_feedback 3, cut 1`, with the largest count first."""
+    return ", ".join(f"{reason} {count:,}" for reason, count in Counter(counts).most_common())
+
+
+def read_flag(request: Mapping[str, Any], name: str, *, default: bool) -> bool:
+    """Returns a parameter of a request as vLLM reads booleans, which can be 0 or "false". Other values are false."""
+    try:
+        return default if request.get(name) is None else _FLAG.validate_python(request[name])
+    except ValidationError:
+        return False
+
+
+def find_problem(request: Mapping[str, Any]) -> str:
+    """Returns the reason why the messages of a request cannot be trained, or an empty text."""
+    try:
+        _validate(_read_prompt(request).row("messages"), "conversation")
+    except Exception as error:
+        return as_row_problem(error).reason
+    return ""
+
+
+def make_rows(record: ChatRecord, answer: Answer, opinion: Opinion, form: str) -> list[RecordedRow]:
+    """Returns the rows of an answer, at least one. form: the `format` of the dataset. Raises RowProblem."""
+    try:
+        return [_validate(row, name) for row, name in _build_rows(record, answer, opinion, form)]
+    except Exception as error:  # a request can have any structure
+        raise as_row_problem(error) from None
+
+
+def can_use_tokens(record: ChatRecord, answer: Answer) -> bool:
+    """Returns whether an answer can be trained with its token ids, which do not contain images."""
+    has_ids = bool(record.prompt_ids and answer.answer_ids)
+    return has_ids and record.problem != "custom_prompt" and not _has_media(record.request["messages"])
+
+
+@dataclass(frozen=True, slots=True)
+class _Prompt:
+    """The conversation before an answer. options: `tools` and `chat_template_kwargs`. prefill: the beginning of the
+    answer, which the client has written."""
+
+    messages: list[Any]
+    options: dict[str, Any]
+    prefill: str = ""
+
+    def row(self, key: str = "prompt") -> dict[str, Any]:
+        return {key: self.messages, **self.options}
+
+    def complete(self, text: str) -> Message:
+        """Returns the message that continues the prefill with a text."""
+        message: Message = {"role": "assistant", "content": self.prefill + text}
+        if self.prefill:
+            message["prefill"] = self.prefill
+        return message
+
+
+def _build_rows(record: ChatRecord, answer: Answer, opinion: Opinion, form: str) -> list[tuple[dict[str, Any], str]]:
+    """Returns rows with the names of their formats."""
+    is_good = opinion.rating == 1
+    better = opinion.better if opinion.better and opinion.better.strip() else None
+    if form != "auto" and better and _is_unchanged(record, answer, better):
+        if not is_good:
+            raise UnusedRow("unchanged_correction", "has a correction that equals the answer.")
+        better = None
+    if form == "tokens" and is_good and not better and can_use_tokens(record, answer):
+        labels = [*[IGNORE_INDEX] * len(record.prompt_ids), *answer.answer_ids]
+        ids = [*record.prompt_ids, *answer.answer_ids]
+        return [({"input_ids": ids, "labels": labels, "trained_text": answer.generated or answer.answer}, form)]
+    prompt = _read_prompt(record.request)
+    if record.problem:  # the stored request can lack the cause
+        _validate(prompt.row("messages"), "conversation")
+        raise UnusedRow(record.problem, _NOT_FROM_MESSAGES)
+    if form == "auto":
+        return [(prompt.row("messages"), "conversation")]
+    if form == "kto":
+        return _labeled_rows(record, answer, prompt, better, is_good=is_good)
+    if form == "preference":
+        if not better:
+            raise UnusedRow("not_corrected", "has no correction.")
+        chosen = _as_side(_correct(prompt, better))
+        return [({**prompt.row(), "chosen": chosen, "rejected": _as_side(_served(record, answer, prompt))}, form)]
+    if not better and not is_good:
+        raise UnusedRow("not_accepted", "was neither accepted nor corrected.")
+    completion = _correct(prompt, better) if better else _finished(record, answer, prompt)
+    return [({**prompt.row(), "completion": [completion]}, "prompt_completion")]
+
+
+def _labeled_rows(
+    record: ChatRecord, answer: Answer, prompt: _Prompt, better: str | None, *, is_good: bool
+) -> list[tuple[dict[str, Any], str]]:
+    rows = []
+    try:
+        row = {**prompt.row(), "completion": _as_side(_finished(record, answer, prompt)), "label": is_good}
+        _validate(row, "kto")
+        rows.append(row)
+    except RowProblem:
+        if not better:
+            raise
+    if better:
+        rows.append({**prompt.row(), "completion": _as_side(_correct(prompt, better)), "label": True})
+    return [(row, "kto") for row in rows]
+
+
+def _validate(row: Mapping[str, Any], form: str) -> RecordedRow:
+    parse_row(row, form, {}, {})
+    return RecordedRow(json.dumps(row, ensure_ascii=False, allow_nan=False), form)
+
+
+def _read_prompt(request: Mapping[str, Any]) -> _Prompt:
+    """Returns the conversation that the server has rendered for a request. Raises RowProblem."""
+    if any(request.get(name) for name in _CUSTOM_PROMPT):  # first, because it also rules out the token ids
+        raise UnusedRow("custom_prompt", _NOT_FROM_MESSAGES)
+    messages = list(request["messages"])
+    parsed = parse_messages(messages, {})
+    if any(not (image or "").startswith("data:") for message in parsed for image in message.get("images", ())):
+        raise UnusedRow("linked_media", "has an image that is an address, whose content can change.")
+    prefill = ""
+    if read_flag(request, "continue_final_message", default=False):
+        messages.pop()
+        last = parsed.pop()
+        prefill = last["content"]
+        is_custom = last["role"] != "assistant" or not last.keys().isdisjoint(("tool_calls", "reasoning", "images"))
+    else:
+        is_custom = not read_flag(request, "add_generation_prompt", default=True)
+    if is_custom:
+        raise UnusedRow("custom_prompt", _NOT_FROM_MESSAGES)
+    if all(message["role"] in ("system", "assistant") for message in parsed):
+        raise RowProblem("has no question.")
+    variables = request.get("chat_template_kwargs") or {}
+    if effort := request.get("reasoning_effort"):  # as vLLM passes it to the template
+        variables = {"enable_thinking": effort != "none", **variables, "reasoning_effort": effort}
+    options = {"tools": request.get("tools"), "chat_template_kwargs": variables}
+    return _Prompt(messages, {name: value for name, value in options.items() if value}, prefill)
+
+
+def _correct(prompt: _Prompt, better: str) -> Message:
+    """Returns the message of a correction, which continues the prefill or repeats it."""
+    return prompt.complete(better.removeprefix(prompt.prefill))
+
+
+def _served(record: ChatRecord, answer: Answer, prompt: _Prompt) -> Message:
+    """Returns the message that the model has written. Raises UnusedRow."""
+    request = record.request
+    if isinstance(record, SingleAnswerRecord) and _may_be_tool_call(request, answer.answer):
+        raise UnusedRow("unparsed_tool_call", "has a tool call that was stored as text.")
+    message = prompt.complete(_without_echo(request, answer.answer))
+    if answer.reasoning:
+        message["reasoning"] = answer.reasoning
+    if answer.tool_calls:
+        message["tool_calls"] = list(answer.tool_calls)
+    if answer.is_cut:
+        message["is_cut"] = True
+    return message
+
+
+def _finished(record: ChatRecord, answer: Answer, prompt: _Prompt) -> Message:
+    """Same as `_served`, but refuses an answer that was cut: a rating of its beginning says little."""
+    if answer.is_cut:
+        raise UnusedRow("cut", "has an answer that was cut at max_tokens.")
+    return _served(record, answer, prompt)
+
+
+def _as_side(message: Message) -> str | list[Message]:
+    """Returns an answer of a pair or labeled row: only its text if it has nothing else."""
+    return message["content"] if message.keys() == {"role", "content"} else [message]
+
+
+def _is_unchanged(record: ChatRecord, answer: Answer, better: str) -> bool:
+    """Returns whether a correction is the text of the answer, with or without its thinking and its prefill."""
+    request = record.request
+    text = _without_echo(request, answer.answer)
+    texts = [answer.answer, text, text.rpartition("</think>")[2]]
+    if read_flag(request, "continue_final_message", default=False):
+        texts.append(_read_prompt(request).prefill + text)
+    return not answer.tool_calls and better.strip() in map(str.strip, texts)
+
+
+def _without_echo(request: Mapping[str, Any], text: str) -> str:
+    """Returns an answer without the last message of the request, which vLLM repeats with `echo`."""
+    if not read_flag(request, "echo", default=False):
+        return text
+    [last] = parse_messages(request["messages"][-1:], {})
+    return text.removeprefix(last["content"]) if last["role"] == "assistant" else text
+
+
+def _may_be_tool_call(request: Mapping[str, Any], text: str) -> bool:
+    choice = request.get("tool_choice") or "auto"
+    if not request.get("tools") or choice == "none":
+        return False
+    return choice != "auto" or any(tool["function"]["name"] in text for tool in request["tools"])
+
+
+def _has_media(messages: list[Any]) -> bool:
+    """Returns whether a conversation has parts that are not text."""
+    contents = [message.get("content") for message in messages if isinstance(message, dict)]
+    parts = [part for content in contents if isinstance(content, list) for part in content]
+    return any(isinstance(part, dict) and part.get("type") != "text" for part in parts)

@@ -1,0 +1,162 @@
+"""Finds and opens dataset files: local files, objects in object storage, and files on the web.
+
+Compressed files (.gz, .zst, .bz2) are decompressed when they are read.
+"""
+
+import glob
+import hashlib
+import io
+import re
+from pathlib import Path
+
+from raylm.data.schema import RowProblem
+from raylm.errors import DataError
+from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
+from raylm.utils.filesystem import (
+    ARROW_SCHEMES,
+    BUFFER_BYTES,
+    WEB_SCHEMES,
+    as_os_error,
+    inner_path,
+    key_of,
+    open_object,
+    reason,
+    scheme_of,
+    shown,
+    version_of,
+    with_key,
+)
+
+HUB_SCHEME = "hf"
+COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
+_SAMPLE_BYTES = 65536
+_UNPACKED_BYTES = 2**20
+
+
+def suffix_of(path: str) -> str:
+    """Returns the ending without compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
+    suffixes = [suffix.lower() for suffix in Path(key_of(path)).suffixes]
+    return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
+
+
+def expand(path: str, endings: tuple[str, ...], setting: str) -> list[str]:
+    """Returns the files of a path: the file itself, the files in a folder (recursive, sorted, with one of the endings),
+    or the matches of a pattern.
+
+    Hidden files are omitted. Raises DataError, which mentions the setting, if there are no files.
+    """
+    scheme = scheme_of(path)
+    if scheme in WEB_SCHEMES:
+        return [path]
+    if scheme and scheme not in ARROW_SCHEMES:
+        known = ", ".join(f"{name}://" for name in (HUB_SCHEME, *ARROW_SCHEMES, *WEB_SCHEMES))
+        raise DataError(shown(path), f"addresses with {scheme}:// are not supported.", f"Supported: {known}.")
+    try:
+        with as_os_error():
+            files = _expand_remote(path, endings) if scheme else _expand_local(path, endings)
+    except (OSError, ValueError) as error:  # ValueError: a pattern such as a**.json
+        raise DataError(
+            shown(path), f"cannot be listed: {reason(error)}.", "Check the address and credentials."
+        ) from None
+    if not files:
+        kinds = f"dataset files ({', '.join(endings)})"
+        if scheme:
+            problem = f"there is no such object, and no folder with {kinds}"
+        elif Path(path).expanduser().is_dir():
+            problem = f"the folder contains no {kinds}"
+        else:
+            problem = "there is no such file or folder"
+        raise DataError(shown(path), f"{problem}.", f"Check {setting}.")
+    return files
+
+
+def _expand_local(path: str, endings: tuple[str, ...]) -> list[str]:
+    local = Path(path).expanduser()
+    if local.is_dir():
+        files = sorted(file for file in local.rglob("*") if _is_wanted(str(file.relative_to(local)), endings))
+    elif local.exists():
+        files = [local]
+    else:
+        files = [Path(name) for name in sorted(glob.glob(str(local), recursive=True))]
+    return [str(file.resolve()) for file in files if file.is_file()]
+
+
+def _expand_remote(path: str, endings: tuple[str, ...]) -> list[str]:
+    from fsspec.utils import glob_translate
+    from pyarrow import fs
+
+    system, inner = inner_path(path)
+    if system.get_file_info(inner).type == fs.FileType.File:
+        return [path]
+    folder = re.split(r"[^/]*[*\[]", inner, maxsplit=1)[0].rstrip("/")  # the part before the first wildcard
+    entries = system.get_file_info(fs.FileSelector(folder, recursive=True, allow_not_found=True))
+    names = sorted(entry.path for entry in entries if entry.type == fs.FileType.File)
+    if folder == inner:
+        names = [name for name in names if _is_wanted(name[len(folder) + 1 :], endings)]
+    else:
+        matches = re.compile(glob_translate(inner)).match
+        names = [name for name in names if matches(name) and "/." not in name[len(folder) :]]
+    return [with_key(path, name.partition("/")[2]) for name in names]
+
+
+def _is_wanted(relative: str, endings: tuple[str, ...]) -> bool:
+    return suffix_of(relative) in endings and not any(part.startswith((".", "_")) for part in Path(relative).parts)
+
+
+def open_bytes(path: str) -> io.BufferedReader:
+    """Returns a stream of the uncompressed bytes of a file. Raises OSError, DataError, and RowProblem for a Git LFS
+    pointer."""
+    import pyarrow as pa
+
+    stream = io.BufferedReader(open_object(path), BUFFER_BYTES)
+    try:
+        if is_lfs_pointer(stream.peek(len(LFS_START))):
+            raise RowProblem(*LFS_POINTER)
+    except BaseException:
+        stream.close()
+        raise
+    compression = COMPRESSIONS.get(Path(key_of(path)).suffix.lower())
+    return io.BufferedReader(pa.CompressedInputStream(stream, compression), _UNPACKED_BYTES) if compression else stream
+
+
+def check_readable(path: str) -> None:
+    """Raises DataError if a file cannot be opened."""
+    if scheme_of(path) == HUB_SCHEME:
+        return
+    try:
+        open_object(path).close()
+    except OSError as error:
+        raise DataError(shown(path), f"cannot be read: {reason(error)}.", "Check the path and permissions.") from None
+
+
+def num_bytes(path: str) -> int | None:
+    """Returns the size of a local file. None for other files and compressed ones, whose uncompressed size is
+    unknown."""
+    if scheme_of(path) or Path(path).suffix.lower() in (*COMPRESSIONS, ".parquet"):
+        return None
+    return Path(path).stat().st_size
+
+
+def fingerprint(path: str) -> str:
+    """Returns a string that changes when the file changes. Raises DataError.
+
+    For local files it consists of size, modification time, and a digest of the beginning and end; for others see
+    `version_of`.
+    """
+    if scheme_of(path):
+        try:
+            return version_of(path)
+        except OSError as error:
+            raise DataError(shown(path), f"cannot be read: {reason(error)}.", "Check the address.") from None
+    status = Path(path).stat()
+    digest = hashlib.sha256()
+    with open(path, "rb") as file:
+        digest.update(file.read(_SAMPLE_BYTES))
+        file.seek(max(_SAMPLE_BYTES, status.st_size - _SAMPLE_BYTES))
+        digest.update(file.read(_SAMPLE_BYTES))
+    return f"{status.st_size}:{status.st_mtime_ns}:{digest.hexdigest()}"
+
+
+def strip_time(version: str) -> str:
+    """Returns a `fingerprint` without the modification time of a local file, so that a copy has the same one."""
+    return re.sub(r"^(\d+):\d+:([0-9a-f]{64})$", r"\1:\2", version)

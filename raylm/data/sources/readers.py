@@ -1,0 +1,321 @@
+"""Reads dataset files as rows of JSON text with their position. Memory is limited by the longest row,
+except for `.json` files, whose text is read at once.
+
+JSON Lines are split but not parsed here: the workers that render the rows parse them in batches. Problems of rows are
+returned as rows too, so that the driver can report the first one in file order, whichever task finishes first.
+"""
+
+import base64
+import csv
+import io
+import itertools
+import json
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, BinaryIO
+
+from raylm.config.data import SourceSection
+from raylm.data.formats.parse import LMFLOW_TYPES
+from raylm.data.schema import DECODER, RowProblem, as_row_problem
+from raylm.data.sources.feedback import RecordReader
+from raylm.data.sources.files import open_bytes, suffix_of
+from raylm.errors import first_line, nearest
+from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
+from raylm.utils.filesystem import as_os_error, open_random_access, reason, scheme_of, shown
+
+MAX_ROW_BYTES = 64 * 2**20
+_PARQUET_ROWS = 16
+"""Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
+_HEADER_CHARS = 2**16
+"""Characters of a CSV file's first line that determine its separator."""
+_MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]|\\.)*"|[\w.+-]+)\s*'
+"""A JSON key with a string, a number or a word as its value."""
+_LMFLOW = re.compile(rf'\s*\{{(?:{_MEMBER},)*\s*"instances"\s*:\s*\[')
+_LMFLOW_TYPE = re.compile(r'"type"\s*:\s*"([^"]*)"')
+_LMFLOW_END = re.compile(rf"\]\s*(?:,{_MEMBER})*\}}")
+_LIST, _LIST_END, _END, _VISIBLE = map(re.compile, (r"\s*\[", r"\]", r"\Z", r"\S"))
+
+
+@dataclass(frozen=True, slots=True)
+class RawRow:
+    """A row of a file.
+
+    index: from 0; -1 for a problem of the whole file. line: from 1; 0 for files without lines. text: the row as JSON;
+    None if there is a problem. format: format of the rows according to the file, or "". unread: the disk or the network
+    failed, so reading the file again may succeed.
+    """
+
+    index: int
+    line: int
+    text: str | None
+    problem: str = ""
+    format: str = ""
+    unread: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    """Options of a hub dataset. recorded: the configuration of a folder of recorded answers, with its filters."""
+
+    config: str | None = None
+    split: str = "train"
+    revision: str | None = None
+    streaming: bool = True
+    recorded: SourceSection | None = None
+
+
+def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
+    """Yields the rows of a dataset file in order, including those with problems."""
+    try:
+        with as_os_error():
+            if scheme_of(path) == "hf":
+                yield from _read_hub(path, options or ReadOptions())
+            elif options and options.recorded:
+                rows = enumerate(RecordReader(path, options.recorded).rows())
+                yield from (RawRow(index, 0, row.text, format=row.format) for index, row in rows)
+            elif reader := READERS.get(suffix_of(path)):
+                yield from reader(path)
+            else:
+                raise RowProblem(f"has no known ending ({', '.join(READERS)}).", "Rename or convert it.")
+    except RowProblem as problem:
+        yield RawRow(-1, 0, None, str(problem))
+    except UnicodeDecodeError as error:
+        how = " In Excel, this is the file type CSV UTF-8." if suffix_of(path) == ".csv" else ""
+        yield RawRow(-1, 0, None, f"is not UTF-8 text (byte {error.start}). Save it as UTF-8.{how}")
+    except OSError as error:  # errors of damaged content have no errno
+        unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
+        yield RawRow(-1, 0, None, f"cannot be read: {reason(error)}.", unread=unread)
+
+
+def place_in_file(path: str, index: int, line: int) -> str:
+    """Returns the position of a row for messages: `a.jsonl: line 3`, `a.json: instance 2 (line 9)`, `a.parquet: row
+    5`."""
+    path = shown(path)
+    if index < 0:
+        return path
+    if line <= 0:
+        return f"{path}: row {index}"
+    return f"{path}: instance {index} (line {line})" if suffix_of(path) == ".json" else f"{path}: line {line}"
+
+
+def _read_lines(path: str) -> Iterator[RawRow]:
+    """Yields each line that is not blank. Only a line feed ends a line."""
+    index = 0
+    with open_bytes(path) as stream:
+        for line in itertools.count(1):
+            raw = stream.readline(MAX_ROW_BYTES + 1)
+            if not raw:
+                return
+            text, problem = None, ""
+            if len(raw) > MAX_ROW_BYTES:
+                problem = _too_long()
+                while raw and not raw.endswith(b"\n"):
+                    raw = stream.readline(MAX_ROW_BYTES)
+            else:
+                try:
+                    text = raw.decode("utf-8-sig" if line == 1 else "utf-8").strip(" \t\r\n")
+                except UnicodeDecodeError as error:
+                    problem = f"is not UTF-8 text (byte {error.start} of the line)."
+            if text != "":
+                yield RawRow(index, line, text, problem)
+                index += 1
+
+
+def _read_json(path: str) -> Iterator[RawRow]:
+    """Yields the rows of an LMFlow document, of a list, or of objects one after the other. The text is read at once."""
+    with open_bytes(path) as stream:
+        text = stream.read().decode("utf-8-sig")
+    try:
+        if lmflow := _LMFLOW.match(text):
+            kind = _LMFLOW_TYPE.search(lmflow[0])
+            if kind is None:
+                raise RowProblem("has instances before type.", "Put type first, as LMFlow does.")
+            if kind[1] not in LMFLOW_TYPES:
+                raise RowProblem(f"unknown type {kind[1]!r}.", nearest(kind[1], LMFLOW_TYPES))
+            yield from _json_rows(text, lmflow.end(), _LMFLOW_END, LMFLOW_TYPES[kind[1]])
+        elif start := _LIST.match(text):
+            yield from _json_rows(text, start.end(), _LIST_END, "")
+        else:
+            yield from _json_rows(text, 0, _END, "")
+    except json.JSONDecodeError as error:
+        problem = f"line {error.lineno}, column {error.colno}: not valid JSON: {error.msg}."
+        raise RowProblem(problem) from None
+
+
+def _json_rows(text: str, start: int, end: re.Pattern[str], form: str) -> Iterator[RawRow]:
+    """Yields the JSON values from `start` up to `end`. Raises RowProblem and JSONDecodeError."""
+    at, line, counted = _skip_space(text, start), 1, 0
+    for index in itertools.count():
+        if closed := end.match(text, at):
+            at = _skip_space(text, closed.end())
+            if at < len(text):
+                raise json.JSONDecodeError("unexpected text after the last row", text, at)
+            return
+        if index and end is not _END:
+            if text[at : at + 1] != ",":
+                raise json.JSONDecodeError("expected a comma or the end of the list", text, at)
+            at = _skip_space(text, at + 1)
+        line, counted = line + text.count("\n", counted, at), at
+        try:
+            value, stop = DECODER.raw_decode(text, at)
+        except json.JSONDecodeError:
+            raise
+        except Exception as error:
+            raise RowProblem(f"line {line}: {as_row_problem(error)}") from None
+        if end is _END and index == 0 and (not isinstance(value, dict) or "instances" in value):
+            problem = "is neither a list of rows nor an LMFlow dataset."
+            raise RowProblem(problem, 'Expected {"type": "conversation", "instances": […]}.')
+        is_long = stop - at > MAX_ROW_BYTES
+        yield RawRow(index, line, None if is_long else text[at:stop], _too_long() if is_long else "", form)
+        at = _skip_space(text, stop)
+
+
+def _skip_space(text: str, at: int) -> int:
+    found = _VISIBLE.search(text, at)
+    return found.start() if found else len(text)
+
+
+def _read_table(path: str) -> Iterator[RawRow]:
+    """Yields the rows of a CSV or TSV file with column names. Spreadsheets separate the columns of a CSV file with
+    commas, semicolons or tabs: the separator is the one that gives the first line the most columns."""
+    csv.field_size_limit(MAX_ROW_BYTES)
+    with open_bytes(path) as stream:
+        text = io.TextIOWrapper(stream, encoding="utf-8-sig", newline="")
+        first = text.readline()
+        separators = "\t" if suffix_of(path) == ".tsv" else ",;\t"
+        separator = max(separators, key=lambda sign: len(next(csv.reader([first[:_HEADER_CHARS]], delimiter=sign), [])))
+        rows = csv.reader(itertools.chain([first], text), delimiter=separator, strict=True)
+        try:
+            names = next(rows, [])
+            if len(set(names)) != len(names):
+                raise RowProblem("two columns have the same name.", "Rename one.")
+            index, line = 0, rows.line_num + 1
+            for values in rows:
+                if values:
+                    problem = "" if len(values) == len(names) else f"has {len(values)} values for {len(names)} columns."
+                    row = json.dumps(dict(zip(names, values, strict=False)), ensure_ascii=False)
+                    yield RawRow(index, line, None if problem else row, problem)
+                    index += 1
+                line = rows.line_num + 1
+        except csv.Error as error:
+            raise RowProblem(f"line {rows.line_num}: {error}.") from None
+
+
+def _read_text(path: str) -> Iterator[RawRow]:
+    """Yields each line that is not blank as a text."""
+    for row in _read_lines(path):
+        yield row if row.text is None else RawRow(row.index, row.line, json.dumps({"text": row.text}))
+
+
+def _read_parquet(path: str) -> Iterator[RawRow]:
+    import pyarrow.parquet as pq
+
+    with open_random_access(path) as stream:
+        _refuse_pointer(stream)
+        # With a buffer, Arrow reads one page at a time instead of a complete row group.
+        file = pq.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
+        yield from _arrow_rows(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
+
+
+def _read_arrow(path: str) -> Iterator[RawRow]:
+    """Yields the rows of a file in Arrow's streaming format, which `datasets` writes, or in its random-access
+    format."""
+    import pyarrow as pa
+
+    with open_random_access(path) as stream:
+        _refuse_pointer(stream)
+        try:
+            batches = iter(pa.ipc.open_stream(stream))
+        except pa.ArrowInvalid:
+            stream.seek(0)
+            file = pa.ipc.open_file(stream)
+            batches = map(file.get_batch, range(file.num_record_batches))
+        yield from _arrow_rows(batches)
+
+
+def _refuse_pointer(stream: BinaryIO) -> None:
+    """Raises RowProblem if a file with random access is a Git LFS pointer."""
+    if is_lfs_pointer(stream.read(len(LFS_START))):
+        raise RowProblem(*LFS_POINTER)
+    stream.seek(0)
+
+
+def _arrow_rows(batches: Any) -> Iterator[RawRow]:
+    numbers = itertools.count()
+    for batch in batches:
+        size = 64 if batch.nbytes <= MAX_ROW_BYTES else 1
+        for start in range(0, batch.num_rows, size):
+            part = batch.slice(start, size)
+            if size == 1 and part.nbytes > MAX_ROW_BYTES:
+                yield RawRow(next(numbers), 0, None, _too_long())
+            else:
+                yield from map(_as_json, part.to_pylist(), numbers)
+
+
+def _as_json(row: dict[str, Any], index: int) -> RawRow:
+    """Returns a row of a columnar file as JSON. Structs contain null for each key that a row lacks; these keys are
+    removed."""
+    try:
+        text = json.dumps(
+            {key: _without_nulls(value) for key, value in row.items()},
+            ensure_ascii=False,
+            allow_nan=False,
+            default=_as_data_url,
+        )
+    except (TypeError, ValueError) as error:
+        return RawRow(index, 0, None, f"contains a value that JSON does not support: {error}.")
+    if len(text) > MAX_ROW_BYTES:
+        return RawRow(index, 0, None, _too_long())
+    return RawRow(index, 0, text)
+
+
+def _as_data_url(value: Any) -> str:
+    """Returns the content of an image in a column as text. Raises TypeError for other values."""
+    if isinstance(value, bytes):
+        return f"data:;base64,{base64.b64encode(value).decode()}"
+    raise TypeError(f"{type(value).__name__} {value!r:.40}")
+
+
+def _too_long() -> str:
+    return f"is longer than {MAX_ROW_BYTES // 2**20} MiB. Split or remove it."
+
+
+def _without_nulls(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _without_nulls(inner) for key, inner in value.items() if inner is not None or key == "content"}
+    if isinstance(value, list):
+        return [_without_nulls(inner) for inner in value]
+    return value
+
+
+def _read_hub(path: str, options: ReadOptions) -> Iterator[RawRow]:
+    """Yields the rows of a hub dataset, `hf://org/name`, or of a local folder with the same layout, using
+    `datasets`."""
+    import datasets
+
+    try:
+        dataset = datasets.load_dataset(
+            path.removeprefix("hf://"),
+            options.config,
+            split=options.split,
+            revision=options.revision,
+            streaming=options.streaming and "[" not in options.split,
+        )
+        for index, row in enumerate(dataset):
+            yield _as_json(row, index)
+    except (FileNotFoundError, ConnectionError, ValueError, datasets.exceptions.DatasetsError) as error:
+        raise RowProblem(f"cannot be loaded: {first_line(error)}") from None
+
+
+READERS: dict[str, Callable[[str], Iterator[RawRow]]] = {
+    ".json": _read_json,
+    ".jsonl": _read_lines,
+    ".ndjson": _read_lines,
+    ".parquet": _read_parquet,
+    ".arrow": _read_arrow,
+    ".csv": _read_table,
+    ".tsv": _read_table,
+    ".txt": _read_text,
+}
+"""Ending of a file -> function that reads it."""

@@ -1,0 +1,110 @@
+"""Returns the chat template for a `data.template` setting."""
+
+import contextlib
+import json
+import logging
+import re
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from types import MappingProxyType
+from typing import Any
+
+from raylm.data.schema import RowProblem
+from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.presets import PRESETS, Preset, read_template
+from raylm.data.templates.reasoning import Markers
+from raylm.data.templates.special_tokens import control_tokens
+from raylm.errors import ModelError
+
+PLAIN = "none"
+"""Value of `template` for no template."""
+
+logger = logging.getLogger(__name__)
+
+AUTO = "auto"
+_TOKEN = re.compile(r"<[|｜][^<>\s]+[|｜]>|<(?:start|end)_of_turn>")
+
+
+def _suggest_preset(tokenizer: Any, marked: str) -> str:
+    """Returns advice to use the first preset that supports a conversation and whose control tokens the tokenizer has.
+    marked: messages and tools as JSON."""
+    messages, tools, _ = json.loads(marked)
+    for name, preset in PRESETS.items():
+        if _TOKEN.search(preset.user) and not _missing_tokens(preset, tokenizer):
+            with contextlib.suppress(RowProblem):
+                ChatTemplate(tokenizer, name, preset.jinja()).render({"messages": messages, "tools": tools})
+                return f"Set data.template={name}, which supports it."
+    return "No preset supports it with this tokenizer."
+
+
+def _missing_tokens(preset: Preset, tokenizer: Any) -> list[str]:
+    return sorted(set(_TOKEN.findall(str(preset))) - {*control_tokens(tokenizer), *tokenizer.get_vocab()})
+
+
+def chat_template(
+    setting: str, tokenizer: Any, name: str, options: Mapping[str, Any] = MappingProxyType({})
+) -> ChatTemplate:
+    """Returns the chat template for a `data.template` setting. name: name of the model, for messages. options: as
+    `data.template_kwargs`.
+
+    Raises ConfigError and DataError if the template is invalid or unknown, ModelError if it does not fit the tokenizer.
+    """
+    if setting == AUTO:
+        if not tokenizer.chat_template:
+            raise ModelError(
+                name,
+                "its tokenizer has no chat template.",
+                "Use a chat model, set data.template to a preset, or put a chat_template.jinja next to tokenizer.json.",
+            )
+        suggest = partial(_suggest_preset, tokenizer)
+        return ChatTemplate(tokenizer, f"the chat template of {name}", None, options, suggest)
+    preset = read_template(setting)
+    if not tokenizer.eos_token and "{eos}" in str(preset):
+        raise ModelError(name, f"its tokenizer has no end token, which template {setting} needs.")
+    for token in _missing_tokens(preset, tokenizer):
+        logger.warning(
+            "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
+        )
+    return ChatTemplate(tokenizer, f"the template {setting}", preset.jinja(), options)
+
+
+def reasoning_markers(
+    settings: Iterable[str], tokenizer: Any, name: str, options: Mapping[str, Any] = MappingProxyType({})
+) -> tuple[Markers, ...]:
+    """Returns the markers of thinking in the templates of `data.template` settings, and in the tokenizer's own one,
+    because a model keeps its markers with other prompts. Arguments and errors: see `chat_template`."""
+    presets = [setting for setting in dict.fromkeys(settings) if setting != AUTO]
+    markers: list[Markers] = []
+    for setting in presets:
+        markers += ChatTemplate(tokenizer, f"the template {setting}", read_template(setting).jinja()).reasoning_markers
+    if tokenizer.chat_template:
+        # A preset may replace a template that is not valid Jinja, or named templates without a default.
+        with contextlib.suppress(ModelError, ValueError):
+            markers += chat_template(AUTO, tokenizer, name, options).reasoning_markers
+    return tuple(dict.fromkeys(markers))
+
+
+def prompt_renderer(
+    tokenizer: Any, options: Mapping[str, Any] = MappingProxyType({})
+) -> Callable[[Any, str], str | None] | None:
+    """Returns a function from messages and a day (2026-12-24) to the prompt in the tokenizer's own template, or to None
+    if it rejects them. Returns None without a template. options: as `data.template_kwargs`."""
+    if not tokenizer.chat_template:
+        return None
+    template = chat_template(AUTO, tokenizer, tokenizer.name_or_path, options)
+
+    def render(messages: Any, day: str) -> str | None:
+        try:
+            return template.prompt({"messages": messages, "chat_template_kwargs": {"strftime_now": day}})
+        except RowProblem:
+            return None
+
+    return render
+
+
+def end_tokens(tokenizer: Any, name: str) -> list[str]:
+    """Returns the control tokens that end answers with the tokenizer's own template, or the end token if it has
+    none."""
+    if tokenizer.chat_template:
+        return chat_template(AUTO, tokenizer, name).end_tokens()
+    return [tokenizer.eos_token] if tokenizer.eos_token else []

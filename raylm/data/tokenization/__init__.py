@@ -1,0 +1,1 @@
+"""Converts rows to token ids and loss masks, in Ray Data."""

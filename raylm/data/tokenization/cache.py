@@ -1,0 +1,108 @@
+"""Cache of tokenized rows, in a folder or in object storage.
+
+An entry is a folder of Parquet shards with a manifest of their names. The manifest is written last and in one operation
+(a rename or an upload), so an entry is complete or absent. Each shard has a unique name, so two runs can write the same
+entry. Parquet's page checksums detect damaged shards.
+"""
+
+import json
+import logging
+import os
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+
+from raylm.errors import DataError
+from raylm.utils.files import write_whole
+from raylm.utils.filesystem import as_os_error, inner_path, scheme_of, shown
+
+logger = logging.getLogger(__name__)
+
+MANIFEST = "manifest.json"
+DEFAULT_FOLDER = "~/.cache/raylm/data"
+FOLDER_VARIABLE = "RAYLM_DATA_CACHE"
+"""Environment variable that changes the default folder."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cache:
+    """A cache entry. root: a local or shared folder, or an address such as s3://bucket/prefix.
+
+    Workers get only these names and open the file system themselves, because Arrow's objects may contain credentials.
+    """
+
+    root: str
+    key: str
+
+    @property
+    def where(self) -> str:
+        """Location of the entry, for messages."""
+        return f"{shown(self.root).rstrip('/')}/{self.key}"
+
+    def create(self) -> None:
+        """Creates the folder. Raises DataError."""
+        try:
+            with as_os_error():
+                system, folder = self._open()
+                system.create_dir(folder, recursive=True)
+        except OSError as error:
+            remedy = "Set data.cache to another folder, or to false."
+            raise DataError(shown(self.root), f"cannot be used for the cache: {error}.", remedy) from None
+
+    def shards(self) -> list[str] | None:
+        """Returns the names of the shards; None if the entry is absent. Raises OSError and ValueError."""
+        system, folder = self._open()
+        try:
+            with system.open_input_stream(f"{folder}/{MANIFEST}") as stream:
+                return list(json.loads(stream.read())["shards"])
+        except FileNotFoundError:
+            return None
+
+    def read(self, shard: str, columns: list[str] | None = None) -> pa.Table:
+        """Returns a shard, or some of its columns. Raises OSError or ValueError if it is damaged."""
+        import pyarrow.parquet as pq
+
+        system, folder = self._open()
+        path = f"{folder}/{shard}"
+        return pq.read_table(path, columns=columns, filesystem=system, page_checksum_verification=True)
+
+    def write(self, table: pa.Table) -> str:
+        """Stores a table and returns the name of its shard. Raises OSError, for example if the disk is full."""
+        import pyarrow.parquet as pq
+
+        system, folder = self._open()
+        name = f"{uuid.uuid4().hex}.parquet"
+        options = {"compression": "zstd", "use_dictionary": ["reason", "problem"], "write_page_checksum": True}
+        pq.write_table(table, f"{folder}/{name}", filesystem=system, **options)
+        return name
+
+    def commit(self, shards: list[str]) -> None:
+        """Makes the entry complete. Raises OSError."""
+        system, folder = self._open()
+        manifest = json.dumps({"shards": shards})
+        if not scheme_of(self.root):
+            write_whole(Path(folder) / MANIFEST, manifest)
+            return
+        with system.open_output_stream(f"{folder}/{MANIFEST}") as stream:
+            stream.write(manifest.encode())
+
+    def _open(self) -> tuple[Any, str]:
+        """Returns the file system, and the folder of the entry in it."""
+        system, folder = inner_path(self.root)
+        return system, f"{folder.rstrip('/')}/{self.key}"
+
+
+def cache_root(setting: bool | str, *, num_nodes: int) -> str | None:
+    """Returns the folder of the cache, or None if it is disabled. The default folder is local, so it is used only on a
+    single node."""
+    if setting is False:
+        return None
+    if isinstance(setting, str):
+        return setting if scheme_of(setting) else str(Path(setting).expanduser().resolve())
+    if num_nodes > 1:
+        logger.info("tokenized rows are not cached: on several nodes, data.cache must be a shared folder")
+        return None
+    return os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or DEFAULT_FOLDER)

@@ -1,0 +1,339 @@
+"""Tokenized rows in Ray's object store: rows are read, rendered and tokenized once, then read by index in any order.
+
+Blocks are in the shared memory of each node and spill to disk if they do not fit; tasks read them without a copy. The
+driver has only a table of lengths and positions. Later runs read the blocks from the cache.
+"""
+
+import gc
+import hashlib
+import json
+import logging
+import os
+import random
+import warnings
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, groupby, islice
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from raylm.config.data import DataSection, SourceSection
+from raylm.data.sources.files import num_bytes
+from raylm.data.sources.readers import RawRow, read_rows
+from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files, version_of_rows
+from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.resolve import AUTO, chat_template
+from raylm.data.tokenization.cache import Cache, cache_root
+from raylm.data.tokenization.report import DataReport, make_table
+from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RAW_SCHEMA, RowTokenizer
+from raylm.data.tokenization.table import TokenTable
+from raylm.errors import ModelError, last_line
+from raylm.models.tokenizer import load_processor, load_tokenizer
+from raylm.utils.cluster import uses_local_ray
+
+logger = logging.getLogger(__name__)
+
+STAGE_VERSION = 16
+"""Part of the cache keys. Increase it with every change after which rows have other tokens."""
+READ_ROWS = 1024
+READ_BYTES = 8 * 2**20
+READ_CPUS, TOKENIZE_CPUS = 0.25, 0.5
+"""CPUs of a task in the two stages. The values differ, because Ray Data would otherwise run both stages in one actor.
+Their sum is below 1, so that both run on a cluster with one CPU."""
+BLOCK_BYTES = 4 * 2**20
+"""Target size of the blocks between the two stages. With Ray's default of 128 MiB, one actor could get a whole file."""
+SMALL_BYTES = 2**20
+"""Files up to this size are tokenized in this process, which takes less time than the start of a worker."""
+BYTES_PER_ACTOR = 4 * 2**20
+
+
+@dataclass(frozen=True, slots=True)
+class TokenizerSource:
+    """Location of the tokenizer, from which workers load it. name: name of the model, for messages."""
+
+    folder: str
+    name: str
+    revision: str | None = None
+    trust_remote_code: bool = False
+
+    def load(self) -> Any:
+        """Returns the tokenizer."""
+        return load_tokenizer(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
+
+    def load_processor(self) -> Any:
+        """Returns the processor of a vision-language model, or the tokenizer of another model."""
+        return load_processor(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
+
+
+def row_tokenizer(
+    files: Sequence[SourceFile],
+    section: DataSection,
+    source: TokenizerSource,
+    tokenizer: Any = None,
+    *,
+    text_only: bool = False,
+) -> RowTokenizer:
+    """Returns the tokenizer of the rows of these files. tokenizer: the tokenizer of `source`, if it is already loaded.
+    text_only: whether to reject rows with images.
+
+    Raises DataError and ModelError if a template is not supported.
+    """
+    tokenizer = source.load() if tokenizer is None else tokenizer
+    processor = None if text_only else source.load_processor
+    return RowTokenizer(tokenizer, section, files, _templates(files, section, source, tokenizer), processor)
+
+
+def _templates(
+    files: Sequence[SourceFile], section: DataSection, source: TokenizerSource, tokenizer: Any
+) -> list[ChatTemplate | None]:
+    """Returns the template of each file."""
+    names = [file.template or section.template for file in files]
+    templates: dict[str, ChatTemplate | None] = {}
+    for name in set(names):
+        try:
+            templates[name] = chat_template(name, tokenizer, source.name, section.template_options)
+        except ModelError:
+            if name != AUTO:
+                raise
+            templates[name] = None  # plain text needs no template; conversations are rejected one by one
+    return [templates[name] for name in names]
+
+
+def tokenize_files(
+    sources: Sequence[SourceSection],
+    section: DataSection,
+    source: TokenizerSource,
+    *,
+    seed: int = 0,
+    files: Sequence[SourceFile] = (),
+) -> tuple[TokenTable, DataReport]:
+    """Reads, renders and tokenizes datasets with Ray Data, in file order, or reads the result from the cache.
+
+    Needs an initialized Ray. seed: selects the rows of `data.sample`. files: those of the datasets, if they are
+    already listed. Problems of rows are in the report. Raises DataError if a file is missing.
+    """
+    import ray
+
+    files = files or list_files(sources)
+    count_unused_records(files)
+    tokenizer = source.load()
+    cache = find_cache(files, section, source, tokenizer, seed, num_nodes=sum(node["Alive"] for node in ray.nodes()))
+    blocks = None
+    if cache:
+        cache.create()
+        blocks = _read_cache(cache)
+    is_cached = blocks is not None
+    refs, heads = blocks or _fetch_heads(_tokenize(files, section, source, tokenizer, seed))
+    table, report = make_table(heads, files, sources)
+    # Not if a file could not be read, because the next run may succeed, and not with images, because they may change.
+    if cache and not is_cached and not report.num_images and not any(row.index < 0 for row in report.rejected):
+        _write_cache(cache, refs)
+    return replace(table, refs=refs), report
+
+
+def find_cache(
+    files: Sequence[SourceFile],
+    section: DataSection,
+    source: TokenizerSource,
+    tokenizer: Any,
+    seed: int,
+    *,
+    num_nodes: int = 1,
+) -> Cache | None:
+    """Returns the cache entry for these files. None if the cache is disabled, or if changes of a file could not be
+    detected."""
+    root = cache_root(section.cache, num_nodes=num_nodes)
+    versions = [version_of_rows(file) for file in files] if root else []
+    if root is None or not all(versions):
+        return None
+    templates = [template.jinja() if template else "" for template in _templates(files, section, source, tokenizer)]
+    options = {"max_seq_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "sample", "max_rows"}
+    options |= {"system"} if section.system else set()
+    options |= {"date"} if any("strftime_now" in template for template in templates) else set()
+    parts = [
+        STAGE_VERSION,
+        [file.row_settings() for file in files],
+        versions,
+        templates,
+        tokenizer.backend_tokenizer.to_str(),
+        tokenizer.special_tokens_map,
+        section.model_dump(include=options),
+        seed if section.sample < 1 else 0,
+    ]
+    return Cache(root, hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:40])
+
+
+def _fetch_heads(refs: list[Any]) -> tuple[list[Any], list[pa.Table]]:
+    """Returns the references of blocks, and the blocks without their tokens."""
+    import ray
+
+    select = ray.remote(num_cpus=0)(lambda block: block.select(HEAD_SCHEMA.names))
+    return refs, ray.get([select.remote(ref) for ref in refs])
+
+
+def _tokenize(
+    files: Sequence[SourceFile], section: DataSection, source: TokenizerSource, tokenizer: Any, seed: int
+) -> list[Any]:
+    """Returns references of blocks of TOKENS_SCHEMA, in file order.
+
+    One task per file reads rows, or one per dataset with `data.max_rows`, and actors tokenize them. The actors get the
+    tokenizer itself: loading it would import PyTorch, which takes three times as long.
+    """
+    import ray.data
+
+    sizes = [num_bytes(file.path) for file in files]
+    total = None if None in sizes else sum(size or 0 for size in sizes)
+    if total is not None and total <= SMALL_BYTES:
+        rows = row_tokenizer(files, section, source, tokenizer)
+        return [ray.put(rows.table(raw)) for raw in read_files(range(len(files)), files, section, seed)]
+    cpus = int(ray.cluster_resources().get("CPU", 1))
+    actors = max(1, cpus if total is None else min(cpus, -(-total // BYTES_PER_ACTOR)))
+    groups = groupby(range(len(files)), lambda number: files[number].source if section.max_rows else number)
+    tasks = [{"files": list(numbers)} for _, numbers in groups]
+    raw = ray.data.from_items(tasks, override_num_blocks=len(tasks)).map_batches(
+        lambda batch: read_files(chain(*batch["files"].to_pylist()), files, section, seed),
+        batch_size=1,
+        batch_format="pyarrow",
+        num_cpus=READ_CPUS,
+    )
+    # Ray Data adds actors one by one, when the first is busy. If the number is known, all start at once.
+    pool = ray.data.ActorPoolStrategy(min_size=1 if total is None else actors, max_size=actors)
+    dataset = tokenize_stage(raw, files, section, source, tokenizer, pool, num_threads=max(1, cpus // actors))
+    return list(dataset.materialize().to_arrow_refs())
+
+
+def tokenize_stage(
+    raw: Any,
+    files: Sequence[SourceFile],
+    section: DataSection,
+    source: TokenizerSource,
+    tokenizer: Any,
+    pool: Any,
+    *,
+    num_threads: int,
+    num_cpus: float = TOKENIZE_CPUS,
+) -> Any:
+    """Tokenizes a dataset of RAW_SCHEMA and returns a dataset of TOKENS_SCHEMA in the same order.
+
+    pool: compute strategy of the actors. num_threads, num_cpus: per actor.
+    """
+    import ray
+
+    loaded = None if source.trust_remote_code else tokenizer  # workers may not be able to import remote code
+    # On a single machine, an actor that needs too much memory would only die again. Ray also prints a line for each
+    # actor that can restart, in the middle of the progress line.
+    restarts = {"max_restarts": 0} if uses_local_ray() else {}
+    with warnings.catch_warnings():
+        # Ray 2.60 warns that `max_restarts` will move, but has no other place for it yet.
+        warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
+        dataset = raw.map_batches(
+            _TokenizeStage,
+            fn_constructor_args=(files, section, source, ray.put(loaded), num_threads),
+            batch_size=READ_ROWS,
+            batch_format="pyarrow",
+            num_cpus=num_cpus,
+            compute=pool,
+            **restarts,
+        )
+    dataset.context.execution_options.preserve_order = True
+    dataset.context.target_max_block_size = BLOCK_BYTES
+    dataset.context.enable_progress_bars = False
+    return dataset
+
+
+def read_files(
+    numbers: Iterable[int], files: Sequence[SourceFile], section: DataSection, seed: int
+) -> Iterator[pa.Table]:
+    """Reads files as RAW_SCHEMA, in batches, up to `data.max_rows` of each dataset."""
+    num_rows: Counter[int] = Counter()
+    for number in numbers:
+        source = files[number].source
+        left = section.max_rows and section.max_rows - num_rows[source]
+        rows = islice(select_rows(number, files[number], section, seed), left)
+        for table in raw_tables((number, row) for row in rows):
+            num_rows[source] += table.num_rows
+            yield table
+
+
+def raw_tables(rows: Iterable[tuple[int, RawRow]]) -> Iterator[pa.Table]:
+    """Yields rows as RAW_SCHEMA, in batches. rows: index of the file, and row."""
+    numbers: list[int] = []
+    batch: list[RawRow] = []
+    size = 0
+    for number, row in rows:
+        numbers.append(number)
+        batch.append(row)
+        size += len(row.text or "")
+        if len(batch) == READ_ROWS or size > READ_BYTES:
+            yield raw_table(numbers, batch)
+            numbers, batch, size = [], [], 0
+    yield raw_table(numbers, batch)
+
+
+def select_rows(number: int, file: SourceFile, section: DataSection, seed: int) -> Iterator[RawRow]:
+    """Yields the rows of a file that `data.sample` selects, by the seed and `number`, the index of the file."""
+    draw = random.Random(f"{seed} {number}").random
+    rows = read_rows(file.path, file.options)
+    return (row for row in rows if row.text is None or draw() < section.sample)
+
+
+def raw_table(file: int | Sequence[int], rows: Sequence[RawRow]) -> pa.Table:
+    """Returns rows as RAW_SCHEMA. file: index of their file, or of the file of each row."""
+    columns = {name: [getattr(row, name) for row in rows] for name in RAW_SCHEMA.names[1:]}
+    return pa.table({"file": np.full(len(rows), file), **columns}, schema=RAW_SCHEMA)
+
+
+class _TokenizeStage:
+    """Tokenizes batches in an actor of Ray Data."""
+
+    def __init__(
+        self,
+        files: Sequence[SourceFile],
+        section: DataSection,
+        source: TokenizerSource,
+        tokenizer: Any,
+        num_threads: int,
+    ) -> None:
+        """tokenizer: reference of the tokenizer, or of None if the actor has to load it. num_threads: threads of the
+        tokenizer. By default, every actor would use one per core of the node."""
+        import ray
+
+        os.environ["RAYON_NUM_THREADS"] = str(num_threads)
+        self._rows = row_tokenizer(files, section, source, ray.get(tokenizer))
+        gc.freeze()
+        gc.set_threshold(10**6)  # garbage collection would take a fifth of the time
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        return self._rows.table(batch)
+
+
+def _write_cache(cache: Cache, refs: list[Any]) -> None:
+    """Writes the blocks to the cache. If the disk is full, the run continues without it."""
+    import ray
+
+    write = ray.remote(num_cpus=TOKENIZE_CPUS)(lambda block: cache.write(block))
+    try:
+        cache.commit(ray.get([write.remote(ref) for ref in refs]))
+    except (OSError, ray.exceptions.RayTaskError) as error:
+        reason = last_line(error) or type(error).__name__
+        logger.warning("%s: cannot write the cache, so the next run tokenizes again: %s", cache.where, reason)
+
+
+def _read_cache(cache: Cache) -> tuple[list[Any], list[pa.Table]] | None:
+    """Returns the blocks of a complete entry in the form of `_fetch_heads`, or None."""
+    import ray
+
+    read = ray.remote(num_cpus=TOKENIZE_CPUS)(lambda shard: cache.read(shard))
+    try:
+        shards = cache.shards()
+        if shards is None:
+            return None
+        blocks = _fetch_heads([read.remote(shard) for shard in shards])
+    except (OSError, ValueError, KeyError, ray.exceptions.RayTaskError) as error:
+        logger.warning("%s: the cache is damaged, tokenizing again: %s", cache.where, last_line(error))
+        return None
+    logger.info("reading tokenized rows from the cache %s", cache.where)
+    return blocks

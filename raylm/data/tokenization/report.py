@@ -1,0 +1,259 @@
+"""Counts of used and rejected rows of a dataset.
+
+Training, `raylm plan` and `raylm data stats` all use `make_table`, so they reject the same rows.
+"""
+
+import json
+import logging
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from itertools import groupby
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raylm.config.data import SourceSection
+from raylm.config.objective import ObjectiveSection
+from raylm.data.formats.content import PromptUse
+from raylm.data.formats.parse import describe_column
+from raylm.data.schema import BLANK, RECORDED
+from raylm.data.sources.advice import ContentCounter, UnusedContent
+from raylm.data.sources.readers import place_in_file
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
+from raylm.data.tokenization.table import TokenTable, Weights
+from raylm.errors import DataError
+from raylm.utils.filesystem import shown
+from raylm.utils.formatting import counted, join_names
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class RejectedRow:
+    """A row that is not used. index: position in the file, -1 for the whole file. line: from 1; 0 if unknown."""
+
+    file: str
+    index: int
+    reason: str
+    problem: str
+    line: int = 0
+
+    @property
+    def where(self) -> str:
+        """File and position, for messages."""
+        return place_in_file(self.file, self.index, self.line)
+
+
+@dataclass(frozen=True, slots=True)
+class SourceReport:
+    """Counts of one dataset. tokens: per epoch, so a weight of 2 counts them twice."""
+
+    path: str
+    rows: int
+    used: int
+    tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class DataReport:
+    """Counts of all tokenized datasets.
+
+    sequences: more than `used` if rows are split. for_evaluation: used rows that `data.eval_share` holds out. omitted:
+    parts of used rows that are not trained, such as an unknown key of messages -> number of rows. kinds: used sequences
+    by kind (ROW_KINDS). unused_content: of each file whose detected format leaves content unused.
+    """
+
+    used: int
+    rejected: tuple[RejectedRow, ...]
+    tokens: int
+    loss_tokens: int
+    sequences: int = 0
+    for_evaluation: int = 0
+    sources: tuple[SourceReport, ...] = ()
+    omitted: Mapping[str, int] = field(default_factory=dict)
+    kinds: Mapping[str, int] = field(default_factory=dict)
+    num_images: int = 0
+    unused_content: tuple[UnusedContent, ...] = ()
+
+    @property
+    def rows(self) -> int:
+        """Number of rows that were read."""
+        return self.used + len(self.rejected)
+
+    @property
+    def rejected_by_reason(self) -> dict[str, int]:
+        """Reason -> number of rows, in order of first appearance."""
+        return dict(Counter(row.reason for row in self.rejected))
+
+    def check(self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_share: float) -> None:
+        """Raises DataError for unused content, for the first malformed row or file, if too many rows are rejected,
+        or if none is left.
+
+        Logs a warning for parts of used rows that are not trained.
+        """
+        self.check_unused_content()
+        self.check_malformed(on_bad_row)
+        bad_rows = [row for row in self.rejected if row.reason != BLANK]
+        first = f"The first: {bad_rows[0].where} {bad_rows[0].problem}" if bad_rows else ""
+        if self.used == 0:
+            detail = f" ({self.describe_rejected()})" if self.rejected else ""
+            raise DataError(where, f"no row can be used{detail}.", first)
+        if problem := describe_bad_share(self.used, self.rejected_by_reason, max_bad_share):
+            raise DataError(where, problem, first)
+        if skipped := [row for row in bad_rows if row.reason.startswith(RECORDED)]:
+            count_text = counted(len(skipped), "recorded row")
+            logger.warning("%s: %s skipped. The first: %s %s", where, count_text, skipped[0].where, skipped[0].problem)
+        if self.omitted:
+            count = self.omitted.__getitem__
+            groups = groupby(sorted(self.omitted, key=count, reverse=True), count)
+            parts = [f"{join_names([*names])} ({counted(rows, 'row')})" for rows, names in groups]
+            logger.warning("%s: not used for training: %s", where, join_names(parts))
+
+    def check_malformed(self, on_bad_row: Literal["error", "quarantine"]) -> None:
+        """Raises DataError for the first file that cannot be read, and for the first malformed row if `on_bad_row` says
+        so."""
+        malformed = (row for row in self.rejected if row.reason == "malformed")
+        if fault := next((row for row in malformed if on_bad_row == "error" or row.index < 0), None):
+            remedy = "" if fault.index < 0 else "Fix the row, or set data.on_bad_row=quarantine."
+            raise DataError(fault.where, fault.problem, remedy)
+
+    def check_unused_content(self, texts: Sequence[str] = ()) -> None:
+        """Raises DataError if the detected format of a file leaves a column with content unused. texts: all rows as
+        JSON, if they are not from a file."""
+        if self.unused_content:
+            raise self.unused_content[0].error(texts)
+
+    def check_kind(self, where: str, objective: ObjectiveSection) -> None:
+        """Raises DataError if the objective cannot train on some of the used rows."""
+        for kind, count in self.kinds.items():
+            if mismatch := objective.problem_with(kind):
+                problem, remedy = mismatch
+                raise DataError(where, f"{count} of {sum(self.kinds.values())} sequences: {problem}", remedy)
+
+    def describe_rejected(self) -> str:
+        """Returns `too_long 3, no_loss 1`, or `none`."""
+        return ", ".join(f"{reason} {count}" for reason, count in self.rejected_by_reason.items()) or "none"
+
+    def describe(self) -> str:
+        """Returns all counts in one line, and each dataset's share of the tokens if there are several."""
+        line = (
+            f"{counted(self.rows, 'row')}, {self.used:,} used, rejected: {self.describe_rejected()}; "
+            f"{counted(self.tokens, 'token')}"
+        )
+        if self.loss_tokens:  # else they are prompts
+            line += f", {self.loss_tokens:,} carry loss"
+        total = sum(source.tokens for source in self.sources)
+        if len(self.sources) > 1 and total:
+            shares = ", ".join(f"{source.path} {source.tokens / total:.1%}" for source in self.sources)
+            line += f"; shares of an epoch's tokens: {shares}"
+        return line
+
+    def summary(self) -> dict[str, object]:
+        """Returns the counts as plain values."""
+        names = ("rows", "used", "for_evaluation", "sequences", "tokens", "loss_tokens")
+        return {
+            **{name: getattr(self, name) for name in names},
+            "rejected": self.rejected_by_reason,
+            "omitted": dict(self.omitted),
+            "sources": [asdict(source) for source in self.sources],
+        }
+
+    def write_rejected(self, path: Path, *, append: bool = False) -> None:
+        """Writes each rejected row that is not blank as a line of JSON. Creates no file if there are none."""
+        if bad_rows := [row for row in self.rejected if row.reason != BLANK]:
+            rows = ({**asdict(row), "file": shown(row.file)} for row in bad_rows)
+            with path.open("a" if append else "w", encoding="utf-8") as file:
+                file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
+
+
+def describe_bad_share(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_share: float) -> str:
+    """Returns the problem if too many rows are rejected, else "". Blank and recorded rows are not bad."""
+    counts = {
+        reason: count
+        for reason, count in rejected_by_reason.items()
+        if reason != BLANK and not reason.startswith(RECORDED)
+    }
+    num_bad = sum(counts.values())
+    num_rows = num_used + num_bad
+    if num_bad <= max_bad_share * num_rows:
+        return ""
+    reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
+    return f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than data.max_bad_share={max_bad_share}."
+
+
+def make_table(
+    heads: Sequence[pa.Table],
+    files: Sequence[SourceFile],
+    sources: Sequence[SourceSection],
+    prompts: PromptUse | None = None,
+) -> tuple[TokenTable, DataReport]:
+    """Returns the usable sequences of the datasets, and the counts of all their rows.
+
+    heads: HEAD_SCHEMA of each block, in file order. prompts: set if the rows are used as prompts.
+    """
+    rows = pa.concat_tables([HEAD_SCHEMA.empty_table(), *(head.select(HEAD_SCHEMA.names) for head in heads)])
+    sizes = np.array([head.num_rows for head in heads], np.int64)
+    used = pc.equal(rows["reason"], "")
+    is_used = np.asarray(used)
+    file_numbers, indices, lengths, loss_tokens, digests, prompt_digests = (
+        np.asarray(rows[name])[is_used] for name in ("file", "index", "length", "loss_tokens", "digest", "prompt")
+    )
+    is_new = (np.diff(file_numbers, prepend=-1) != 0) | (np.diff(indices, prepend=-1) != 0)
+    source_of_file = np.array([file.source for file in files], np.int32)
+    table = TokenTable(
+        lengths=lengths,
+        rows=np.cumsum(is_new) - 1,
+        digests=digests,
+        prompts=prompt_digests,
+        blocks=np.repeat(np.arange(len(heads), dtype=np.int32), sizes)[is_used],
+        positions=(np.arange(len(is_used)) - np.repeat(np.cumsum(sizes) - sizes, sizes))[is_used],
+        weights=Weights(source_of_file[file_numbers], np.array([source.weight for source in sources])),
+    )
+    unused = rows.filter(pc.not_equal(rows["reason"], "")).to_pylist()
+    num_unused = Counter(files[row["file"]].source for row in unused)
+    num_used = np.bincount(table.weights.sources[is_new], minlength=len(sources)).tolist()
+    num_tokens = np.bincount(table.weights.sources, table.lengths, len(sources)).tolist()
+    report = DataReport(
+        used=int(is_new.sum()),
+        rejected=tuple(_reject(files[row["file"]], row) for row in unused),
+        tokens=int(table.lengths.sum()),
+        loss_tokens=int(loss_tokens.sum()),
+        sequences=len(table.lengths),
+        sources=tuple(
+            SourceReport(shown(source.path), used + num_unused[number], used, round(tokens * source.weight))
+            for number, (source, used, tokens) in enumerate(zip(sources, num_used, num_tokens, strict=True))
+        ),
+        omitted={one["values"]: one["counts"] for one in pc.value_counts(pc.list_flatten(rows["omitted"])).to_pylist()},
+        kinds={one["values"]: one["counts"] for one in pc.value_counts(rows["kind"].filter(used)).to_pylist()},
+        num_images=pc.sum(rows["num_images"]).as_py() or 0,
+        unused_content=_find_unused_content(rows, files, prompts),
+    )
+    return table, report
+
+
+def _reject(file: SourceFile, head: Mapping[str, Any]) -> RejectedRow:
+    prefix = RECORDED if file.options.recorded and head["index"] >= 0 else ""
+    return RejectedRow(file.path, head["index"], prefix + head["reason"], head["problem"], head["line"])
+
+
+def _find_unused_content(
+    rows: pa.Table, files: Sequence[SourceFile], prompts: PromptUse | None
+) -> tuple[UnusedContent, ...]:
+    """Returns the unused content of each file that has some. rows: HEAD_SCHEMA."""
+    names = set(pc.list_flatten(rows["content_columns"]).to_pylist())
+    if not names:
+        return ()
+    counters: dict[int, ContentCounter] = {}
+    for batch in rows.select(["file", "index", "line", "omitted", "content_columns"]).to_batches(max_chunksize=2**16):
+        for row in batch.to_pylist():
+            if row["file"] not in counters:
+                counters[row["file"]] = ContentCounter(files[row["file"]], prompts)
+            content = row["content_columns"] or ()
+            unused = [name for name in names if name in content or describe_column(name) in (row["omitted"] or ())]
+            counters[row["file"]].add(row["index"], row["line"], unused, content)
+    return tuple(filter(None, (counter.result() for counter in counters.values())))

@@ -1,0 +1,127 @@
+"""The table of a tokenized dataset, and access to its tokens. Workers need no other module of the data pipeline."""
+
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+ROW = np.dtype([("file", "<u4"), ("index", "<u4"), ("line", "<u4"), ("digest", "<u4")])
+"""Where a stored row comes from: number of the file, index and line (data/sources/readers.py), and the last 32 bits of
+its digest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Weights:
+    """How often an epoch uses each sequence.
+
+    sources: (n,) index of the dataset of each sequence. by_source: (number of datasets,) uses per epoch.
+    """
+
+    sources: np.ndarray
+    by_source: np.ndarray
+
+
+@dataclass(frozen=True, slots=True)
+class TokenTable:
+    """The usable sequences of a dataset. Each column has one value per sequence; a sequence takes 44 bytes.
+
+    lengths: int32, number of tokens. rows: index of the dataset row, ascending from 0; a row that was split has several
+    sequences. digests, prompts: uint64, equal for equal tokens and for equal prompts (HEAD_SCHEMA). blocks, positions:
+    block, and position in it, of the tokens. weights: dataset of each sequence, and how often an epoch uses it. refs:
+    object references of the blocks (TOKENS_SCHEMA); empty without Ray.
+    """
+
+    lengths: np.ndarray
+    rows: np.ndarray
+    digests: np.ndarray
+    prompts: np.ndarray
+    blocks: np.ndarray
+    positions: np.ndarray
+    weights: Weights
+    refs: list[Any] = field(default_factory=list)
+
+    def take(self, chosen: np.ndarray) -> "TokenTable":
+        """Returns the table of some sequences. chosen: their indices, or (n,) bool."""
+        names = ("lengths", "rows", "digests", "prompts", "blocks", "positions")
+        columns = {name: getattr(self, name)[chosen] for name in names}
+        return replace(self, **columns, weights=replace(self.weights, sources=self.weights.sources[chosen]))
+
+
+@dataclass(frozen=True, slots=True)
+class Gathered:
+    """Sequences with their tokens. A stored row has two sequences if the dataset has pairs
+    (data/formats/preference_pairs.py).
+
+    input_ids, loss_masks: (n,) int32 and bool for each sequence. rows: (rows,) ROW. digests, values: (rows,) uint64 and
+    float32 for rows of two sequences; empty for single sequences. images: addresses of the images of all sequences, in
+    order.
+    """
+
+    input_ids: list[np.ndarray]
+    loss_masks: list[np.ndarray]
+    rows: np.ndarray
+    digests: np.ndarray
+    values: np.ndarray
+    images: list[str]
+
+
+def gather(table: TokenTable, rows: np.ndarray) -> Gathered:
+    """Returns the stored rows with these indices, in this order. Runs in a Ray task or actor."""
+    ids: list[np.ndarray] = []
+    masks: list[np.ndarray] = []
+    values: list[float] = []
+    images: list[str] = []
+    places: list[tuple[int, ...]] = []
+    for row in rows:
+        block = _block(table.refs[int(table.blocks[row])])
+        position = int(table.positions[row])
+        start, end = int(block.offsets[position]), int(block.offsets[position + 1])
+        places.append((*block.places[position], int(table.digests[row]) % 2**32))
+        if block.images:
+            images += block.images[position].as_py() or ()
+        borders = [start, end]
+        if first := int(block.firsts[position]):
+            borders = [start, start + first, end]
+            values.append(block.values[position])
+        for start, end in pairwise(borders):
+            ids.append(block.ids[start:end])
+            masks.append(np.asarray(block.masks[start:end]))  # stored as bits; only this sequence is decoded
+    digests = table.digests[rows] if values else np.zeros(0, np.uint64)
+    return Gathered(ids, masks, np.array(places, ROW), digests, np.array(values, np.float32), images)
+
+
+class _Block(NamedTuple):
+    places: np.ndarray
+    offsets: np.ndarray
+    ids: np.ndarray
+    masks: pa.BooleanArray
+    firsts: np.ndarray
+    values: np.ndarray
+    images: pa.ChunkedArray | None
+
+
+@lru_cache(maxsize=64)
+def _block(ref: Any) -> _Block:
+    import ray
+
+    table = ray.get(ref)
+    column, mask = (_whole(table[name]) for name in ("input_ids", "loss_mask"))
+    firsts, values, *places = (np.asarray(table[name]) for name in ("first", "value", "file", "index", "line"))
+    images = table["images"] if table["images"].null_count < table.num_rows else None
+    return _Block(
+        np.stack(places, axis=1),
+        np.asarray(column.offsets),
+        np.asarray(column.values),
+        mask.values,
+        firsts,
+        values,
+        images,
+    )
+
+
+def _whole(column: pa.ChunkedArray) -> Any:
+    """Returns a column as one array. Does not copy a column that is already one, as `combine_chunks` does."""
+    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()

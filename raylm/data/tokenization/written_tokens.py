@@ -1,0 +1,48 @@
+"""Finds the start tokens, end tokens and chat markup that datasets write into their texts.
+
+Other names of control tokens stay text (data/templates/special_tokens.py). A model that is trained on the name of an
+end token would learn to spell it instead of ending.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from raylm.data.templates.special_tokens import control_tokens
+
+_END_OF_TEXT = re.compile(r"end.?of.?(text|sentence|sequence)|\beos\b|</s>", re.IGNORECASE)
+_MARKUP = re.compile(
+    r"\A\s*<s>|</s>\s*\Z|\[/?INST\]|<(start|end)_of_turn>|<\uff5c[\w\u2581]+\uff5c>"
+    r"|<\|(im_start|im_end|start_header_id|eot_id|user|assistant|end|endoftext|end_of_text)\|>"
+)
+"""Control tokens of common models. `<s>` is also an HTML tag, so it counts only at the beginning of a text."""
+
+
+class WrittenTokens:
+    """Finds the tokens of a tokenizer in texts."""
+
+    def __init__(self, tokenizer: Any) -> None:
+        controls = control_tokens(tokenizer)
+        self._ends = [name for name in controls if name == tokenizer.eos_token or _END_OF_TEXT.search(name)]
+        ends = "|".join(map(re.escape, self._ends)) or "(?!)"
+        start = re.escape(tokenizer.bos_token) if tokenizer.bos_token else "(?!)"
+        self._separator = re.compile(rf"((?:{ends})(?:\s*{start})?)")
+        self._names = {str(token) for token in tokenizer.added_tokens_decoder.values()} | set(controls)
+
+    def strip_ends(self, text: str, template_ends: Sequence[str]) -> str:
+        """Returns a text without the end tokens at its end, because the rendering adds one."""
+        ends = (*template_ends, *self._ends)
+        while ends and text.rstrip().endswith(ends):
+            text = text.rstrip()
+            text = text.removesuffix(max(filter(text.endswith, ends), key=len))
+        return text
+
+    def split_documents(self, text: str) -> list[str]:
+        """Returns the documents of a plain text at even positions, and the end tokens between them at odd positions,
+        each with the start token that follows it."""
+        return self._separator.split(text)
+
+    def find_foreign_markup(self, text: str) -> str:
+        """Returns the first control token of other models in a text, or "" if there is none."""
+        names = (match[0].strip() for match in _MARKUP.finditer(text)) if "<" in text or "[" in text else ()
+        return next((name for name in names if name not in self._names), "")

@@ -1,0 +1,1 @@
+"""Fixes for bugs of vLLM. The test of each shows when vLLM no longer needs it."""

@@ -1,0 +1,74 @@
+"""Three fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
+
+vLLM uses Intel's matrix unit (AMX) for bfloat16 if the processor has it. Linux enables AMX only for a process that
+requests it; other processes die of an illegal instruction. oneDNN requests it for its first large matrix product, but
+with a small model the attention kernel uses AMX earlier.
+
+To check drafted tokens, vLLM repeats each request's temperature, top_k and top_p for each of its tokens. Unless the
+values are int64, its CPU kernel writes them to a copy of the output that is discarded. Answers are then sampled with
+uninitialized temperatures, without an error (vllm/utils/cpu_triton_utils.py, `_expand_kernel_impl`).
+
+A prompt can be split across engine steps. vLLM samples a token in each of them, discards all but the last, and rewinds
+the generator of a request with a seed. CPU generators cannot be rewound, so the engine stops with "CPU Generator does
+not use offset" (vllm/v1/worker/gpu_model_runner.py, `_bookkeeping_sync`). Without chunked prefill this would not
+happen, but vLLM does not officially support disabling it.
+
+Remove a fix when vLLM passes its part of tests/engines/patches/test_cpu.py without it.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+
+class CpuRepair:
+    """The worker extension, which vLLM makes a base class of its worker. It only has to be imported."""
+
+
+def expand_batch_to_tokens(
+    x: torch.Tensor, cu_num_tokens: torch.Tensor, num_tokens: int, replace_from: int = 0, replace_to: int = 0
+) -> torch.Tensor:
+    """Repeats each value of `x` for each token of its request, with `replace_to` in place of `replace_from`.
+
+    x: (requests,), any type. cu_num_tokens: (requests,), cumulative numbers of tokens. Returns (num_tokens,).
+    """
+    counts = torch.diff(cu_num_tokens, prepend=cu_num_tokens.new_zeros(1)).long()
+    return torch.where(x == replace_from, replace_to, x).repeat_interleave(counts, output_size=num_tokens)
+
+
+def enable_amx() -> None:
+    """Requests AMX for this process and all its threads. Raises RuntimeError if the operating system refuses."""
+    if torch.cpu._is_amx_tile_supported() and not torch.cpu._init_amx():
+        raise RuntimeError("the operating system refuses to enable AMX: set dtype=float32")
+
+
+def without_unused_draws(sample_tokens: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns `GPUModelRunner.sample_tokens` without random draws for discarded tokens.
+
+    A request with a seed then gets the same answer whether or not its prompt is split.
+    """
+
+    def run(runner: Any, grammar_output: Any) -> Any:
+        generators = runner.input_batch.generators
+        is_discarded = runner.discard_request_mask.np
+        kept = {index: generators.pop(index) for index in list(generators) if is_discarded[index]}
+        try:
+            return sample_tokens(runner, grammar_output)
+        finally:
+            generators.update(kept)
+
+    return run
+
+
+def _apply() -> None:
+    enable_amx()
+    from vllm.v1.sample import rejection_sampler
+    from vllm.v1.worker.cpu_model_runner import CPUModelRunner
+    from vllm.v1.worker.gpu_model_runner import GPUModelRunner
+
+    rejection_sampler.expand_batch_to_tokens = expand_batch_to_tokens
+    CPUModelRunner.sample_tokens = without_unused_draws(GPUModelRunner.sample_tokens)
+
+
+_apply()

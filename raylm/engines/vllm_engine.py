@@ -1,0 +1,207 @@
+"""Loads vLLM's offline engine in this process, and makes the sampling parameters of its requests."""
+
+import hashlib
+import importlib.util
+import logging
+import os
+import tempfile
+import uuid
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from raylm.config.generate import GenerateConfig
+from raylm.config.shared import ModelSection
+from raylm.engines.precision import needs_more_than_bf16
+from raylm.errors import ConfigError, ModelError, nearest
+from raylm.models.folder import read_model_config
+from raylm.models.rope import rope_overrides
+from raylm.utils.sockets import shorten_for_socket
+
+logger = logging.getLogger(__name__)
+
+# Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead.
+RESERVED = {"model": "model", "max_model_len": "max_model_len", "dtype": "dtype", "seed": "seed"}
+
+
+def engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, use_gpu: bool) -> dict[str, str]:
+    """Returns the variables that vLLM reads when it is imported. Set them for the worker that loads the engine.
+
+    engine: the options under vLLM's names.
+    """
+    environment = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
+    if not use_gpu:
+        environment["VLLM_CPU_KVCACHE_SPACE"] = str(max(1, round(kv_cache_gib)))
+        environment |= cpu_environment(engine)
+    return environment
+
+
+def cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the environment variables of every vLLM engine on a CPU."""
+    environment = {"VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+    if engine.get("enforce_eager", True):
+        # vLLM compiles some small functions even with enforce_eager. The first request with log-probabilities would
+        # stall the engine for 10 to 20 s while C++ is compiled, and for 3 s if the result is cached.
+        environment["TORCH_COMPILE_DISABLE"] = "1"
+    return environment
+
+
+def cpu_dtype(dtype: str, folder: str) -> str:
+    """Returns the data type of an engine on a CPU without native bfloat16: for `auto`, float32 if the model allows it.
+
+    vLLM multiplies 4-bit weights only with 16-bit inputs. With float32, the engine would start and die at the first
+    request, so this raises ConfigError.
+    """
+    settings = read_model_config(folder).get("quantization_config") or {}
+    is_packed = settings.get("format") == "pack-quantized" or settings.get("quant_method") in ("awq", "gptq")
+    if is_packed and dtype == "float32":
+        raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
+    if dtype != "auto":
+        return dtype
+    return "bfloat16" if is_packed else "float32"
+
+
+def check_cpu_kernels(model: str, folder: str) -> None:
+    """Raises ModelError if vLLM cannot multiply the quantized weights of a model on this processor, and warns if it
+    does so badly. model: name for the messages."""
+    settings = read_model_config(folder).get("quantization_config") or {}
+    formats = {settings.get("format"), settings.get("quant_method")}
+    if formats & {"pack-quantized", "float-quantized", "awq", "gptq", "fp8"} and cpu_lacks("avx512f"):
+        remedy = "Use a GPU, the original model, or a GGUF file (docs/gguf.md)."
+        raise ModelError(model, "needs a processor with AVX-512, which this one lacks.", remedy)
+    if "int-quantized" in formats and cpu_lacks("vnni"):
+        logger.warning("%s: without VNNI, 8-bit answers are slow and less exact. Use the original model.", model)
+
+
+def cpu_lacks(instructions: str) -> bool:
+    """Returns whether Linux lists the instruction sets of this processor, and none has this text in its name."""
+    processor = Path("/proc/cpuinfo")
+    return processor.is_file() and instructions not in processor.read_text()
+
+
+def check_vllm(model: str) -> None:
+    """Raises ModelError if vLLM is not installed. Training does not need it."""
+    if importlib.util.find_spec("vllm") is None:
+        raise ModelError(
+            model,
+            "cannot be loaded, because vLLM is not installed.",
+            "Run: pip install 'raylm[gpu]', or 'raylm[cpu]' on a machine without a GPU.",
+        )
+
+
+def shorten_socket_paths() -> None:
+    """Gives vLLM a path that is short enough for its ZeroMQ sockets. Call it in the process that starts an engine,
+    because each node has its own TMPDIR. Raises ConfigError if there is no such path."""
+    folder = os.environ.get("VLLM_RPC_BASE_PATH") or tempfile.gettempdir()
+    short_folder = shorten_for_socket(folder, socket_name=str(uuid.uuid4()))
+    if short_folder != folder:
+        os.environ["VLLM_RPC_BASE_PATH"] = short_folder
+
+
+def model_options(section: ModelSection, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns vLLM's arguments with those that make it load the same model as a training with this section `model`.
+
+    options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.
+    """
+    from raylm.models.load import load_config
+
+    arguments = {"trust_remote_code": section.trust_remote_code, **options, "revision": section.revision}
+    if section.rope is not None:
+        overrides = dict(options.get("hf_overrides") or {})
+        for key, value in rope_overrides(load_config(section)).items():
+            overrides[key] = {**overrides.get(key, {}), **value} if key == "text_config" else value
+        arguments["hf_overrides"] = overrides
+    return arguments
+
+
+def load_engine(
+    folder: str,
+    *,
+    dtype: str,
+    max_model_len: int | None,
+    seed: int,
+    use_gpu: bool,
+    options: Mapping[str, Any] | None = None,
+    asynchronous: bool = False,
+) -> Any:
+    """Returns a vLLM engine for a hub id or folder: an LLM or, if asynchronous, an AsyncLLM.
+
+    options: further arguments under vLLM's names, which override ours. Raises ConfigError for an unknown option, and
+    ModelError if vLLM is not installed or cannot load the model.
+    """
+    import dataclasses
+
+    check_vllm(folder)
+    if not use_gpu:
+        check_cpu_kernels(folder, folder)
+    shorten_socket_paths()
+
+    import torch
+    from vllm import LLM, AsyncEngineArgs, AsyncLLMEngine, EngineArgs
+
+    from raylm.utils.dtypes import has_native_bf16
+
+    known = [field.name for field in dataclasses.fields(EngineArgs)]
+    for key in options or {}:
+        if key not in known:
+            raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", nearest(key, known))
+    if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu")) or needs_more_than_bf16(folder)):
+        dtype = cpu_dtype(dtype, folder)
+    settings: dict[str, Any] = {
+        "model": folder,
+        "dtype": dtype,
+        "max_model_len": max_model_len,
+        "seed": seed,
+        "enforce_eager": not use_gpu,
+        "disable_log_stats": True,
+        **(options or {}),
+    }
+    try:
+        return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**settings)) if asynchronous else LLM(**settings)
+    except (ValueError, RuntimeError, OSError) as error:
+        raise ModelError(folder, f"vLLM cannot load it: {_reason(error)}") from None
+
+
+def sampling_params(config: GenerateConfig, key: str | int = "", stop_token_ids: Sequence[int] = ()) -> Any:
+    """Returns vLLM's parameters for the answer to one row.
+
+    key: identifies the row. stop_token_ids: further tokens that end an answer. The seed depends only on `config.seed`
+    and the key, so the answer does not depend on the other rows. Raises ConfigError for values that vLLM refuses.
+    """
+    from vllm import SamplingParams
+    from vllm.exceptions import VLLMClientError
+    from vllm.sampling_params import RequestOutputKind, StructuredOutputsParams
+
+    try:
+        return SamplingParams(
+            n=config.n,
+            max_tokens=config.max_tokens,
+            temperature=config.temperature,
+            top_p=config.top_p,
+            top_k=config.top_k,
+            min_p=config.min_p,
+            repetition_penalty=config.repetition_penalty,
+            presence_penalty=config.presence_penalty,
+            frequency_penalty=config.frequency_penalty,
+            stop=list(config.stop) or None,
+            stop_token_ids=list(stop_token_ids) or None,
+            logprobs=config.logprobs,
+            seed=row_seed(config.seed, key) if config.temperature > 0 else None,
+            structured_outputs=StructuredOutputsParams(**config.structured) if config.structured else None,
+            output_kind=RequestOutputKind.FINAL_ONLY,
+        )
+    except (ValueError, VLLMClientError) as error:
+        raise ConfigError("sampling", f"vLLM refuses it: {_reason(error)}") from None
+
+
+def _reason(error: BaseException) -> str:
+    """Returns the line with the reason. pydantic adds a heading before it and the value after it."""
+    lines = [line.strip() for line in str(error).splitlines() if line.strip()] or [type(error).__name__]
+    line = lines[1] if len(lines) > 1 and "validation error" in lines[0] else lines[0]
+    return line.removeprefix("Value error, ").partition(" [type=")[0]
+
+
+def row_seed(seed: int, key: str | int) -> int:
+    """Returns a seed in [0, 2**62). For several answers to one prompt, vLLM counts up from it."""
+    digest = hashlib.blake2b(f"{seed}:{key}".encode(errors="surrogatepass"), digest_size=8).digest()
+    return int.from_bytes(digest, "big") >> 2

@@ -1,0 +1,283 @@
+"""Log-likelihoods of answers.
+
+Sequences are packed without padding, as in training. The choices of a question share its text, so the text is computed
+only once (objectives/shared_prefix.py). Only tokens of answers reach the output layer.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from raylm.config.data import DataSection
+from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.shared import ModelSection
+from raylm.data.batching.packing import best_fit
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.templates.reasoning import CompletionReader, close_reasoning
+from raylm.data.tokenization.encoder import Tokens
+from raylm.engines.precision import find_probe
+from raylm.evaluation.tasks import Question, SourceRow
+from raylm.utils.formatting import format_share
+
+logger = logging.getLogger(__name__)
+
+CHUNK_TOKENS = 512
+"""Answer tokens whose logits exist at the same time."""
+SHOWN_CHARS = 300
+"""Length of the beginning of a dataset row in its result."""
+
+Line = dict[str, Any]
+"""Result of a row, as it is written to the output."""
+Group = Sequence[Tokens]
+"""Sequences with tokens to score (`loss_mask`), such as a question with each of its choices."""
+
+
+@dataclass(frozen=True, slots=True)
+class Likelihood:
+    """Log-likelihood of the scored tokens of a sequence, in nats. is_greedy: each of them is the most likely one."""
+
+    log_likelihood: float
+    is_greedy: bool
+
+
+class Scorer:
+    """A model that scores rows and questions."""
+
+    def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile]) -> None:
+        """files: files of all datasets."""
+        import torch
+
+        self._config, self._files = config, files
+        self._device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+        self._module: Any = None
+
+    def load(self, folder: str, needs_chat: bool) -> None:
+        """Loads a model in place of the former one. needs_chat: whether a task needs the chat template.
+
+        Raises ModelError, if possible before reading the weights.
+        """
+        from raylm.objectives.load import freeze_model, load_checked
+        from raylm.objectives.roles import command_model_of
+
+        section = ModelSection(path=folder)
+        self.load_tokenizer(section, needs_chat)
+        precision = choose_precision(self._config.precision, folder, self._device)
+        self._module = None  # frees the memory of the former model
+        use = command_model_of(section, self._config.max_seq_len, scores=False)
+        module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
+        self.use(module, module, precision, self._device)
+
+    def load_tokenizer(self, section: ModelSection, needs_chat: bool) -> None:
+        """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
+        from raylm.data.batching.prefetch import BatchReader
+        from raylm.data.templates.resolve import chat_template, reasoning_markers
+        from raylm.data.tokenization.pipeline import row_tokenizer
+        from raylm.data.tokenization.row_tokenizer import automatic_bos
+        from raylm.models.rope import max_positions
+        from raylm.objectives.load import check_config, tokenizer_source
+        from raylm.objectives.roles import ROW_TOKENS, command_model_of
+
+        config = self._config
+        model_config = check_config(command_model_of(section, config.max_seq_len, scores=False))
+        source = tokenizer_source(section)
+        self._tokenizer = source.load()
+        self._bos = automatic_bos(self._tokenizer)
+        self._template = (
+            chat_template(config.template, self._tokenizer, source.name, config.template_kwargs) if needs_chat else None
+        )
+        markers = reasoning_markers([], self._tokenizer, section.path, config.template_kwargs)
+        self._completions = CompletionReader(self._tokenizer, markers)
+        self._max_seq_len = config.max_seq_len or max_positions(model_config) or ROW_TOKENS
+        data = DataSection(
+            train=config.data or "none",
+            template=config.template,
+            template_kwargs=config.template_kwargs,
+            role_map=config.role_map,
+            system=config.system,
+            max_seq_len=self._max_seq_len,
+        )
+        self._rows = row_tokenizer(self._files, data, source, self._tokenizer)
+        self._images = BatchReader(section)
+
+    def use(self, module: Any, forward: Callable[[Any], Any], precision: str, device: Any) -> None:
+        """Uses a model that is already loaded, such as one in training. module: a LossModule. forward: runs it."""
+        self._module, self._run, self._precision, self._device = module, forward, precision, device
+
+    def score(self, task: TaskSection | None, rows: Sequence[Any]) -> list[Line]:
+        """Scores questions, or rows of a dataset if there is no task."""
+        return self.score_questions(task, rows) if task else self.score_rows(rows)
+
+    def score_rows(self, rows: Sequence[SourceRow]) -> list[Line]:
+        """Scores the answers of dataset rows, with the tokens and labels of training."""
+        import pyarrow as pa
+
+        from raylm.data.tokenization.pipeline import raw_table
+        from raylm.models.greedy import sample_answers, split_answer
+        from raylm.utils.device import autocast
+
+        raw = [raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
+        sequences = self._rows.table(pa.concat_tables(raw)).to_pylist()
+        lines = {row.number: _new_line(row) for row in rows}
+        answered, asked = {row.number for row in rows if row.is_answered}, {}
+        groups, owners = [], []
+        for sequence in sequences:
+            line = lines[sequence["index"]]
+            if problem := "is a pair of answers." if sequence["first"] else sequence["problem"]:
+                line |= {"error": problem, "error_kind": sequence["reason"] or "malformed"}
+                continue
+            ids, mask = np.array(sequence["input_ids"], np.int32), np.array(sequence["loss_mask"], bool)
+            tokens = Tokens(ids, mask, tuple(sequence["images"] or ()))
+            answer = tokens.input_ids[tokens.loss_mask]
+            line["tokens"] += len(answer)
+            line["bytes"] += len(self._tokenizer.decode(answer, skip_special_tokens=True).encode())
+            groups.append([tokens])
+            owners.append(line)
+            parts = None if tokens.images else split_answer(ids, mask)
+            if parts and line["id"] in answered:
+                asked[line["id"]] = parts
+        for line, (likelihood,) in zip(owners, self._likelihoods(groups), strict=True):
+            line["nats"] -= likelihood.log_likelihood
+        with autocast(self._precision, self._device):
+            samples = sample_answers(self._module.model, self._tokenizer, asked.values(), self._completions.show)
+        for number, sample in zip(asked, samples, strict=True):
+            lines[number] |= {"asked": sample["question"], "expected": sample["expected"], "answer": sample["answer"]}
+        return list(lines.values())
+
+    def score_questions(self, task: TaskSection, questions: Sequence[Question]) -> list[Line]:
+        """Chooses an answer to each question."""
+        encoded = [self._encode(task, question) for question in questions]
+        fitting = [pairs for pairs in encoded if self._problem(pairs) is None]
+        scores = iter(self._likelihoods([[_tokens(*pair) for pair in pairs] for pairs in fitting]))
+        lines = []
+        for question, pairs in zip(questions, encoded, strict=True):
+            if problem := self._problem(pairs):
+                lines.append({"id": question.id, "error": problem, "error_kind": "too_long"})
+                continue
+            num_tokens = len(pairs[question.expected][1])
+            lines.append({**_answer(task, question, next(scores)), "tokens": num_tokens})
+        return lines
+
+    def _encode(self, task: TaskSection, question: Question) -> list[tuple[np.ndarray, np.ndarray]]:
+        """Returns the tokens of the prompt and of the answer for each choice.
+
+        Both are encoded as one text, as a model reads them. The answer has the tokens after those of the prompt alone.
+        """
+        pairs = []
+        for prompt, completion in zip(question.prompts, question.completions, strict=True):
+            if self._template and task.chat:
+                messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+                begun = messages[-1]["content"] if messages[-1]["role"] == "assistant" else None
+                prompt = self._template.prompt({"messages": messages if begun is None else messages[:-1]})
+                prompt = close_reasoning(prompt, self._template.reasoning_markers) + (begun or "")
+            else:
+                assert isinstance(prompt, str), "only tasks in the chat format have messages"
+                start = len(prompt.rstrip())  # tokens contain the space before a word
+                first = self._bos or ("" if start else self._tokenizer.bos_token or self._tokenizer.eos_token)
+                prompt, completion = first + prompt[:start], prompt[start:] + completion
+            before, both = self._tokenizer([prompt, prompt + completion], add_special_tokens=False)["input_ids"]
+            border = min(len(before), len(both) - 1)  # the answer can merge with the last token of the prompt
+            pairs.append((np.array(before[:border], np.int32), np.array(both[border:], np.int32)))
+        return pairs
+
+    def _problem(self, pairs: Sequence[tuple[np.ndarray, np.ndarray]]) -> str | None:
+        longest = max(len(before) + len(answer) for before, answer in pairs)
+        limit = self._max_seq_len
+        return f"has {longest} tokens, more than max_seq_len={limit}." if longest > limit else None
+
+    def _likelihoods(self, groups: Sequence[Group]) -> list[list[Likelihood]]:
+        """Returns the likelihood of each sequence in each group."""
+        from raylm.objectives.roles import ROW_TOKENS
+
+        lengths = np.array([sum(len(part.input_ids) for part in group) for group in groups], np.int64)
+        results: list[list[Likelihood]] = [[] for _ in groups]
+        for members in best_fit(lengths, max(ROW_TOKENS, int(lengths.max(initial=0)))):
+            scored = iter(self._forward([groups[place] for place in members]))
+            for place in members:
+                results[place] = [next(scored) for _ in groups[place]]
+        return results
+
+    def _forward(self, groups: Sequence[Group]) -> list[Likelihood]:
+        """Returns the likelihoods of all sequences, from one forward pass."""
+        import torch
+
+        from raylm.data.batching.batch import batch_of
+        from raylm.utils.device import autocast
+
+        parts = [part for group in groups for part in group]
+        batch = batch_of([part.input_ids for part in parts], [part.loss_mask for part in parts])
+        images = [image for part in parts for image in part.images]
+        pixels = self._images.pixels(images)
+        batch = replace(batch, group_sizes=tuple(map(len, groups)), images=pixels).to(self._device)
+        with torch.no_grad(), autocast(self._precision, self._device), self._module.computing(_score_tokens):
+            log_probs, is_best = self._run(batch)
+        counts = [int(part.loss_mask[1:].sum()) for part in parts]  # nothing predicts the first token
+        return [
+            Likelihood(float(values.sum()), bool(best.all()))
+            for values, best in zip(log_probs.split(counts), is_best.split(counts), strict=True)
+        ]
+
+
+def choose_precision(setting: str, folder: str, device: Any) -> str:
+    """Returns the precision for scoring a model. With `auto`, it is not one that would round its training away."""
+    from raylm.utils.device import resolve_precision
+
+    precision = resolve_precision(setting, device)
+    probe = find_probe(folder)
+    if not (probe and probe.loses_change_in(precision)):
+        return precision
+    if setting == "auto":  # the files have this type, so their weights need no more memory
+        return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
+    share = format_share(probe.dtype_shares[precision])
+    logger.warning("%s: bf16 keeps only %s of the training's change. Set precision=auto.", folder, share)
+    return precision
+
+
+def _score_tokens(causal: Any, hidden: Any, batch: Any) -> Any:
+    """Returns the log-probability of each label of a batch, and whether it is the most likely token."""
+    import torch
+
+    from raylm.models.structure import output_layer
+    from raylm.objectives.cross_entropy import compute_logits, labeled_positions
+
+    head = output_layer(causal)
+    labeled = labeled_positions(batch.labels, batch.loss_tokens)
+    log_probs, is_best = [], []
+    for states, targets in zip(
+        hidden[labeled].split(CHUNK_TOKENS), batch.labels[labeled].split(CHUNK_TOKENS), strict=True
+    ):
+        logits = compute_logits(states, head)
+        log_probs.append(logits.gather(1, targets[:, None]).squeeze(1) - logits.logsumexp(-1))
+        is_best.append(logits.argmax(-1) == targets)
+    return torch.cat(log_probs).double().cpu(), torch.cat(is_best).cpu()
+
+
+def _answer(task: TaskSection, question: Question, likelihoods: Sequence[Likelihood]) -> Line:
+    """Returns the result of a question: the choice with the highest log-likelihood, and whether it is correct."""
+    values = [likelihood.log_likelihood for likelihood in likelihoods]
+    sizes = [len(choice) if task.per_character else 1 for choice in question.choices]
+    answer = max(range(len(values)), key=lambda place: values[place] / sizes[place])
+    is_correct = answer == question.expected if len(values) > 1 else likelihoods[0].is_greedy
+    return {
+        "id": question.id,
+        "question": question.text,
+        "choices": question.choices,
+        "expected": question.expected,
+        "answer": answer,
+        "correct": is_correct,
+        "log_likelihoods": values,
+        "nats": -values[question.expected],
+        "bytes": len(question.completions[question.expected].encode()),
+    }
+
+
+def _new_line(row: SourceRow) -> Line:
+    """Returns the result of a dataset row before its answers are scored. It has the beginning of the row."""
+    return {"id": row.number, "question": (row.raw.text or "")[:SHOWN_CHARS], "nats": 0.0, "tokens": 0, "bytes": 0}
+
+
+def _tokens(prompt: np.ndarray, answer: np.ndarray) -> Tokens:
+    """Returns a sequence in which the tokens of the answer are scored."""
+    return Tokens(np.concatenate([prompt, answer]), np.repeat([False, True], [len(prompt), len(answer)]))

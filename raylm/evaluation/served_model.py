@@ -1,0 +1,136 @@
+"""Evaluates a model behind a server with OpenAI's API: checks the settings, and writes the answers."""
+
+import json
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.data.templates.reasoning import answer_fields, completion_of_server
+from raylm.errors import ConfigError
+from raylm.evaluation.api_client import BATCH_ROWS, Client, Line, RowRefused, check_options, is_address, without_secrets
+from raylm.inference.result_log import ResultLog
+from raylm.utils.formatting import counted, join_names
+
+logger = logging.getLogger(__name__)
+
+_LOCAL_SETTINGS = ("template", "max_seq_len", "precision", "num_replicas")
+"""Settings that a server decides itself."""
+
+
+def check_settings(config: EvaluateConfig, tasks: Sequence[TaskSection]) -> None:
+    """Raises ConfigError for a setting that none of the models can use. Warns if only one of two models uses it."""
+    is_server = [is_address(model) for model in (config.model, config.against) if model]
+    changed = list(config.model_dump(include={*_LOCAL_SETTINGS, "request_options"}, exclude_defaults=True))
+    if not any(is_server):
+        if "request_options" in changed:
+            raise ConfigError("request_options", "applies only to the address of a server.", "Remove it.")
+        return
+    check_options(config.request_options, "request_options")
+    if any(source.template not in (None, "auto") for source in [*config.data, *(task.data for task in tasks)]):
+        changed.append("template")
+    for name in _LOCAL_SETTINGS:
+        if name in changed and all(is_server):
+            raise ConfigError(name, "does not apply to a server, which has its own settings.", "Remove it.")
+        if name in changed:
+            logger.warning("%s applies only to the local model. The server has its own settings.", name)
+
+
+def with_name(model: str, api_key_env: str) -> str:
+    """Adds the name of the model to the address of a server that has only one. Returns other models and addresses
+    unchanged. Raises ConfigError if the server has several models, and ServingError if it does not answer."""
+    if not is_address(model) or "#" in without_secrets(model):
+        return model
+    client = Client(model, api_key_env)
+    names = client.list_models()
+    if len(names) != 1:
+        problem = f"has {counted(len(names), 'model')}: {join_names(names)}."
+        raise ConfigError(client.url, problem, f"Add a name: {client.url}#NAME")
+    return f"{model.removesuffix('#')}#{names[0]}"
+
+
+def check_server(config: EvaluateConfig, address: str, task: TaskSection, rows: Sequence[Line]) -> None:
+    """Asks the first question of a task, and further ones if the server refuses it. rows: see `write_texts`. Raises
+    ServingError if the server cannot answer the task."""
+    client = Client(address, config.api_key_env)
+    lines = []
+    for row in rows[:BATCH_ROWS]:
+        lines.append(_ask(client, address.partition("#")[2], config, task, row))
+        if lines[-1].get("error_kind") != "refused":
+            return
+    client.check_refusals(lines)
+
+
+def write_texts(
+    config: EvaluateConfig, address: str, task: TaskSection, rows: Sequence[Line], output: str, *, overwrite: bool
+) -> None:
+    """Writes answers in the form of `raylm generate`. rows: `id`, `messages` or a `prompt`, and optionally `tools` and
+    `chat_template_kwargs`. output: a JSON Lines file.
+
+    Raises RunDirError if the output has other answers, unless `overwrite` is set, and ServingError.
+    """
+    client = Client(address, config.api_key_env)
+    name = address.partition("#")[2]
+    options = {
+        key: value for key, value in _options(config, task).items() if key not in ("extra_headers", "extra_query")
+    }
+    settings = {"model": name, "url": client.url, "template_kwargs": config.template_kwargs, **options}
+    # Another model may answer at the address now, also after an interruption.
+    identity = {"settings": settings, "input": {"questions": repr(rows)}, "unknown": [name]}
+    with ResultLog(output, identity, overwrite=overwrite or not config.resume) as answers:
+        if not answers.is_finished:
+            logger.info("asking %s at %s", name, client.url)
+            client.ask_all(rows, partial(_ask, client, name, config, task), answers)
+            answers.finish([0])
+
+
+def _options(config: EvaluateConfig, task: TaskSection) -> dict[str, Any]:
+    """Returns the parameters that all requests of a task have."""
+    options = {"max_tokens": task.max_tokens, "stop": list(task.stop) or None, **config.request_options}
+    if "max_completion_tokens" in options:  # which newer models of OpenAI need
+        del options["max_tokens"]
+    return options
+
+
+def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskSection, row: Line) -> Line:
+    """Returns the answer to a row, or why the server refuses it."""
+    try:
+        if task.chat:
+            return {"id": row["id"], **_ask_in_chat(client, name, config, task, row)}
+        choice = client.complete(name, row["prompt"], _options(config, task))
+        return {"id": row["id"], "answer": choice.text, "finish_reason": choice.finish_reason}
+    except RowRefused as refusal:
+        return {"id": row["id"], "answer": None, **refusal.result}
+
+
+def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskSection, row: Line) -> Line:
+    from raylm.rollouts.agents.environments import in_openai_format
+
+    variables = config.template_kwargs | row.get("chat_template_kwargs", {})
+    variables.pop("strftime_now", None)  # the date of a run, for a function that the server provides itself
+    options = {
+        "tools": row.get("tools"),
+        "chat_template_kwargs": variables or None,
+        # vLLM would remove markers of thinking that are control tokens.
+        "skip_special_tokens": False if client.is_vllm else None,
+        **_options(config, task),
+    }
+    messages = in_openai_format(row.get("messages") or [{"role": "user", "content": row["prompt"]}])
+    choice = client.complete(name, messages, options)
+    message = choice.message
+    reasoning = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)
+    parts = [message.content, message.refusal, *map(_text_of_call, message.tool_calls or ())]
+    content = "\n".join(filter(None, parts))
+    completion = completion_of_server(content, reasoning, is_truncated=choice.finish_reason == "length")
+    return {**answer_fields(content, completion), "finish_reason": choice.finish_reason}
+
+
+def _text_of_call(call: Any) -> str:
+    """Returns a tool call as Qwen and Hermes write it. The server has removed the text of the model."""
+    arguments = call.function.arguments
+    with suppress(ValueError, TypeError):  # a truncated call stays text
+        arguments = json.loads(arguments)
+    text = json.dumps({"name": call.function.name, "arguments": arguments}, ensure_ascii=False)
+    return f"<tool_call>\n{text}\n</tool_call>"

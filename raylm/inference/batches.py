@@ -1,0 +1,131 @@
+"""Reads dataset files in batches of rows, as fast as the engines need them, and skips answered rows.
+
+A batch is one JSON text in an Arrow column, so Ray Data neither splits nor merges batches.
+"""
+
+import itertools
+import json
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import astuple
+from typing import Any
+
+import pyarrow as pa
+
+from raylm.data.sources.readers import RawRow, read_rows
+from raylm.data.sources.resolve import SourceFile
+from raylm.inference.result_log import ResultLog
+from raylm.utils.filesystem import shown
+
+logger = logging.getLogger(__name__)
+
+READ_CPUS = 0.25
+"""CPUs of a task that reads files. Engines reserve this much less, so that both fit on the engines' CPUs."""
+_BATCH_BYTES = 8 * 2**20
+_READERS, _MAX_READ_TASKS = 4, 256
+
+
+def to_table(batches: Iterable[dict[str, Any]]) -> pa.Table:
+    """Converts batches to an Arrow table."""
+    return pa.table({"batch": pa.array([json.dumps(batch) for batch in batches], pa.large_string())})
+
+
+def from_table(table: pa.Table) -> list[dict[str, Any]]:
+    """Returns the batches in a table of `to_table`."""
+    return [json.loads(text) for text in table["batch"].to_pylist()]
+
+
+def batches_of(
+    rows: Iterable[RawRow], file: int, done: Sequence[tuple[int, int]], batch_size: int, max_rows: int | None = None
+) -> Iterator[dict[str, Any]]:
+    """Yields batches of consecutive unanswered rows, then one without rows that contains the file's `num_rows`.
+
+    A batch has `file`, `start` (the position of its first row), `rows` (the fields of each RawRow) and `num_rows` (-1
+    except in the last one). done: answered rows as sorted ranges [start, stop). max_rows: maximum number of rows to
+    read.
+
+    If a file cannot be read to its end, the last batch is missing, and the next start reads the file again.
+    """
+    ranges = iter([*done, (float("inf"), float("inf"))])
+    first, stop = next(ranges)
+    waiting: list[RawRow] = []
+    place, size, is_complete = 0, 0, True
+    for row in itertools.islice(rows, max_rows):
+        if row.unread:
+            is_complete = False
+            break
+        if place >= stop:
+            first, stop = next(ranges)
+        if place < first:
+            waiting.append(row)
+            size += len(row.text or "")
+        place += 1
+        if waiting and (len(waiting) == batch_size or size > _BATCH_BYTES or place == first):
+            yield _batch(file, place, waiting)
+            waiting, size = [], 0
+    if waiting:
+        yield _batch(file, place, waiting)
+    if is_complete:
+        yield {**_batch(file, place, []), "num_rows": place}
+
+
+def _batch(file: int, stop: int, rows: Sequence[RawRow]) -> dict[str, Any]:
+    return {"file": file, "start": stop - len(rows), "rows": [astuple(row) for row in rows], "num_rows": -1}
+
+
+def read_unfinished(files: Sequence[SourceFile], answers: ResultLog, *, batch_size: int, max_rows: int | None) -> Any:
+    """Returns a Ray dataset of batches (`batches_of`) of the unanswered rows. max_rows: limit for all files
+    together."""
+    import ray.data
+
+    open_files = answers.unfinished(range(len(files)))
+    groups = [list(range(len(files)))] if max_rows is not None else _groups(open_files)
+    return ray.data.from_items([{"numbers": group} for group in groups], override_num_blocks=len(groups)).map_batches(
+        read_files,
+        fn_kwargs={
+            "files": list(files),
+            "done": {number: answers.done(number) for group in groups for number in group},
+            "batch_size": batch_size,
+            "max_rows": max_rows,
+        },
+        batch_size=1,
+        batch_format="pyarrow",
+        num_cpus=READ_CPUS,
+        compute=ray.data.TaskPoolStrategy(size=min(_READERS, len(groups))),
+    )
+
+
+def _groups(numbers: Sequence[int]) -> list[list[int]]:
+    """Groups consecutive files, so that thousands of files do not become thousands of tasks."""
+    size = -(-len(numbers) // _MAX_READ_TASKS)
+    return [list(numbers[start : start + size]) for start in range(0, len(numbers), size)]
+
+
+def read_files(
+    numbers: pa.Table,
+    files: Sequence[SourceFile],
+    done: Mapping[int, Sequence[tuple[int, int]]],
+    batch_size: int,
+    max_rows: int | None,
+) -> Iterator[pa.Table]:
+    """Yields batches of several files, one file after the other.
+
+    numbers: a column of lists of file numbers. max_rows: limit for all files together.
+    """
+    left = max_rows
+    for number in (number for group in numbers["numbers"].to_pylist() for number in group):
+        num_rows = -1
+        for batch in batches_of(_read(files[number]), number, done.get(number, ()), batch_size, left):
+            num_rows = batch["num_rows"]
+            yield to_table([batch])
+        if left is not None:
+            if num_rows < 0:
+                return  # how many rows of the next files are needed depends on this one
+            left -= num_rows
+
+
+def _read(file: SourceFile) -> Iterator[RawRow]:
+    for row in read_rows(file.path, file.options):
+        if row.unread:
+            logger.warning("%s: %s The next start reads its other rows.", shown(file.path), row.problem)
+        yield row

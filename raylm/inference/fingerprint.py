@@ -1,0 +1,114 @@
+"""The identity of a run: settings, model and input, which determine its answers.
+
+A run resumes only with the same identity, so answers of different runs are never mixed.
+"""
+
+import hashlib
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from raylm.config.base import Section
+from raylm.data.sources.resolve import SourceFile
+from raylm.runs.fingerprint import UNKNOWN, Model, identify, identify_engine_files, identify_templates
+from raylm.utils.filesystem import shown
+from raylm.utils.urls import hide_secrets
+
+RULES_VERSION = 3
+"""Part of the identity of all stored answers and scores. Increase it if the same settings give other results, for
+example with other prompts or another way to score. raylm 0.1.0 stored no version."""
+
+_MAY_CHANGE = {
+    "prompts",  # they and the data are in `input`
+    "data",
+    "output",
+    "overwrite",
+    "on_error",
+    "num_replicas",
+    "num_cpus",
+    "batch_size",
+    "cluster_address",
+    "kv_cache_gib",
+}
+_ENGINE_MAY_CHANGE = {
+    "max_num_seqs",
+    "max_num_batched_tokens",
+    "gpu_memory_utilization",
+    "kv_cache_memory_bytes",
+    "tensor_parallel_size",
+    "pipeline_parallel_size",
+}
+"""Arguments of vLLM that change only its speed and its use of memory."""
+
+
+def describe(
+    config: Section, models: Sequence[str], files: Sequence[SourceFile], prompts: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Returns the identity of a run as JSON: its `settings`, its `input` with the settings of each file, the
+    `versions` of the files, and the names of the models and files whose version is `unknown`.
+
+    models: the model and its adapter, or the address of a server. Raises DataError if a file cannot be read.
+    """
+    settings = {key: value for key, value in config.model_dump(mode="json").items() if key not in _MAY_CHANGE}
+    if "engine" in settings:
+        settings["engine"] = {key: value for key, value in settings["engine"].items() if key not in _ENGINE_MAY_CHANGE}
+    engine = settings.get("engine", {})
+    versions = {path: identify(Model(path, engine.get("revision"))) for path in models}
+    unknown = [path for path in models if versions[path] == UNKNOWN]
+    settings["files of the model"] = [versions[path] or path for path in models]
+    if engine_files := identify_engine_files(engine):
+        settings["files of the engine"] = engine_files
+    if templates := identify_templates([settings.get("template"), *(file.template for file in files)]):
+        settings["files of the templates"] = templates
+    settings |= {key: Path(settings[key]).name for key in ("model", "adapter") if settings.get(key)}  # it may move
+    inputs: dict[str, str] = {"prompts": _digest(prompts)} if prompts else {}
+    file_versions = {}
+    for file in files:
+        name = shown(file.path)
+        while name in inputs:  # splits of one hub dataset
+            name += "+"
+        inputs[name] = _digest({**file.row_settings(), "path": ""})
+        version = identify(file)
+        if version == UNKNOWN:
+            unknown.append(name)
+        else:
+            file_versions[name] = _digest(version)
+    return {
+        "settings": hide_secrets(settings),
+        "input": inputs,
+        "versions": file_versions,
+        "unknown": hide_secrets(unknown),
+    }
+
+
+def differences(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:
+    """Returns the differences between two identities, as short clauses. A version that only one of them knows is no
+    difference: the hub may not have answered."""
+    if previous.get("rules") != run.get("rules"):
+        return ["they come from another version of raylm, which had other rules for answers and scores"]
+    before, now = previous["settings"], run["settings"]
+    changed = [
+        f"{key} was {_short(before.get(key))} and is {_short(now.get(key))}"
+        for key in sorted({*before, *now})
+        if before.get(key) != now.get(key)
+    ]
+    before, now = previous["input"], run["input"]
+    versions = run.get("versions", {})
+    edited = {name for name, version in previous.get("versions", {}).items() if versions.get(name, version) != version}
+    for name in {**before, **now}:
+        if before.get(name) != now.get(name) or name in edited:
+            how = "has changed" if name in before and name in now else "is new" if name in now else "is missing"
+            changed.append(f"{name} {how} in the input")
+    if not changed and list(before) != list(now):
+        changed.append("the order of the input has changed")
+    return changed
+
+
+def _short(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= 60 else f"{text[:57]}…"
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, default=str).encode()).hexdigest()[:16]

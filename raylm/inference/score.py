@@ -1,0 +1,206 @@
+"""`raylm score`: adds the scores of a reward model to the rows of a dataset.
+
+The forward pass is the same as in training: packed rows without padding, with the score at the last token. The models
+run in Ray Data actors. Each scored batch is appended to a log, so a killed call can resume (result_log.py).
+"""
+
+import logging
+import os
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import pyarrow as pa
+
+from raylm.config.data import DataSection
+from raylm.config.score import ScoreConfig
+from raylm.config.shared import ModelSection
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.preference_pairs import split_answers
+from raylm.data.schema import RowProblem, as_row_problem, conversation_of, load_json, parse_messages
+from raylm.data.sources.readers import RawRow
+from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
+from raylm.data.sources.rows import parse_text
+from raylm.data.templates.reasoning import final_answer_of
+from raylm.data.tokenization.encoder import Tokens
+from raylm.inference.batches import READ_CPUS, from_table, read_unfinished, to_table
+from raylm.inference.fingerprint import describe
+from raylm.inference.output import check_output
+from raylm.inference.progress import Progress
+from raylm.inference.result_log import ResultLog
+from raylm.models.folder import as_folder, exported_model
+from raylm.utils.cluster import ray_session
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class ScoreResult:
+    """Counts of a call and those that it resumed.
+
+    failed: kind of error -> number of rows; the output has the error of each row. resumed: number of rows that were
+    already scored before this call.
+    """
+
+    output: str
+    rows: int
+    answers: int
+    failed: dict[str, int] = field(default_factory=dict)
+    resumed: int = 0
+
+
+def run_scoring(config: ScoreConfig) -> ScoreResult:
+    """Scores all rows. Raises RaylmError, if possible before a model is loaded."""
+    check_output(config.output)
+    files = list_files(config.data, "the setting data")
+    count_unused_records(files)
+    config = config.model_copy(update={"model": exported_model(config.model)})
+    folder = as_folder(config.model)
+    max_seq_len = _check_model(config)
+    with ResultLog(config.output, describe(config, [folder], files), overwrite=config.overwrite) as answers:
+        totals, numbers = answers.totals, range(len(files))
+        resumed = totals.rows
+        if not answers.is_finished:
+            if answers.unfinished(numbers):
+                _score_all(config, folder, max_seq_len, files, answers)
+            answers.finish(numbers)
+    return ScoreResult(config.output, totals.rows, totals.answers, totals.failed, resumed)
+
+
+def _check_model(config: ScoreConfig) -> int:
+    """Returns the maximum length of a conversation in tokens. Raises ModelError if the model has no score head."""
+    from raylm.models.rope import max_positions
+    from raylm.objectives.load import check_config
+    from raylm.objectives.roles import ROW_TOKENS, command_model_of
+
+    model_config = check_config(command_model_of(ModelSection(path=config.model), config.max_seq_len, scores=True))
+    return config.max_seq_len or max_positions(model_config) or ROW_TOKENS
+
+
+def _score_all(
+    config: ScoreConfig, folder: str, max_seq_len: int, files: Sequence[SourceFile], answers: ResultLog
+) -> None:
+    totals = answers.totals
+    progress = Progress(None, rows=totals.rows, tokens=totals.prompt_tokens)
+    cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
+    with ray_session(config.cluster_address, num_cpus=cpus) as ray:
+        use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
+        dataset = read_unfinished(files, answers, batch_size=config.batch_size, max_rows=config.max_rows).map_batches(
+            ScoreStage,
+            fn_constructor_args=(config, folder, max_seq_len, list(files), use_gpu),
+            batch_size=1,
+            batch_format="pyarrow",
+            compute=ray.data.ActorPoolStrategy(size=config.num_replicas),
+            num_cpus=config.num_cpus - READ_CPUS,
+            num_gpus=int(use_gpu),
+        )
+        dataset.context.enable_progress_bars = False
+        dataset.context.target_max_block_size = (
+            1  # one batch per block, so each batch is logged as soon as it is scored
+        )
+        for table in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1):
+            for batch in from_table(table):
+                answers.add(batch)
+                if batch["rows"]:
+                    failed = sum(totals.failed.values())
+                    progress.update(totals.rows, totals.prompt_tokens, failed, batch["seconds"])
+
+
+class ScoreStage:
+    """Scores batches of rows in a Ray Data actor."""
+
+    def __init__(
+        self, config: ScoreConfig, folder: str, max_seq_len: int, files: Sequence[SourceFile], use_gpu: bool
+    ) -> None:
+        import torch
+
+        from raylm.data.tokenization.pipeline import TokenizerSource, row_tokenizer
+        from raylm.objectives.reward_model import BoundedEncoder, RewardModel
+        from raylm.objectives.roles import command_model_of
+
+        if not use_gpu:
+            torch.set_num_threads(config.num_cpus)
+        source = TokenizerSource(folder, config.model)
+        tokenizer = source.load()
+        section = DataSection(
+            train=config.data,
+            template=config.template,
+            template_kwargs=config.template_kwargs,
+            role_map=config.role_map,
+        )
+        self._files = files
+        self._role_map = config.role_map
+        self._rows = row_tokenizer(files, section, source, tokenizer, text_only=True)
+        self._encoder = BoundedEncoder(tokenizer, max_seq_len)
+        use = command_model_of(ModelSection(path=folder), config.max_seq_len, scores=True)
+        self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
+
+    def __call__(self, table: pa.Table) -> pa.Table:
+        """Adds scores to batches from `raylm.inference.batches`."""
+        return to_table(self._score(batch) for batch in from_table(table))
+
+    def _score(self, batch: dict[str, Any]) -> dict[str, Any]:
+        began = time.monotonic()
+        rows = [self._read(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
+        sequences = [tokens for _, answers in rows if isinstance(answers, list) for tokens in answers]
+        scores = iter(self._model.scores(sequences))
+        lines, failed = [], Counter[str]()
+        for row, answers in rows:
+            if isinstance(answers, RowProblem):
+                failed[answers.reason] += 1
+                lines.append({**row, "error": str(answers), "error_kind": answers.reason})
+                continue
+            values = [next(scores) for _ in answers]
+            lines.append({**row, "score": values[0]} if len(values) == 1 else {**row, "scores": values})
+        return {
+            **batch,
+            "stop": batch["start"] + len(rows),
+            "rows": lines,
+            "failed": failed,
+            "answers": len(sequences),
+            "prompt_tokens": sum(len(tokens.input_ids) for tokens in sequences),
+            "tokens": 0,
+            "seconds": time.monotonic() - began,
+        }
+
+    def _read(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[Tokens] | RowProblem]:
+        """Returns the parsed row, and the tokens of each answer or the problem with the row."""
+        row: Any = {}
+        try:
+            if raw.text is None:
+                raise RowProblem(raw.problem)
+            row = load_json(raw.text)
+            if isinstance(row, dict):  # without the results of a former call
+                row = {key: value for key, value in row.items() if key not in ("score", "scores")}
+                failed = {"error", "error_kind"} <= row.keys() and not {"answer", "answers"} & row.keys()
+                row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
+            answers = _generated(row) or split_answers(
+                parse_text(raw.text, raw.format, self._files[file], self._role_map)
+            )
+            sequences = []
+            for answer in answers:
+                (tokens,) = self._encoder.encode([self._rows.render(answer, file).sequences[-1]])
+                if isinstance(tokens, RowProblem):
+                    raise tokens
+                sequences.append(tokens)
+            return row, sequences
+        except Exception as error:
+            return row if isinstance(row, dict) else {}, as_row_problem(error)
+
+
+def _generated(row: Any) -> list[ParsedRow]:
+    """Returns a conversation for each answer in a row of `raylm generate`, without thinking; none for other rows."""
+    if not isinstance(row, dict) or not {"answer", "answers"} & row.keys() or not {"messages", "prompt"} & row.keys():
+        return []
+    answers = [row] if "answer" in row else row["answers"]
+    texts = [final_answer_of(answer if isinstance(answer, dict) else {"answer": answer}) for answer in answers]
+    if None in texts:
+        raise RowProblem(f"has no answer: {row.get('error', 'the reason is missing')}")
+    prompt = row["messages"] if "messages" in row else row["prompt"]
+    history = parse_messages([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, {})
+    return [
+        ParsedRow("conversation", conversation_of([*history, {"role": "assistant", "content": text or ""}], row))
+        for text in texts
+    ]

@@ -1,0 +1,1 @@
+"""Attention and state-space layers over packed sequences."""

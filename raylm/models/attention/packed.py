@@ -1,0 +1,352 @@
+"""Attention over packed sequences: each token attends only to tokens of its own sequence.
+
+A micro-batch is one row with all tokens and the boundaries of the sequences (`cu_seq_lens`, as in flash-attention).
+`segments` runs PyTorch's SDPA on one sequence at a time. It needs no mask and computes no products across boundaries.
+On a CPU, this is faster than one large product with a mask, because a row of 1,024 tokens has about seven conversations
+of Alpaca's length. The cost is a Python call per sequence and layer. Models pass different arguments to their attention
+function. `segments` raises an error for unknown arguments, because ignoring them would change the output.
+"""
+
+import logging
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+from torch.nn.functional import scaled_dot_product_attention
+
+from raylm.errors import ModelError
+from raylm.models.attention.ulysses import attend_by_heads
+from raylm.models.kernels import package_problem
+
+SEGMENTS = "raylm_segments"
+VARLEN = "raylm_varlen"
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AttentionRow:
+    """Requirements of an implementation.
+
+    not_on_cpu: why it does not train on CPUs; empty if it does. is_flash: whether its kernels are those of
+    flash-attention, which support only bf16 and fp16. package, module: names of the package and the module with them;
+    empty if they are part of PyTorch. capability: minimum compute capability of the GPU.
+    """
+
+    not_on_cpu: str = ""
+    is_flash: bool = False
+    package: str = ""
+    module: str = ""
+    capability: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Traits:
+    """Properties of the model and the run that decide which implementations work.
+
+    unsupported: implementations that the class of the model does not support. dropout: dropout of attention
+    probabilities. precision: precision of a step.
+    """
+
+    unsupported: frozenset[str] = frozenset()
+    head_dim: int | None = None
+    dropout: float = 0.0
+    precision: str = "bf16"
+
+
+CUDA_KERNELS = "its kernels are for CUDA"
+ATTENTIONS = {
+    "segments": AttentionRow(),
+    "sdpa": AttentionRow(),
+    "eager": AttentionRow(),
+    "flex_attention": AttentionRow(not_on_cpu="PyTorch's FlexAttention has no backward pass on CPUs", capability=8),
+    "varlen": AttentionRow(not_on_cpu=CUDA_KERNELS, is_flash=True, capability=8),
+    "flash_attention_2": AttentionRow(
+        not_on_cpu=CUDA_KERNELS, is_flash=True, package="flash-attn", module="flash_attn", capability=8
+    ),
+    "flash_attention_3": AttentionRow(
+        not_on_cpu=CUDA_KERNELS, is_flash=True, package="flash-attn-3", module="flash_attn_interface", capability=9
+    ),
+    "flash_attention_4": AttentionRow(
+        not_on_cpu=CUDA_KERNELS, is_flash=True, package="flash-attn-4", module="flash_attn.cute", capability=9
+    ),
+}
+BY_SPEED = ("flash_attention_3", "flash_attention_2", "varlen", "flex_attention", "segments", "sdpa")
+"""Order in which `auto` tries implementations. If none works, it uses `eager`, which supports every model.
+flash_attention_4 is a beta version, so it is only used by name."""
+FLEX_MIN_HEAD_DIM = 16
+"""Limit of the kernels in PyTorch 2.13."""
+
+
+def check_attention(name: str, *, on_gpu: bool) -> None:
+    """Raises ModelError if there is no GPU and the implementation does not train on CPUs."""
+    row = ATTENTIONS.get(name)
+    if row is not None and row.not_on_cpu and not on_gpu:
+        raise ModelError(
+            f"model.attention={name}", f"needs a CUDA device: {row.not_on_cpu}.", "Set model.attention=auto."
+        )
+
+
+def resolve_attention(name: str, device: torch.device, traits: Traits | None = None) -> str:
+    """Returns the name in transformers of the implementation for `model.attention`.
+
+    Raises ModelError if the implementation cannot run.
+    """
+    traits = traits or Traits()
+    if name == "auto":
+        name = _fastest(device, traits)
+    check_attention(name, on_gpu=device.type == "cuda")
+    missing = _missing(name, device, traits)
+    if missing:
+        raise ModelError(f"model.attention={name}", f"needs {missing}.", "Set model.attention=auto.")
+    logger.debug("attention: %s", name)
+    if name == "flex_attention":  # after 8 variants of masks and lengths, PyTorch would run it without its kernel
+        torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
+    register = {"segments": register_segments, "varlen": register_varlen}.get(name)
+    return register() if register else name
+
+
+def _fastest(device: torch.device, traits: Traits) -> str:
+    for name in BY_SPEED:
+        missing = _missing(name, device, traits)
+        if not missing:
+            return name
+        if "cannot be imported" in missing:
+            logger.warning("model.attention=auto does not use %s: it needs %s.", name, missing)
+    return "eager"
+
+
+def _missing(name: str, device: torch.device, traits: Traits) -> str:
+    """Returns what an implementation needs and does not have, or an empty string if it can run."""
+    row = ATTENTIONS[name]
+    if row.not_on_cpu and device.type != "cuda":
+        return "a CUDA device"
+    if row.capability and torch.cuda.get_device_capability(device)[0] < row.capability:
+        return f"a GPU of compute capability {row.capability}.0"
+    if row.is_flash and traits.precision == "fp32":
+        return "steps in bf16 or fp16 (training.precision)"
+    if name in traits.unsupported:
+        return "a model class that supports it"
+    if name == "flex_attention" and traits.head_dim is not None and traits.head_dim < FLEX_MIN_HEAD_DIM:
+        return f"heads of {FLEX_MIN_HEAD_DIM} dimensions or more"
+    if name == "varlen" and traits.head_dim is not None and (traits.head_dim % 8 or traits.head_dim > 256):
+        return "heads whose dimension is a multiple of 8 and at most 256"
+    if name in ("varlen", "flex_attention") and traits.dropout:
+        return "a model without attention dropout"
+    return package_problem(row.package, row.module) if row.package else ""
+
+
+def packed_arguments(
+    seq_lengths: Tensor,
+    implementation: str,
+    device: torch.device,
+    continues: Tensor | None = None,
+    group: Any = None,
+) -> dict[str, Any]:
+    """Returns additional arguments for the forward pass of a transformers model with packed sequences.
+
+    seq_lengths: (s,) int64, on the CPU. continues: see segments_attention. group: process group of the ranks that have
+    the other tokens of the row. sdpa, eager and flex_attention need no arguments: they build a mask from position_ids,
+    which restart at 0 in each sequence.
+    """
+    if implementation in ("sdpa", "eager", "flex_attention"):
+        return {}
+    boundaries = torch.zeros(len(seq_lengths) + 1, dtype=torch.int32)
+    torch.cumsum(seq_lengths, 0, out=boundaries[1:])
+    longest = int(seq_lengths.max())
+    if implementation != SEGMENTS:  # the kernels of flash-attention read the boundaries on the GPU
+        boundaries = boundaries.to(device)
+    if implementation == SEGMENTS:
+        options = {"continues": continues, "group": group}
+        more = {name: value for name, value in options.items() if value is not None}
+        # Without the maximum length, for which torch.compile would compile each block again.
+        return {"cu_seq_lens_q": boundaries, **more}
+    return {"cu_seq_lens_q": boundaries, "cu_seq_lens_k": boundaries, "max_length_q": longest, "max_length_k": longest}
+
+
+HARMLESS = frozenset(
+    {
+        *("position_ids", "use_cache", "cu_seq_lens_k", "max_length_q", "max_length_k"),
+        *("output_attentions", "output_hidden_states", "output_router_logits", "return_dict"),
+    }
+)
+"""Arguments that models pass to their attention function and that do not change its output."""
+
+
+def segments_attention(
+    module: torch.nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attention_mask: Tensor | None,
+    *,
+    cu_seq_lens_q: Tensor | None = None,
+    continues: Tensor | None = None,
+    dropout: float = 0.0,
+    scaling: float | None = None,
+    sliding_window: int | None = None,
+    s_aux: Tensor | None = None,
+    softcap: float | None = None,
+    is_causal: bool | None = None,
+    **others: Any,
+) -> tuple[Tensor, None]:
+    """Causal attention within each sequence of a packed row, with the interface of transformers.
+
+    query: (1, heads, tokens, head_dim). key, value: (1, kv_heads, tokens, head_dim). cu_seq_lens_q: (s + 1,) boundaries
+    of the sequences; None: the row is one sequence. continues: (s,) for each sequence the number of an earlier one to
+    which it also attends, -1 for none. s_aux: (heads,) attention sinks (GPT-OSS), the score of an additional key
+    without a value. softcap: the scores are softcap x tanh(scores / softcap) (Gemma 2). Returns (1, tokens, heads,
+    head_dim). Raises ModelError for masks, bidirectional attention and unsupported arguments.
+    """
+    _check_arguments("segments", module, query, attention_mask, is_causal, others)
+    lengths = [query.shape[2]] if cu_seq_lens_q is None else cu_seq_lens_q.diff().tolist()
+    # The backward pass of `split` joins the gradients once. With slices, it would create a full row for each sequence.
+    queries, keys, values = (part.split(lengths, dim=2) for part in (query, key, value))
+    earlier = [-1] * len(lengths) if continues is None else continues.tolist()
+    outputs = []
+    for index, before in enumerate(earlier):
+        pair = (keys[index], values[index])
+        if before >= 0:
+            pair = (torch.cat([keys[before], keys[index]], dim=2), torch.cat([values[before], values[index]], dim=2))
+        outputs.append(_causal(queries[index], *pair, dropout, scaling, sliding_window, softcap, s_aux))
+    return torch.cat(outputs, dim=2).transpose(1, 2), None
+
+
+def _causal(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    dropout: float,
+    scaling: float | None,
+    window: int | None,
+    softcap: float | None,
+    sinks: Tensor | None,
+) -> Tensor:
+    """Causal attention of one sequence. If there are more keys than queries, the queries belong to the last keys."""
+    num_keys, mask = key.shape[2], None
+    is_windowed, needs_scores = window is not None and num_keys > window, softcap is not None or sinks is not None
+    if is_windowed or num_keys > query.shape[2] or needs_scores:
+        earlier = num_keys - query.shape[2]
+        mask = torch.ones(query.shape[2], num_keys, dtype=torch.bool, device=query.device).tril(earlier)
+        if window is not None and is_windowed:
+            mask = mask.triu(earlier - window + 1)
+        if needs_scores:
+            return _from_scores(query, key, value, mask, dropout, scaling, softcap, sinks)
+    return scaled_dot_product_attention(
+        query,
+        key,
+        value,
+        attn_mask=mask,
+        dropout_p=dropout,
+        is_causal=mask is None,
+        scale=scaling,
+        enable_gqa=query.shape[1] != key.shape[1],
+    )
+
+
+def _from_scores(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    mask: Tensor,
+    dropout: float,
+    scaling: float | None,
+    softcap: float | None,
+    sinks: Tensor | None,
+) -> Tensor:
+    """Attention with capped scores or sinks, which SDPA does not support. Stores the scores of one sequence."""
+    key, value = (part.repeat_interleave(query.shape[1] // part.shape[1], dim=1) for part in (key, value))
+    scores = query @ key.transpose(2, 3) * (query.shape[-1] ** -0.5 if scaling is None else scaling)
+    if softcap is not None:
+        scores = torch.tanh(scores / softcap) * softcap
+    scores = scores.masked_fill(~mask, -torch.inf)
+    if sinks is not None:
+        scores = torch.cat([scores, sinks.to(scores.dtype).view(1, -1, 1, 1).expand(*scores.shape[:3], 1)], dim=-1)
+    shares = scores.softmax(-1, torch.float32)[..., : key.shape[2]]
+    return functional.dropout(shares, dropout).to(value.dtype) @ value
+
+
+def varlen_attention(
+    module: torch.nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attention_mask: Tensor | None,
+    *,
+    cu_seq_lens_q: Tensor | None = None,
+    max_length_q: int = 0,
+    dropout: float = 0.0,
+    scaling: float | None = None,
+    sliding_window: int | None = None,
+    is_causal: bool | None = None,
+    **others: Any,
+) -> tuple[Tensor, None]:
+    """Does the same as segments_attention, with one call of the flash-attention kernels that are part of PyTorch.
+
+    cu_seq_lens_q: on the GPU, int32. max_length_q: tokens of the longest sequence. Capped scores, attention sinks and
+    dropout are not supported.
+    """
+    from torch.nn.attention.varlen import varlen_attn
+
+    others |= {"dropout": dropout or None}
+    _check_arguments("varlen", module, query, attention_mask, is_causal, others)
+    tokens, dtype = query.shape[2], query.dtype
+    if cu_seq_lens_q is None:
+        cu_seq_lens_q, max_length_q = torch.tensor([0, tokens], dtype=torch.int32, device=query.device), tokens
+    if dtype == torch.float32:  # norms of queries and keys, and rotary positions, return fp32
+        dtype = torch.get_autocast_dtype(query.device.type)
+    parts = [states[0].transpose(0, 1).to(dtype) for states in (query, key, value)]
+    output = varlen_attn(
+        *parts,
+        cu_seq_lens_q,
+        cu_seq_lens_q,
+        max_length_q,
+        max_length_q,
+        scale=scaling,
+        window_size=(-1 if sliding_window is None else sliding_window - 1, 0),
+        enable_gqa=query.shape[1] != key.shape[1],
+    )
+    return output[None], None
+
+
+def _check_arguments(
+    name: str, module: torch.nn.Module, query: Tensor, mask: Tensor | None, is_causal: bool | None, others: Any
+) -> None:
+    """Raises ModelError for masks, bidirectional attention and arguments that an implementation does not know."""
+    unknown = sorted(key for key, value in others.items() if value is not None and key not in HARMLESS)
+    if is_causal is False or (is_causal is None and not getattr(module, "is_causal", True)):
+        unknown.append("is_causal=False")
+    if unknown:
+        raise ModelError(
+            f"model.attention={name}",
+            f"does not support the attention of this model ({', '.join(unknown)}).",
+            "Set model.attention=eager.",
+        )
+    if mask is not None or query.shape[0] != 1:
+        raise ModelError(
+            f"model.attention={name}", "supports only one packed row without a mask.", "Set model.attention=sdpa."
+        )
+
+
+def register_varlen() -> str:
+    """Makes `varlen` known to transformers. Returns its name there."""
+    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+    ALL_ATTENTION_FUNCTIONS.register(VARLEN, varlen_attention)
+    return VARLEN
+
+
+def register_segments() -> str:
+    """Makes `segments` known to transformers. Returns its name there."""
+    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+    @torch.compiler.disable
+    def attend(*arguments: Any, group: Any = None, **options: Any) -> tuple[Tensor, None]:
+        if group is None:
+            return segments_attention(*arguments, **options)
+        return attend_by_heads(segments_attention, group, *arguments, **options)
+
+    ALL_ATTENTION_FUNCTIONS.register(SEGMENTS, attend)
+    return SEGMENTS

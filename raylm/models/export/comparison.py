@@ -1,0 +1,164 @@
+"""Compares log-probabilities with those in a verify.json (probe.py).
+
+Arithmetic with 16 bits changes log-probabilities in random directions, by an amount that each export measures. Other
+weights change them by more, or along the change that the training has made. The second effect is visible below the
+noise, because it adds up over the tokens.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import numpy as np
+
+from raylm.models.export.probe import MIN_SHARE, Probe
+
+Verdict = Literal["yes", "no", "cannot tell"]
+
+SAME_ROUNDINGS = 2.5
+"""Distance up to which an engine with 16 bits gives the same log-probabilities, in multiples of `Probe.rounding`."""
+_EXACT = 5e-4
+"""Distance in nats that another order of operations in fp32 can cause."""
+_MIN_CHANGE = 1e-3
+"""Distance in nats below which a change has no measurable direction."""
+_MAX_RELATIVE_DISTANCE = 0.25
+"""Distance, as a fraction of the training's change, above which another run could be as near."""
+_MAX_KERNEL_ERROR = 0.1
+"""Distance, as a fraction of the training's change, that an inexact kernel for quantized weights may have caused. INT8
+on a processor without VNNI was five times as far from its files as they were from the trainer."""
+_MIN_ROUNDING = 0.004
+"""Lower limit for `Probe.rounding`, which is only an estimate of what an engine does."""
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """difference: root mean square of the differences in nats, None if nothing was compared. text: the reason."""
+
+    verdict: Verdict
+    difference: float | None
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """A multiple of the training's change, and its standard error."""
+
+    value: float
+    error: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Limits:
+    """Distances in nats, and differences in the share of the training's change, up to which log-probabilities are the
+    same (`same_`), and above which they are from other weights (`other_`)."""
+
+    same_distance: float
+    other_distance: float
+    same_share: float
+    other_share: float
+
+
+def distance(first: Sequence[float], second: Sequence[float]) -> float:
+    """Returns the root mean square of the differences between log-probabilities, in nats."""
+    return float(np.sqrt(np.mean(np.subtract(first, second) ** 2)))
+
+
+def measure_share(probe: Probe, log_probs: Sequence[float], origin: Sequence[float]) -> Share | None:
+    """Returns how far `log_probs` are from `origin` in the direction of the training's change, by least squares.
+
+    Returns None if the training has not changed the log-probabilities of the probe. Tokens that prompts have in common,
+    such as a system prompt, count once.
+    """
+    prefixes = [tuple(ids[:end]) for ids in probe.prompts for end in range(2, len(ids) + 1)]
+    if not prefixes or distance(probe.trained, probe.base) < _MIN_CHANGE:
+        return None
+    distinct = list({prefix: index for index, prefix in enumerate(prefixes)}.values())
+    change = np.subtract(probe.trained, probe.base)[distinct]
+    moved = np.subtract(log_probs, origin)[distinct]
+    share = moved @ change / (change @ change)
+    error = np.linalg.norm((moved - share * change) * change) / (change @ change)
+    return Share(float(share), float(error))
+
+
+def is_rounded(probe: Probe, first: Sequence[float], second: Sequence[float]) -> bool:
+    """Returns whether weights or arithmetic with 16 bits can explain the distance between log-probabilities."""
+    return distance(first, second) <= _limits(probe, is_fp32=False).other_distance
+
+
+def compare_with_files(
+    probe: Probe, log_probs: Sequence[float], expected: Sequence[float], *, is_fp32: bool
+) -> Comparison:
+    """Says whether the log-probabilities of an engine are those of a folder.
+
+    expected: `probe.written`, or `probe.base` for the base of an adapter. is_fp32: whether the engine computes in fp32.
+    """
+    difference = distance(log_probs, expected)
+    if not np.isfinite(difference):
+        return Comparison("no", None, "the log-probabilities are not finite")
+    limits = _limits(probe, is_fp32=is_fp32)
+    offset = measure_share(probe, log_probs, expected) or Share(0.0, 0.0)
+    text = f"the log-probabilities differ by {difference:.2g} nats"
+    if abs(offset.value) > max(limits.other_share, 4 * offset.error):
+        side = "less" if offset.value < 0 else "more"
+        return Comparison("no", difference, f"{text}, and have {abs(offset.value):.0%} {side} of the training's change")
+    if difference > limits.other_distance:
+        return Comparison("no", difference, f"{text}, more than rounding explains")
+    if difference > limits.same_distance or abs(offset.value) > max(limits.same_share, 3 * offset.error):
+        return Comparison("cannot tell", difference, f"{text}, which can be rounding or similar weights")
+    return Comparison("yes", difference, f"the log-probabilities agree within {difference:.2g} nats")
+
+
+def compare_with_trainer(probe: Probe, log_probs: Sequence[float], *, is_fp32: bool) -> Comparison:
+    """Says whether log-probabilities are those of the trained model: the engine has the files of the probe, these files
+    have what the training has changed, and the change is large enough to be recognized.
+
+    If the training has continued an adapter, this must hold for the change since then too.
+    """
+    comparison = _compare_with_change(probe, log_probs, is_fp32=is_fp32)
+    if comparison.verdict == "no" or not probe.start:
+        return comparison
+    since_start = _compare_with_change(replace(probe, base=probe.start), log_probs, is_fp32=is_fp32)
+    return comparison if since_start.verdict == "yes" else since_start
+
+
+def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: bool) -> Comparison:
+    """See `compare_with_trainer`. The change is that from `probe.base`."""
+    comparison = compare_with_files(probe, log_probs, probe.written, is_fp32=is_fp32)
+    difference = comparison.difference
+    if comparison.verdict == "no" or difference is None:
+        return comparison
+    share = measure_share(probe, log_probs, probe.base)
+    if share and share.value < min(0.5, 1 - 2 * share.error):
+        return Comparison("no", difference, "the log-probabilities are nearer to the training's start than to its end")
+    if probe.kept_share is not None and probe.kept_share < MIN_SHARE:
+        text = f"the exported files keep only {probe.kept_share:.0%} of the training's change"
+        if not probe.is_quantized:
+            return Comparison("no", difference, f"{text}. Set export.dtype=auto")
+        is_certain = share is not None and probe.kept_share + 2 * share.error < MIN_SHARE  # quantization adds noise
+        return Comparison("no" if is_certain else "cannot tell", difference, f"{text}. Choose a more precise type")
+    if not probe.is_quantized and not is_rounded(probe, probe.written, probe.trained):
+        return Comparison("no", difference, "the exported files give other log-probabilities than the trainer")
+    if share is None:
+        return Comparison("cannot tell", difference, "the training has not changed the log-probabilities of the probe")
+    if probe.kept_share is None:
+        return Comparison("cannot tell", difference, "the rounding of the exported files hides the training's change")
+    change = distance(probe.trained, probe.base)
+    if difference > _MAX_RELATIVE_DISTANCE * change:
+        text = f"the server rounds by {difference:.2g} nats, and the training has changed only {change:.2g}"
+        return Comparison("cannot tell", difference, text)
+    return comparison
+
+
+def _limits(probe: Probe, *, is_fp32: bool) -> _Limits:
+    rounding = max(probe.rounding, _MIN_ROUNDING)
+    if probe.is_quantized:  # kernels round activations in different ways, or not at all
+        quantization = distance(probe.written, probe.trained)
+        kernel_error = _MAX_KERNEL_ERROR * distance(probe.trained, probe.base)
+        other_distance = max(6 * rounding, 2 * quantization, kernel_error)
+    elif is_fp32:  # GPUs may multiply fp32 with the precision of fp16
+        return _Limits(_EXACT, rounding / 2, 0.01, 0.02)
+    else:
+        other_distance = 6 * rounding
+    # Rounding and training both act most on the same tokens, so a part of the noise points along the change.
+    noise_share = rounding / max(distance(probe.trained, probe.base), _MIN_CHANGE)
+    return _Limits(SAME_ROUNDINGS * rounding, other_distance, max(0.03, noise_share / 2), max(0.25, noise_share))

@@ -1,0 +1,81 @@
+"""Computes the log-probabilities of a probe (probe.py) with a memory-mapped model on the CPU."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from raylm.models.layerwise import pad, running_in_fp32
+from raylm.models.structure import decoder_blocks
+
+
+def log_probs_of(model: Any, prompts: Sequence[Sequence[int]], *hooks: AbstractContextManager[Any]) -> list[float]:
+    """Returns the log-probability of each token of the prompts except the first ones, in nats, computed in fp32.
+
+    hooks: contexts of this module, which change or watch the forward pass.
+    """
+    ids, mask = pad(prompts)
+    with torch.no_grad(), torch.compiler.set_stance("force_eager"), running_in_fp32(model), ExitStack() as stack:
+        for hook in hooks:
+            stack.enter_context(hook)
+        logits = model(input_ids=ids, attention_mask=mask.long(), use_cache=False).logits[:, :-1].float()
+    log_probs = logits.gather(2, ids[:, 1:, None])[..., 0] - logits.logsumexp(-1)
+    return [round(value, 6) for value in log_probs[mask[:, 1:]].tolist()]
+
+
+def replacing_weights(model: Any, read_weight: Callable[[str], Tensor]) -> AbstractContextManager[None]:
+    """Returns a context in which a model computes with other weights. One decoder block at a time is in memory.
+
+    read_weight: returns a weight by its name, on any device. A tied weight has the first of its names.
+    """
+    names = {weight: name for name, weight in model.named_parameters()}
+    stored = {weight: weight.data for weight in names}  # before a hook converts them
+    blocks = decoder_blocks(model)
+    inside = set(blocks.modules())
+
+    def replace(weights: Sequence[nn.Parameter], *_: Any) -> None:
+        for weight in weights:
+            weight.data = read_weight(names[weight]).detach().to("cpu", torch.float32)
+
+    def restore(weights: Sequence[nn.Parameter], *_: Any) -> None:
+        for weight in weights:
+            weight.data = stored[weight]
+
+    @contextmanager
+    def hooks() -> Iterator[None]:
+        with ExitStack() as stack:
+            stack.callback(restore, list(names))
+            # A block gets all of its weights, because some modules use those of their parts without calling them.
+            for module in (*blocks, *(module for module in model.modules() if module not in inside)):
+                weights = list(module.parameters(recurse=module in inside))
+                stack.enter_context(module.register_forward_pre_hook(partial(replace, weights)))
+                stack.enter_context(module.register_forward_hook(partial(restore, weights)))
+            yield
+
+    return hooks()
+
+
+def rounding_outputs(model: Any, dtype: torch.dtype = torch.bfloat16) -> AbstractContextManager[None]:
+    """Returns a context in which each module rounds its result, as an engine with 16 bits does."""
+    return _after_each_module(model, lambda output: output.to(dtype).to(output.dtype))
+
+
+def recording_peaks(model: Any, peaks: list[float]) -> AbstractContextManager[None]:
+    """Returns a context in which each module appends the largest magnitude of its result to `peaks`."""
+    return _after_each_module(model, lambda output: peaks.extend(abs(float(end)) for end in torch.aminmax(output)))
+
+
+@contextmanager
+def _after_each_module(model: Any, function: Callable[[Tensor], Tensor | None]) -> Iterator[None]:
+    def call(module: nn.Module, inputs: Any, output: Any) -> Tensor | None:
+        return (
+            function(output) if isinstance(output, Tensor) and output.is_floating_point() and output.numel() else None
+        )
+
+    with ExitStack() as stack:
+        for module in model.modules():
+            stack.enter_context(module.register_forward_hook(call))
+        yield

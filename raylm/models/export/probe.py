@@ -1,0 +1,203 @@
+"""The file verify.json of an exported model or adapter: what the trainer has computed for a few fixed prompts.
+
+The prompts come with raylm, so they are no rows of a dataset. The file is uploaded with the model, so it has no paths.
+read_back.py writes it, and comparison.py compares a server with it.
+"""
+
+import hashlib
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, field, fields, replace
+from itertools import accumulate, takewhile
+from pathlib import Path
+from typing import Any
+
+from raylm.utils.files import write_whole
+
+PROBE_FILE = "verify.json"
+VERSION = 2
+"""Version of the file. In version 1, `trained` was computed from the exported files."""
+MIN_SHARE = 0.9
+"""Share of the training's change below which a model does not count as the trained one."""
+_CONVERSATIONS = (
+    ("What is the capital of France?", "The capital of France is Paris."),
+    (
+        "Write a haiku about the sea.",
+        "Grey waves fold and rise,\na gull leans into the wind.\nThe shore keeps no trace.",
+    ),
+    ("How do I reverse a list in Python?", "Use `items.reverse()`, or `items[::-1]` for a copy."),
+    ("What is 17 + 25?", "17 + 25 = 42."),
+    ("Who are you?", "I am an assistant that answers questions."),
+    ("Translate 'good morning' into Spanish.", "Buenos días."),
+    ("My order has not arrived. What can I do?", "I am sorry. Please send me the number of the order."),
+    ("Summarize: The meeting was moved to Wednesday because two people were ill.", "The meeting is on Wednesday."),
+)
+_CHATS = (
+    (("user", " Is 1,024 > 2**9?\n\nÇa va, 世界! "),),
+    (("system", "Be brief."), ("user", "Hello")),
+    (("user", "Hello"), ("assistant", "Hi."), ("user", "Who are you?")),
+)
+_DAYS = ("1999-01-01", "2088-12-28")
+"""Dates in which all fields differ, for templates that show the date."""
+_NUM_SAMPLED_TOKENS = 12
+
+Messages = list[dict[str, str]]
+Render = Callable[[Messages, str], str | None]
+"""Returns the prompt for messages on a day (2026-12-24), or None if the chat template rejects them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Encoding:
+    """The token ids that the training makes of a text or of messages.
+
+    ids: all of them, or those before the date if the chat template shows it. ids_after_date: None without a date.
+    """
+
+    prompt: str | Messages
+    ids: list[int]
+    ids_after_date: list[int] | None = None
+
+    def matches(self, ids: list[int]) -> bool:
+        """Returns whether these are the token ids of the prompt, on any day."""
+        if self.ids_after_date is None:
+            return ids == self.ids
+        return ids[: len(self.ids)] == self.ids and ids[len(ids) - len(self.ids_after_date) :] == self.ids_after_date
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """The content of verify.json. Log-probabilities are in nats, for each token of `prompts` except the first ones."""
+
+    prompts: list[list[int]]
+    """Token ids. Empty if the model has no log-probabilities, as a reward model."""
+    trained: list[float]
+    """Log-probabilities of the trained weights, before they were merged, rounded or written."""
+    base: list[float]
+    """Log-probabilities of the base model, without an adapter."""
+    start: list[float] = field(default_factory=list)
+    """Log-probabilities with the adapter that the training has continued. Empty if it has started from the base."""
+    run: str = ""
+    """Name of the run directory."""
+    started: float = 0.0
+    """Unix time of the run's start, which identifies it."""
+    step: int = 0
+    written: list[float] = field(default_factory=list)
+    """Log-probabilities that were read back from the files of this folder."""
+    kept_share: float | None = None
+    """Share of the training's change that these files keep, from 0 to 1. None if it is unknown."""
+    dtype_shares: dict[str, float] = field(default_factory=dict)
+    """Share that remains if the trained weights are cast to `bf16` or `fp16`, or an adapter is computed in it. 0 if the
+    model cannot run in the type."""
+    rounding: float = 0.0
+    """Root mean square of the change of `written` if the model computes in bf16, in nats."""
+    is_quantized: bool = False
+    """Whether these files, or the base of this adapter, are quantized."""
+    encodings: list[Encoding] = field(default_factory=list)
+    template: str = ""
+    """`template_digest` of the training's chat template."""
+    version: int = VERSION
+
+    def write(self, folder: Path) -> None:
+        """Writes the file into the folder of a model or adapter."""
+        write_whole(folder / PROBE_FILE, json.dumps(asdict(self)))
+
+    def why_unusable(self) -> str | None:
+        """Returns why no engine can be compared with this probe, or None."""
+        if self.version != VERSION:
+            return f"its {PROBE_FILE} is not from this version of raylm. Export the run again"
+        if not self.written:
+            return f"its {PROBE_FILE} has no log-probabilities"
+        return None
+
+    def shorten(self, max_tokens: int) -> "Probe":
+        """Returns the probe for the first `max_tokens` tokens of each prompt."""
+        starts = accumulate((len(ids) - 1 for ids in self.prompts), initial=0)
+        prompts = [ids[:max_tokens] for ids in self.prompts]
+        kept = [start + offset for ids, start in zip(prompts, starts, strict=False) for offset in range(len(ids) - 1)]
+        return replace(
+            self,
+            prompts=prompts,
+            trained=[self.trained[index] for index in kept],
+            base=[self.base[index] for index in kept],
+            start=[self.start[index] for index in kept] if self.start else [],
+            written=[self.written[index] for index in kept],
+        )
+
+    def loses_change_in(self, dtype: str) -> bool:
+        """Returns whether an engine that casts the weights to `dtype` (bf16, fp16, fp32) loses too much of a change
+        that the files keep."""
+        return self.dtype_shares.get(dtype, 1.0) < MIN_SHARE <= (self.kept_share or 0.0)
+
+
+def read_probe(folder: Path) -> Probe | None:
+    """Returns the probe in the folder of a model or adapter, or None if it has none."""
+    file = folder / PROBE_FILE
+    return parse_probe(file.read_bytes()) if file.is_file() else None
+
+
+def parse_probe(content: bytes) -> Probe:
+    """Parses a verify.json. A damaged file, or one of another program, gives a probe of version 0."""
+    names = {item.name for item in fields(Probe)}
+    try:
+        values = {name: value for name, value in json.loads(content).items() if name in names}
+        encodings = [Encoding(**encoding) for encoding in values.pop("encodings", ())]
+        return Probe(**{"version": 1, **values}, encodings=encodings)
+    except (ValueError, TypeError, AttributeError):
+        return Probe([], [], [], version=0)
+
+
+def probe_digest(probe: Probe | None) -> str:
+    """Returns a digest that changes with each export of other weights. Empty for None."""
+    return hashlib.sha256(repr((probe.base, probe.trained)).encode()).hexdigest()[:16] if probe else ""
+
+
+def template_digest(template: object) -> str:
+    """Returns a digest of the text of a chat template. Empty if there is none, or several named ones."""
+    return hashlib.sha256(template.strip().encode()).hexdigest()[:16] if isinstance(template, str) else ""
+
+
+def make_prompts(tokenizer: Any) -> list[list[int]]:
+    """Returns the token ids of the prompts, in the chat template of the model if it has one."""
+    if not tokenizer.chat_template:
+        return [tokenizer(f"{question}\n{answer}")["input_ids"] for question, answer in _CONVERSATIONS]
+    chats = [
+        [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+        for question, answer in _CONVERSATIONS
+    ]
+    return [tokenizer.apply_chat_template(chat, return_dict=False) for chat in chats]
+
+
+def with_tokenizer(probe: Probe, tokenizer: Any, render: Render | None, num_rows: int) -> Probe:
+    """Returns the probe with what identifies a tokenizer and its chat template.
+
+    render: None without a template. num_rows: of the model's embedding.
+    """
+    encodings = _encode(tokenizer, render, num_rows)
+    return replace(probe, encodings=encodings, template=template_digest(tokenizer.chat_template))
+
+
+def _encode(tokenizer: Any, render: Render | None, num_rows: int) -> list[Encoding]:
+    """Returns the token ids of a text and of a few chats.
+
+    The text has tokens from the full range of the vocabulary, and the last ones, which a training may have added.
+    """
+    size = min(len(tokenizer), num_rows)  # a token without a row, as in Gemma 3 1B, would kill vLLM's engine
+    sampled = [*range(0, size, max(1, size // _NUM_SAMPLED_TOKENS)), *range(size)[-_NUM_SAMPLED_TOKENS:]]
+    text = " ".join(tokenizer.decode([token]) for token in sampled)
+    encodings = [Encoding(text, tokenizer(text)["input_ids"])]
+    if render is None:
+        return encodings
+    for chat in _CHATS:
+        messages = [{"role": role, "content": content} for role, content in chat]
+        texts = [render(messages, day) for day in _DAYS]
+        if None in texts:
+            continue
+        early, late = tokenizer(texts, add_special_tokens=False)["input_ids"]
+        after_date = None if early == late else _common_start(early[::-1], late[::-1])[::-1]
+        encodings.append(Encoding(messages, _common_start(early, late), after_date))
+    return encodings
+
+
+def _common_start(first: Sequence[int], second: Sequence[int]) -> list[int]:
+    pairs = takewhile(lambda pair: pair[0] == pair[1], zip(first, second, strict=False))
+    return [token for token, _ in pairs]

@@ -1,0 +1,286 @@
+"""Reads written models back, measures which share of the training's change they keep, and writes their verify.json.
+
+A change below half a step of bf16 is rounded away, so a short or gentle training can lose most of its effect in the
+type of its base. All models here are memory-mapped, and run one decoder block at a time.
+"""
+
+import copy
+import logging
+import shutil
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from raylm.config.shared import ModelSection
+from raylm.errors import ModelError, first_line
+from raylm.models.export.comparison import distance, is_rounded, measure_share
+from raylm.models.export.log_probs import log_probs_of, rounding_outputs
+from raylm.models.export.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
+from raylm.models.export.save import export_model
+from raylm.models.export.weight_change import measure_weight_shares
+from raylm.models.folder import complete_folder
+from raylm.models.load import load_for_sharding
+from raylm.models.lora.load import read_peft_config
+from raylm.models.vision import accepts_images
+from raylm.utils.dtypes import DTYPES
+from raylm.utils.formatting import format_share
+
+logger = logging.getLogger(__name__)
+
+_MAX_FP16_PEAK = 2.0**15
+"""Largest activation on the probe with which a model counts as safe in fp16, whose values end at 65,504."""
+_WITHOUT_FP16 = ("gemma2", "gemma3", "glm4")
+"""Beginnings of the `model_type`s that vLLM 0.32 does not run in fp16."""
+_MAX_SHARE_ERROR = 0.25
+"""Standard error above which a share is unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrainedModel:
+    """What an export is compared with.
+
+    causal: has the configuration and the structure to write. weights: yields the trained weights, see `write_model`.
+    base: the weights before the training, by name. probe: has the log-probabilities of the trainer and of the base.
+    peak: largest magnitude of an activation on the probe.
+    """
+
+    causal: Any
+    weights: Callable[[], Iterable[tuple[str, Tensor]]]
+    base: Mapping[str, Tensor]
+    probe: Probe
+    peak: float
+    trust_remote_code: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenModel:
+    """dtype: bf16, fp16 or fp32. kept_share: see Probe."""
+
+    dtype: str
+    kept_share: float | None
+
+
+def export_and_read_back(
+    trained: TrainedModel,
+    tokenizer: Any,
+    target: Path,
+    *,
+    dtype: torch.dtype,
+    may_widen: bool,
+    setting: str,
+    end_tokens: Sequence[str],
+) -> WrittenModel:
+    """Writes a model with its verify.json, and logs the share of the training's change that it keeps.
+
+    may_widen: write the smallest wider type if `dtype` keeps less than MIN_SHARE. setting: what selects the type, up to
+    its value, for messages. For the other arguments and for errors, see `export_model`. Also raises ModelError, and
+    does not replace `target`, if transformers cannot load the written files.
+    """
+    first = next(name for name, known in DTYPES.items() if known == dtype)
+    shares = _predict_shares(trained, first)
+    candidates = list(DTYPES)[list(DTYPES).index(first) :] if may_widen else [first]
+    with complete_folder(target) as scratch:  # the folder appears together with its verify.json
+        for name in candidates:
+            if name != candidates[-1] and shares.get(name, 1.0) < MIN_SHARE:
+                continue
+            weights = trained.weights()
+            export_model(trained.causal, tokenizer, scratch, dtype=DTYPES[name], end_tokens=end_tokens, weights=weights)
+            probe = _read_back(trained, scratch, target)
+            if probe.kept_share is None or probe.kept_share >= MIN_SHARE:
+                break
+            if name != "fp32":
+                shares[name] = probe.kept_share
+        replace(probe, dtype_shares=shares).write(scratch)
+    size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
+    if name != first:
+        message = "%s is written in %s (%s), because %s would keep only %s. To get %s anyway, set %s%s."
+        logger.info(message, target, name, size, first, _describe(shares[first]), first, setting, first)
+    remedy = "" if name == "fp32" else f"Set {setting}auto for a type that keeps it."
+    _log_share(f"{target} ({name}, {size})", probe, remedy)
+    return WrittenModel(name, probe.kept_share)
+
+
+def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float | None:
+    """Writes the verify.json of an adapter folder. Logs and returns the share of the training's change that it keeps.
+
+    probe: has the log-probabilities of the trainer. base: the model without the adapter. name: for messages.
+    """
+    with warn_if_unreadable(name):
+        if probe.prompts:
+            probe = _with_adapter_log_probs(probe, with_adapter(base, folder))
+            is_exact = probe.written == probe.trained != probe.base  # also for a change that is too small to measure
+            probe = replace(probe, kept_share=1.0 if is_exact else _share_of_log_probs(probe))
+            _log_share(name, probe)
+    probe.write(folder)
+    return probe.kept_share
+
+
+def with_adapter(base: Any, folder: Path) -> Any:
+    """Returns a PEFT model with the adapter of a folder, in fp32. It shares the weights of `base`, which stays as it
+    is."""
+    from peft import get_peft_model
+
+    structure = copy.deepcopy(base, {id(weight): weight for weight in base.parameters()})
+    with warnings.catch_warnings(action="ignore"):  # of tied layers, and of another path of the base
+        adapted = get_peft_model(structure, read_peft_config(folder))
+        for key, weight in adapted.named_parameters():
+            if ".modules_to_save." in key or ".trainable_tokens_" in key:  # they have the type of the base
+                weight.data = weight.data.float()
+        adapted.load_adapter(str(folder), "default", torch_device="cpu")
+    return adapted
+
+
+def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
+    """Writes the verify.json of a quantized or converted model that was made from the export `source`.
+
+    model: loaded from the files in `folder`, on the CPU. Logs and returns the share of the training's change that it
+    keeps: 1 is all of it, 0 is the base model. Returns None and logs the reason if the share is unknown.
+    """
+    (folder / PROBE_FILE).unlink(missing_ok=True)
+    probe = read_probe(source)
+    reason = probe.why_unusable() if probe else f"it has no {PROBE_FILE}"
+    if probe is None or reason:
+        logger.info("%s: the share of a training's change cannot be measured, because %s.", source, reason)
+        return None
+    probe = _with_log_probs(replace(probe, is_quantized=True, dtype_shares={}), model)
+    probe = replace(probe, kept_share=_share_of_log_probs(probe))
+    probe.write(folder)
+    _log_share("the converted model", probe, "Choose a more precise type.")
+    return probe.kept_share
+
+
+def load_mapped(section: ModelSection, scratch: Path | None, *, scores: bool = False) -> Any:
+    """Loads a memory-mapped model for the CPU. scratch: folder for temporary files with the joined experts. With None,
+    the weights of experts are undefined."""
+    section = section.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
+    return load_for_sharding(
+        section,
+        torch.device("cpu"),
+        precision="fp32",
+        scores=scores,
+        rows=lambda shape: slice(None if scratch else 0),
+        experts_folder=scratch,
+    )
+
+
+@contextmanager
+def warn_if_unreadable(name: object) -> Iterator[None]:
+    """Logs an error of the block as a warning. Not every model that can be trained can run on this machine's CPU, and a
+    model without a check is better than none."""
+    try:
+        yield
+    except Exception as error:
+        logger.warning(
+            "%s cannot be compared with the trainer, also not by `raylm verify`: %s", name, first_line(error)
+        )
+
+
+def _predict_shares(trained: TrainedModel, dtype: str) -> dict[str, float]:
+    """Returns `Probe.dtype_shares`, from the weights. dtype: the type that the base or the user selects."""
+    casts = [lambda _, weight: weight.bfloat16(), lambda _, weight: weight.half()]
+    shares = measure_weight_shares(trained.base, trained.weights(), casts)
+    if shares is None:
+        return {}
+    has_small_peak = bool(trained.probe.prompts) and trained.peak <= _MAX_FP16_PEAK  # without prompts it is unknown
+    runs_in_fp16 = has_small_peak and not _avoids_fp16(trained.causal.config)
+    return {"bf16": shares[0], "fp16": shares[1] if runs_in_fp16 or dtype == "fp16" else 0.0}
+
+
+def _avoids_fp16(model_config: Any) -> bool:
+    """Returns whether vLLM refuses fp16, or the model has a vision tower, which can overflow and gets no prompt."""
+    return model_config.model_type.startswith(_WITHOUT_FP16) or accepts_images(model_config)
+
+
+def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
+    """Returns the probe with the log-probabilities and the share of the files in `folder`."""
+    probe = trained.probe
+    section = ModelSection(path=str(folder), trust_remote_code=trained.trust_remote_code)
+    scores = not trained.causal.can_generate()
+    model = None
+    with warn_if_unreadable(target):
+        model = load_mapped(section, folder.parent, scores=scores)
+        stored = model.state_dict()
+        shares = measure_weight_shares(trained.base, trained.weights(), [lambda name, _: stored[name]])
+        probe = replace(probe, kept_share=shares[0] if shares else None)
+        if probe.prompts:
+            probe = _with_log_probs(probe, model)
+    if model is None:
+        _check_loadable(section, target, scores=scores)
+    # A few weights can matter much, so the log-probabilities count where they show a loss beyond their noise.
+    share = measure_share(probe, probe.written, probe.base) if probe.written else None
+    if share and (probe.kept_share is None or share.value + 3 * share.error < probe.kept_share):
+        return replace(probe, kept_share=min(max(share.value, 0.0), 1.0))
+    return probe
+
+
+def _check_loadable(section: ModelSection, target: Path, *, scores: bool) -> None:
+    """Raises ModelError if a written folder cannot be loaded even without its experts, which may not fit on the disk.
+
+    The files are then moved next to `target`, because another program may be able to use them.
+    """
+    try:
+        load_mapped(section, None, scores=scores)
+    except Exception as error:  # each class reads its own files
+        kept = target.with_name(f"{target.name}.unreadable")
+        shutil.rmtree(kept, ignore_errors=True)
+        Path(section.path).rename(kept)
+        problem = f"is not written, because transformers cannot load the new files: {first_line(error)}"
+        raise ModelError(str(target), problem, f"They are in {kept}.") from None
+
+
+def _with_log_probs(probe: Probe, model: Any) -> Probe:
+    written = log_probs_of(model, probe.prompts)
+    rounded = log_probs_of(model, probe.prompts, rounding_outputs(model))
+    return replace(probe, written=written, rounding=distance(rounded, written))
+
+
+def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
+    """Also measures `dtype_shares`. An engine adds the result of an adapter to that of the base after it has rounded
+    this, so it loses a small change as a merge does."""
+    probe = replace(probe, written=log_probs_of(adapted, probe.prompts))
+    shares = {}
+    for name in ("bf16", "fp16"):
+        rounded = log_probs_of(adapted, probe.prompts, rounding_outputs(adapted, DTYPES[name]))
+        if name == "bf16":
+            probe = replace(probe, rounding=distance(rounded, probe.written))
+        share = measure_share(probe, rounded, probe.base)
+        if share is None or share.value + 2 * share.error >= MIN_SHARE:
+            break
+        shares[name] = share.value if share.value > 0 else 0.0  # also for NaN after an overflow
+    if shares and _avoids_fp16(adapted.config):
+        shares["fp16"] = 0.0
+    return replace(probe, dtype_shares=shares)
+
+
+def _share_of_log_probs(probe: Probe) -> float | None:
+    """Returns the share in `probe.written`, but no more than the source has kept. None if noise hides it."""
+    share = measure_share(probe, probe.written, probe.base)
+    if share is None or not share.error <= _MAX_SHARE_ERROR:
+        return None
+    return min(max(share.value, 0.0), 1.0 if probe.kept_share is None else probe.kept_share)
+
+
+def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
+    change = distance(probe.trained, probe.base) if probe.written else 0.0
+    error = distance(probe.written, probe.trained) if probe.written else 0.0
+    numbers = f"differs from the trainer by {error:.2g} nats per token, and the base by {change:.2g}"
+    if probe.kept_share is None:
+        details = f": it {numbers}" if probe.written else ""
+        logger.warning("%s: its share of the training's change cannot be measured%s.", name, details)
+    elif probe.kept_share < MIN_SHARE:
+        logger.warning("%s", f"{name} keeps only {_describe(probe.kept_share)}. {remedy}".strip())
+    else:
+        details = f" It {numbers}." if probe.is_quantized else ""
+        logger.info("%s keeps %s.%s", name, _describe(probe.kept_share), details)
+    if probe.written and not probe.is_quantized and not is_rounded(probe, probe.written, probe.trained):
+        logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will refuse it.", name, numbers)
+
+
+def _describe(share: float) -> str:
+    return f"{format_share(share)} of the training's change"

@@ -1,0 +1,179 @@
+"""Writes the weights of a model one file at a time, so the full model need not be in memory."""
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from raylm.errors import ModelError
+from raylm.models.folder import read_json, without_progress_bars
+from raylm.models.structure import base_of, decoder_blocks
+
+MIN_SHARD_BYTES, MAX_SHARD_BYTES = 50 * 2**20, 5 * 2**30
+NUM_SHARDS = 20
+"""Number of files of a model, if their size is within the limits."""
+
+
+def weight_files(folder: Path) -> list[Path]:
+    """Returns the files of a model folder that transformers reads. Others can have the same weights in another form."""
+    if (folder / "model.safetensors").is_file():
+        return [folder / "model.safetensors"]
+    names = read_json(folder / "model.safetensors.index.json").get("weight_map", {}).values()
+    return [folder / name for name in sorted(set(names))]
+
+
+def stored_shapes(folder: Path) -> dict[str, list[int]]:
+    """Returns the shape of each tensor of a model folder, by its name in the files."""
+    from safetensors import safe_open
+
+    shapes: dict[str, list[int]] = {}
+    for path in weight_files(folder):
+        with safe_open(path, framework="pt") as file:
+            shapes |= {key: file.get_slice(key).get_shape() for key in file.offset_keys()}
+    return shapes
+
+
+def keys_of_weights(model: Any, keys: Iterable[str]) -> dict[str, str]:
+    """Returns for the weights of a loaded model their names in its files, which transformers can have renamed.
+
+    keys: all names in the files. Omits weights that the files lack, and those that transformers has split or joined.
+    """
+    from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
+
+    conversions = model._weight_conversions or []
+    renamings = [conversion for conversion in conversions if isinstance(conversion, WeightRenaming)]
+    converters = [conversion for conversion in conversions if isinstance(conversion, WeightConverter)]
+    weights = model.state_dict()
+    keys_by_name = {}
+    for key in keys:
+        name, converter = rename_source_key(key, renamings, converters, model.base_model_prefix, weights)
+        if name in weights and converter is None:
+            keys_by_name[name] = key
+        elif key in weights and name not in weights:
+            keys_by_name[key] = key
+    return keys_by_name
+
+
+def write_model(model: Any, weights: Iterable[tuple[str, Tensor]], folder: Path, dtype: torch.dtype) -> None:
+    """Writes a model as transformers does, with other weights than its own, cast to `dtype`. weights: see
+    `stored_tensors`."""
+    causal = base_of(model)
+    size = sum(parameter.numel() for parameter in causal.parameters()) * dtype.itemsize
+    # Before the weights, because it deletes all files of weights that it does not write itself.
+    with without_progress_bars():
+        causal.save_pretrained(folder, state_dict={})
+    causal.config.dtype = dtype  # save_pretrained has written the data type of the weights in memory
+    causal.config.save_pretrained(folder)
+    write_shards(stored_tensors(model, weights, dtype), folder, num_bytes=size)
+
+
+def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, *, num_bytes: int) -> None:
+    """Writes safetensors files and their index, with the names that transformers uses.
+
+    num_bytes: approximate size of all tensors. Keeps only the tensors of one file in memory.
+    """
+    from safetensors.torch import save_file
+
+    limit = shard_bytes(num_bytes)
+    folder.mkdir(parents=True, exist_ok=True)
+    shards: list[list[str]] = []
+    for shard in _groups_of(tensors, limit):
+        save_file(shard, folder / f"part-{len(shards)}", metadata={"format": "pt"})
+        shards.append(list(shard))
+    names = [f"model-{number + 1:05}-of-{len(shards):05}.safetensors" for number in range(len(shards))]
+    if len(shards) == 1:
+        names = ["model.safetensors"]
+    for number, name in enumerate(names):
+        (folder / f"part-{number}").rename(folder / name)
+    if len(shards) > 1:
+        total = sum((folder / name).stat().st_size for name in names)
+        files = {tensor: name for name, shard in zip(names, shards, strict=True) for tensor in shard}
+        index = {"metadata": {"total_size": total}, "weight_map": files}
+        (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=1))
+
+
+def shard_bytes(num_bytes: int) -> int:
+    """Returns the size of each file for a model of `num_bytes`. Larger weights get their own file."""
+    return min(MAX_SHARD_BYTES, max(MIN_SHARD_BYTES, num_bytes // NUM_SHARDS))
+
+
+def _groups_of(tensors: Iterable[tuple[str, Tensor]], limit: int) -> Iterator[dict[str, Tensor]]:
+    shard: dict[str, Tensor] = {}
+    for name, tensor in tensors:
+        if shard and sum(one.nbytes for one in shard.values()) + tensor.nbytes > limit:
+            yield shard
+            shard = {}
+        shard[name] = tensor.contiguous()
+    yield shard
+
+
+def stored_tensors(
+    model: Any, weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype
+) -> Iterator[tuple[str, Tensor]]:
+    """Converts weights to the names and shapes in the files of the model, and to `dtype`.
+
+    transformers joins the experts of some models when it loads them. They are split again, one decoder block at a time.
+    weights: with the names of the modules, and the weights of a block in sequence. Raises ModelError if a weight
+    becomes infinite in `dtype`.
+    """
+    from transformers.core_model_loading import revert_weight_conversion
+
+    causal = base_of(model)
+    blocks = decoder_blocks(model)
+    prefix = next(name for name, module in causal.named_modules() if module is blocks)
+    part: dict[str, Tensor] = {}
+    current = ""
+    for name, tensor in weights:
+        block = name.removeprefix(f"{prefix}.").split(".")[0] if name.startswith(f"{prefix}.") else name
+        if part and block != current:
+            yield from revert_weight_conversion(causal, part).items()
+            part = {}
+        current = block
+        part[name] = tensor.detach().to(dtype) if tensor.is_floating_point() else tensor
+        # The extreme values show it 20 times faster than torch.isfinite(...).all().
+        if part[name].is_floating_point() and not all(map(torch.isfinite, torch.aminmax(part[name]))):
+            raise ModelError(name, f"has values that are too large for {dtype}.", "Set export.dtype=fp32 or bf16.")
+    yield from revert_weight_conversion(causal, part).items()
+
+
+def merged_tensors(adapted: Any) -> Iterator[tuple[str, Tensor]]:
+    """Merges the adapters and the trained rows of tokens of a PEFT model, and yields one weight at a time.
+
+    Names are those of the base model. Modules in `modules_to_save` replace those of the base.
+    """
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    causal = base_of(adapted)
+    layers: dict[int, list[Any]] = {}
+    for module in causal.modules():
+        if isinstance(module, BaseTunerLayer):
+            layers.setdefault(id(module.get_base_layer().weight), []).append(module)
+    added = re.compile(rf"base_layer\.|token_adapter\.|modules_to_save\.{adapted.active_adapter}\.")
+    for name, tensor in unique_tensors(causal):
+        if not re.search(r"\.(lora_|trainable_tokens_|original_module\.)", name):
+            yield added.sub("", name), _merge(tensor, layers[id(tensor)]) if id(tensor) in layers else tensor
+
+
+@torch.no_grad()
+def _merge(weight: Tensor, layers: Iterable[Any]) -> Tensor:
+    """Returns a weight with the changes of PEFT layers, in fp32. Does not change the model."""
+    stored = weight.data
+    weight.data = stored.to(torch.float32, copy=True)
+    for layer in layers:
+        layer.merge()
+        layer.merged_adapters.clear()
+    merged, weight.data = weight.data, stored
+    return merged
+
+
+def unique_tensors(causal: Any) -> Iterator[tuple[str, Tensor]]:
+    """Yields the weights and saved buffers of a model. Tied weights are yielded only once."""
+    seen: set[int] = set()
+    for name, tensor in causal.state_dict(keep_vars=True).items():
+        if id(tensor) not in seen:
+            seen.add(id(tensor))
+            yield name, tensor

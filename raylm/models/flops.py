@@ -1,0 +1,75 @@
+"""Counts the floating-point operations of a step for `train/flops`, `train/mfu` and `raylm plan`.
+
+In the forward pass, a matrix needs 2 operations per element and token. The backward pass needs as many for the gradient
+of the input, unless no parameter before the matrix is trained. It needs as many again for the gradient of the matrix,
+if the matrix is trained. The output layer multiplies only positions with a label, an expert only the tokens that are
+routed to it, and an embedding none.
+
+Attention scores are not counted, so the MFU of long sequences is too low. Operations that gradient checkpointing
+repeats are not counted either, because MFU measures progress.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+
+from raylm.models.nf4 import num_elements
+from raylm.models.structure import base_of, head_of
+
+_EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
+"""Names for the number of experts per token in configurations of transformers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Matrix:
+    """elements: number of elements that multiply one token. of_labels: True for the output layer, which multiplies only
+    positions with a label."""
+
+    elements: float
+    of_labels: bool
+
+
+def matrices(model: Any) -> dict[str, Matrix]:
+    """Returns the matrices of a transformers or PEFT model by parameter name. Must be called before weights are
+    sharded."""
+    causal = base_of(model)
+    head = {id(parameter) for parameter in head_of(causal).parameters()}
+    tables = [causal.get_input_embeddings(), *(part for part in model.modules() if isinstance(part, nn.Embedding))]
+    looked_up = {id(parameter) for table in tables for parameter in table.parameters()} - head
+    return {
+        name: Matrix(num_elements(parameter) * _active_share(name, parameter, causal.config), id(parameter) in head)
+        for name, parameter in model.named_parameters()
+        if parameter.ndim >= 2 and id(parameter) not in looked_up
+    }
+
+
+def step_flops(model: Any, matrices_by_name: dict[str, Matrix], *, tokens: float, loss_tokens: float) -> float:
+    """Returns the operations of a forward and backward pass, for the parameters that currently require gradients.
+
+    matrices_by_name: result of `matrices` for this model. loss_tokens: number of labels.
+    """
+    requires_grad = {name: parameter.requires_grad for name, parameter in model.named_parameters()}
+    total, trained_before = 0.0, False
+    for name, trained in requires_grad.items():
+        matrix = matrices_by_name.get(name)
+        if matrix is not None:
+            input_gradient = any(requires_grad.values()) if matrix.of_labels else trained_before
+            count = loss_tokens if matrix.of_labels else tokens
+            total += 2 * matrix.elements * count * (1 + input_gradient + trained)
+        trained_before |= trained
+    return total
+
+
+def _active_share(name: str, parameter: nn.Parameter, config: Any) -> float:
+    """Returns the fraction of a matrix that multiplies one token. Below 1 for experts, which are stored as (experts,
+    rows, columns)."""
+    if parameter.ndim != 3 or "experts" not in name.split("."):
+        return 1.0
+    return float((experts_per_token(config) or parameter.shape[0]) / parameter.shape[0])
+
+
+def experts_per_token(config: Any) -> int | None:
+    """Returns the number of experts that process a token, or None if the configuration of the model has none."""
+    text = config.get_text_config()
+    return next((getattr(text, key) for key in _EXPERTS_PER_TOKEN if getattr(text, key, None)), None)

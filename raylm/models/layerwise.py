@@ -1,0 +1,62 @@
+"""Runs a memory-mapped model on the CPU. Only one layer at a time needs memory for its weights in fp32."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from raylm.models.structure import base_of
+
+
+def pad(sequences: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
+    """Returns token ids and whether they are no padding, both (sequences, longest)."""
+    ids = nn.utils.rnn.pad_sequence([torch.tensor(one) for one in sequences], batch_first=True)
+    return ids, torch.arange(ids.shape[1]) < torch.tensor([len(one) for one in sequences])[:, None]
+
+
+@contextmanager
+def running_in_fp32(model: Any) -> Iterator[None]:
+    """Within the block, a model runs with `weights_in_fp32`, eager attention and no dropout."""
+    settings = base_of(model).config.get_text_config()
+    was_training = model.training
+    attention = settings._attn_implementation
+    settings._attn_implementation = "eager"
+    model.eval()
+    try:
+        with weights_in_fp32(model):
+            yield
+    finally:
+        settings._attn_implementation = attention
+        model.train(was_training)
+
+
+@contextmanager
+def weights_in_fp32(model: nn.Module) -> Iterator[None]:
+    """Within the block, each module converts its weights to fp32 when it is called, and restores them afterwards.
+    Hooks that are added in the block see the converted weights."""
+    stored: dict[nn.Parameter, Tensor] = {}
+
+    def convert(module: nn.Module, _: Any) -> None:
+        for weight in _used_weights(module):
+            if weight.is_floating_point() and weight not in stored:
+                stored[weight] = weight.data
+                weight.data = weight.data.float()
+
+    def restore(module: nn.Module, *_: Any) -> None:
+        for weight in _used_weights(module):
+            weight.data = stored.pop(weight, weight.data)
+
+    hooks = [module.register_forward_pre_hook(convert) for module in model.modules()]
+    hooks += [module.register_forward_hook(restore) for module in model.modules()]
+    try:
+        yield
+    finally:
+        for hook in hooks:
+            hook.remove()
+
+
+def _used_weights(module: nn.Module) -> Iterator[nn.Parameter]:
+    """PEFT's trainable tokens use the weights of their base layer without calling it."""
+    return module.parameters(recurse=hasattr(module, "get_merged_weights"))

@@ -1,0 +1,1 @@
+"""LoRA adapters: applying them to a model, and reading their files."""

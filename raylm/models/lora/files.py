@@ -1,0 +1,356 @@
+"""Reads adapter folders without loading weights, and checks whether vLLM can serve them and raylm can train them.
+
+vLLM reports some errors only in a forward pass, or never. It copies matrices that are too small into a part of larger
+ones, and ignores full embeddings and modules that the base lacks. So the names and shapes in the header of the
+safetensors file are compared with those of the base. The cost: vLLM could serve some adapters on embeddings, output
+layers and fused experts, but they must be merged.
+"""
+
+import json
+import logging
+import math
+import re
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from raylm.config.trainer import LoraSection
+from raylm.errors import ModelError
+from raylm.models.folder import read_model_config
+from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
+
+logger = logging.getLogger(__name__)
+
+CONFIG_FILE = "adapter_config.json"
+WEIGHTS_FILE = "adapter_model.safetensors"
+PICKLE_FILES = ("adapter_model.bin", "adapter_model.pt")
+SERVABLE_RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)
+"""Valid values of vLLM's `max_lora_rank`."""
+
+Shape = tuple[int, ...]
+
+_MERGE = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
+_COPY = "Copy the adapter folder again."
+_MAX_HEADER_BYTES = 100 * 2**20
+# Initializations that do not change the weights of the base. Others do, such as PiSSA, OLoRA and LoftQ.
+_PLAIN_INITS = ("gaussian", "eva", "orthogonal", "mica", "lora_ga")
+_FEATURES = {
+    "use_dora": "uses DoRA",
+    "modules_to_save": "contains full modules (modules_to_save)",
+    "trainable_token_indices": "contains rows of new tokens (trainable_token_indices)",
+    "lora_bias": "has biases (lora_bias)",
+    "alora_invocation_tokens": "is an activated LoRA (alora_invocation_tokens)",
+    "layer_replication": "replicates layers (layer_replication)",
+    "target_parameters": "adapts parameters that are no modules (target_parameters)",
+    "use_bdlora": "is block-diagonal (use_bdlora)",
+    "use_qalora": "uses QALoRA",
+}
+
+_VISION = re.compile(r"\b(\w*(vision|audio|projector)\w*|visual|image_tower|connector)\.")
+"""Matches the names of modules outside the text decoder, which differ between versions of transformers."""
+_WITHOUT_LORA = (
+    *("BloomFor", "Cohere2Moe", "Dbrx", "FalconFor", "FalconMamba", "GPT2", "GPTJ", "Gemma3n", "LlavaOnevision"),
+    *("Mamba", "StableLm", "Zamba2"),
+)
+"""How the names of classes begin for which vLLM has no LoRA."""
+_TRAINABLE = ("use_dora", "modules_to_save", "trainable_token_indices")
+_UNMERGEABLE = ("lora_bias", "alora_invocation_tokens", "layer_replication")
+
+
+def servable_rank(rank: int) -> int | None:
+    """Returns the smallest value of `max_lora_rank` that is at least `rank`, or None if there is none."""
+    return next((allowed for allowed in SERVABLE_RANKS if allowed >= rank), None)
+
+
+def read_config(stream: BinaryIO, where: str) -> dict[str, Any]:
+    """Reads adapter_config.json from a stream. Raises ModelError."""
+    try:
+        config = json.loads(stream.read(_MAX_HEADER_BYTES).decode())
+    except ValueError:
+        config = None
+    if not isinstance(config, dict):
+        raise ModelError(where, f"{CONFIG_FILE} is not a JSON object.", _COPY)
+    return config
+
+
+def read_shapes(stream: BinaryIO, where: str, *, num_bytes: int | None = None) -> dict[str, Shape]:
+    """Reads the names and shapes of tensors from the header of a safetensors file.
+
+    num_bytes: size of the file, if it is known, to detect incomplete files. Raises ModelError.
+    """
+    broken = ModelError(where, f"{WEIGHTS_FILE} is not a complete safetensors file.", _COPY)
+    start = stream.read(8)
+    length = int.from_bytes(start, "little")
+    if not 2 <= length <= _MAX_HEADER_BYTES:
+        if is_lfs_pointer(start + stream.read(len(LFS_START))):
+            raise ModelError(f"{where}: {WEIGHTS_FILE}", *LFS_POINTER)
+        raise broken
+    try:
+        header = json.loads(stream.read(length).decode())
+        header.pop("__metadata__", None)
+        shapes = {name: tuple(int(size) for size in entry["shape"]) for name, entry in header.items()}
+        end = max((int(entry["data_offsets"][1]) for entry in header.values()), default=0)
+    except (ValueError, TypeError, KeyError, AttributeError, IndexError):
+        raise broken from None
+    if num_bytes is not None and num_bytes != 8 + length + end:
+        raise broken
+    return shapes
+
+
+def read_adapter(folder: Path, where: str) -> tuple[dict[str, Any], dict[str, Shape]]:
+    """Returns the configuration and the shapes of the tensors of a local adapter folder. Raises ModelError."""
+    config, weights = folder / CONFIG_FILE, folder / WEIGHTS_FILE
+    if not config.is_file():
+        remedy = "Use the folder of a PEFT adapter, such as RUN/adapter."
+        raise ModelError(where, f"has no {CONFIG_FILE}, so it is not an adapter folder.", remedy)
+    if not weights.is_file():
+        if any((folder / file).is_file() for file in PICKLE_FILES):
+            raise pickle_error(where)
+        raise ModelError(where, f"has no {WEIGHTS_FILE}.", _COPY)
+    with config.open("rb") as config_stream, weights.open("rb") as weights_stream:
+        shapes = read_shapes(weights_stream, where, num_bytes=weights.stat().st_size)
+        return read_config(config_stream, where), shapes
+
+
+def check_folder(folder: str, model: str) -> int:
+    """Checks that vLLM can serve a local adapter with `model`, a folder or hub id. Returns its rank. Raises
+    ModelError."""
+    check_not_merged(folder, model)
+    config, shapes = read_adapter(Path(folder).expanduser(), folder)
+    return check_servable(config, shapes, folder, linear=linear_shapes(model))
+
+
+def adopt_settings(section: LoraSection) -> LoraSection:
+    """Replaces the settings of section `lora` by those of the adapter that training continues.
+
+    Raises ModelError if raylm cannot train the adapter, or if a setting contradicts it.
+    """
+    assert section.adapter is not None
+    folder = Path(section.adapter).expanduser().resolve()
+    where = f"lora.adapter={section.adapter}"
+    config, shapes = read_adapter(folder, where)
+    _check_trainable(config, shapes, where)
+    adapted = {
+        match[1] for name in shapes if (match := re.search(r"([^.]+)\.lora_(?:embedding_)?A(?:\.weight)?$", name))
+    }
+    settings = {
+        "rank": config["r"],
+        "alpha": config["lora_alpha"],
+        "target_modules": tuple(sorted(adapted)),
+        **{key: config.get(key) or False for key in ("use_rslora", "use_dora")},
+        **{key: config.get(key) or {} for key in ("rank_pattern", "alpha_pattern")},
+        # For reward models, PEFT always trains the score head and lists its possible names.
+        "modules_to_save": tuple(sorted({*(config.get("modules_to_save") or ())} - {"score", "classifier"})),
+        **({"new_rows": True} if config.get("trainable_token_indices") else {}),
+    }
+    listed = config.get("trainable_token_indices") or {}  # a list for the embedding, or a list for each layer
+    trained_rows = set(listed) if isinstance(listed, list) else set().union(*listed.values())
+    if not trained_rows.issuperset(section.trainable_token_indices):
+        problem = f"{where} does not contain these rows."
+        remedy = "Merge the adapter with raylm adapter merge, set model.path to the result, and remove lora.adapter."
+        raise ModelError("lora.trainable_token_indices", problem, remedy)
+    for key in sorted(section.model_fields_set & settings.keys()):
+        value = getattr(section, key)
+        if (tuple(sorted(value)) if isinstance(value, tuple) else value) != settings[key]:
+            shown = list(settings[key]) if isinstance(settings[key], tuple) else settings[key]
+            raise ModelError(f"lora.{key}", f"{value} contradicts {where}, which has {shown}.", "Remove the setting.")
+    if "dropout" not in section.model_fields_set:
+        settings["dropout"] = config.get("lora_dropout") or 0.0
+    return section.model_copy(update={**settings, "adapter": str(folder)})
+
+
+def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str) -> None:
+    parts = ("lora_", "trainable_tokens", *(config.get("modules_to_save") or ()))
+    base = next((name for name in names if not any(part in name for part in parts)), None)
+    problem = _extra(config, ignored=_TRAINABLE) or (f"contains a weight of the base ({base})" if base else "")
+    if problem:
+        remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL) and train a new adapter on the result."
+        raise ModelError(where, f"{problem}, which raylm does not train.", remedy)
+
+
+def pickle_error(where: str) -> ModelError:
+    """Returns the error for weights in pickle format."""
+    return ModelError(
+        where,
+        "has weights in pickle format only, which can run code when loaded.",
+        "Save it as safetensors, as PEFT's save_pretrained does.",
+    )
+
+
+def check_servable(
+    config: Mapping[str, Any],
+    tensors: Mapping[str, Shape],
+    where: str,
+    *,
+    linear: Mapping[str, Shape] | None,
+    max_rank: int | None = None,
+) -> int:
+    """Checks that vLLM can serve an adapter. Returns its rank. Raises ModelError.
+
+    linear: result of `linear_shapes` for the base. None: names and shapes are not checked, with a warning. max_rank:
+    limit of the running server, or None.
+    """
+    _check_features(config, where)
+    found = _pairs(tensors, where)
+    pairs = {name: pair for name, pair in found.items() if not _VISION.search(name)} or found
+    if len(pairs) < len(found):  # text-only training with PEFT also adds them, and does not change them
+        logger.warning("%s: vLLM ignores its part for the vision tower. If it was trained on images, merge it.", where)
+    rank = max(_check_module(config, name, pair, where, linear) for name, pair in pairs.items())
+    if linear is None:
+        logger.warning(
+            "%s: its names and shapes are not checked, because the linear modules of the base are unknown, as for a "
+            "model with its own code. vLLM ignores modules that the base lacks, so test the answers of this adapter.",
+            where,
+        )
+    warn_about_layers(pairs, linear or (), where)
+    if servable_rank(rank) is None:
+        raise ModelError(where, f"its rank {rank} is above {SERVABLE_RANKS[-1]}, the maximum of vLLM.", _MERGE)
+    if max_rank is not None and rank > max_rank:
+        raise ModelError(
+            where,
+            f"its rank {rank} is above the {max_rank} that the server was started with.",
+            f"Start it with max_adapter_rank={rank}, or merge the adapter.",
+        )
+    return rank
+
+
+def check_not_merged(folder: str, model: str) -> None:
+    """Raises ModelError if the model is the export of the run that trained the adapter. It would apply twice."""
+    export, adapter = Path(model).expanduser().resolve(), Path(folder).expanduser().resolve()
+    if (export.name, adapter.name) == ("export", "adapter") and export.parent == adapter.parent:
+        problem = f"is already part of {model}, into which the run has merged it."
+        raise ModelError(
+            folder, problem, "Use the exported model alone, or the adapter with the base model of the run."
+        )
+
+
+def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: str) -> None:
+    """Warns if an adapter changes a module in some decoder blocks and not in others, as that of a smaller model does.
+
+    adapted, linear: names of the modules with an adapter, and of all linear ones.
+    """
+    kinds = {re.sub(r"\.\d+\.", ".", name) for name in adapted}
+    missing = [name for name in linear if name not in adapted and re.sub(r"\.\d+\.", ".", name) in kinds]
+    if missing:
+        logger.warning("%s has nothing for %s. Was it trained on a smaller model?", where, missing[0])
+
+
+def check_base(model: str, engine: Mapping[str, Any]) -> None:
+    """Raises ModelError if vLLM has no LoRA for a model, a folder or hub id. engine: vLLM's arguments."""
+    for name in read_model_config(model).get("architectures") or ():
+        if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
+            raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", _MERGE)
+
+
+def linear_shapes(model: str) -> dict[str, Shape] | None:
+    """Returns (out_features, in_features) of the linear modules of a text decoder by name, without the output layer.
+
+    model: folder or hub id. Modules whose weights have another name in the files of the model have both names: adapters
+    from older versions of transformers use the second one, and vLLM knows both. Experts are included if the files have
+    a matrix for each. Returns None if transformers cannot build the model from the configuration.
+    """
+    import torch
+    from transformers.core_model_loading import revert_weight_conversion
+
+    from raylm.config.shared import ModelSection
+    from raylm.models.load import structure_of
+    from raylm.models.vision import outside_decoder
+
+    try:
+        built = structure_of(ModelSection(path=model))
+    except (ModelError, OSError, ValueError, ImportError, RuntimeError, KeyError, TypeError, AttributeError):
+        return None
+    head, outside = built.get_output_embeddings(), outside_decoder(built)
+    weights = {
+        f"{name}.weight": module.weight
+        for name, module in built.named_modules()
+        if isinstance(module, torch.nn.Linear) and module is not head and not (outside and re.match(outside, name))
+    }
+    if outside:
+        weights |= revert_weight_conversion(built, weights)
+    joined_experts = {name: weight for name, weight in built.named_parameters() if ".experts." in name}
+    for name, weight in revert_weight_conversion(built, joined_experts).items():
+        if name.endswith(".weight") and weight.ndim == 2:
+            weights[name] = weight
+    return {name.removesuffix(".weight"): tuple(weight.shape) for name, weight in weights.items()} or None
+
+
+def _check_features(config: Mapping[str, Any], where: str) -> None:
+    if problem := _extra(config):
+        remedy = "It cannot be merged either: run it with PEFT." if any(map(config.get, _UNMERGEABLE)) else _MERGE
+        raise ModelError(where, f"{problem}, which vLLM does not serve.", remedy)
+
+
+def _extra(config: Mapping[str, Any], *, ignored: tuple[str, ...] = ()) -> str:
+    """Describes a feature that plain LoRA does not have, such as `uses DoRA`. Returns an empty string for plain
+    LoRA."""
+    init = config.get("init_lora_weights", True)
+    if config.get("peft_type") != "LORA":
+        return f"is of PEFT type {config.get('peft_type')}"
+    if config.get("bias", "none") != "none":
+        return f"has biases (bias={config['bias']})"
+    if isinstance(init, str) and init.lower() not in _PLAIN_INITS:
+        return f"changed the base's weights as well (init_lora_weights={init})"
+    return next((text for key, text in _FEATURES.items() if config.get(key) and key not in ignored), "")
+
+
+def _pairs(tensors: Mapping[str, Shape], where: str) -> dict[str, dict[str, Shape]]:
+    """Returns the shapes of the two matrices of each module: name -> {"A": shape, "B": shape}."""
+    pairs: dict[str, dict[str, Shape]] = {}
+    for name, shape in tensors.items():
+        match = re.fullmatch(r"(?:base_model\.model\.)?(.+)\.lora_([AB])\.weight", name)
+        if not match:
+            raise ModelError(where, f"contains {name}, which is not a low-rank matrix of a linear module.", _MERGE)
+        pairs.setdefault(match[1], {})[match[2]] = shape
+    for name, pair in pairs.items():
+        if len(pair) < 2:
+            raise ModelError(where, f"has only one of the two matrices of {name}.", _COPY)
+    if not pairs:
+        raise ModelError(where, "contains no weights.", _COPY)
+    return pairs
+
+
+def _check_module(
+    config: Mapping[str, Any],
+    name: str,
+    pair: Mapping[str, Shape],
+    where: str,
+    linear: Mapping[str, Shape] | None,
+) -> int:
+    """Checks the two matrices of a module. Returns their rank."""
+    first, second = pair["A"], pair["B"]
+    rank = _rank_of(config, name)
+    if len(first) != 2 or len(second) != 2 or math.prod((*first, *second)) == 0:
+        raise ModelError(where, f"the matrices of {name} have the shapes {first} and {second}.", _COPY)
+    if first[0] != second[1] or first[0] != rank:
+        raise ModelError(
+            where,
+            f"the matrices of {name} have the ranks {first[0]} and {second[1]}, but {CONFIG_FILE} says {rank}.",
+            _COPY,
+        )
+    if linear is None and not name.endswith("lm_head"):
+        return rank
+    if linear is None or name not in linear:
+        raise ModelError(
+            where,
+            f"adapts {name}, which is not a linear module of the base, or is its output layer.",
+            f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')}). {_MERGE}",
+        )
+    if linear[name] != (second[0], first[1]):
+        raise ModelError(
+            where,
+            f"is for a {name} of {second[0]} x {first[1]}, but the base has {linear[name][0]} x {linear[name][1]}.",
+            f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')}).",
+        )
+    return rank
+
+
+def _rank_of(config: Mapping[str, Any], name: str) -> Any:
+    """Returns the rank of a module by PEFT's rule: the first key of rank_pattern that matches the end of its name, else
+    `r`."""
+    for pattern, rank in (config.get("rank_pattern") or {}).items():
+        with suppress(re.error):
+            if re.match(rf"(.*\.)?({pattern})$", name):
+                return rank
+    return config.get("r")

@@ -1,0 +1,182 @@
+"""Loads adapters, saved by raylm or by plain PEFT, into their base model.
+
+PEFT ignores tensors whose names match no module, and initializes missing ones. An adapter with other names, for example
+from a compiled model, would then have no effect. So raylm raises an error for unused and for missing tensors.
+"""
+
+import logging
+import warnings
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from raylm.config.shared import ModelSection
+from raylm.config.trainer import LoraSection
+from raylm.errors import ModelError, first_line
+from raylm.models.layerwise import running_in_fp32
+from raylm.models.load import load_model
+from raylm.models.lora.apply import row_layers, untie_adapted
+from raylm.models.lora.files import CONFIG_FILE, check_not_merged, read_adapter, warn_about_layers
+from raylm.models.vocabulary import NEW_ROWS, new_rows
+
+logger = logging.getLogger(__name__)
+
+_PROBE_TOKENS = 16
+_TOLERANCE = 1e-3
+"""Maximum difference between logits because of rounding in fp32, as a fraction of the largest logit."""
+
+_UNMERGED = "Use the adapter without merging it."
+
+
+def read_peft_config(folder: Path) -> Any:
+    """Reads the PEFT configuration of an adapter folder. Raises ModelError if it or the safetensors file is missing."""
+    from peft import PeftConfig
+
+    read_adapter(folder, str(folder))
+    try:
+        return PeftConfig.from_pretrained(str(folder))
+    except (ValueError, TypeError, KeyError) as error:
+        raise ModelError(str(folder), f"{CONFIG_FILE} is not valid: {first_line(error)}") from None
+
+
+def load_into(model: Any, folder: Path, peft_config: Any, *, trainable: bool = False) -> Any:
+    """Loads an adapter into a model. Returns the PEFT model. On the meta device, checks only names and shapes.
+
+    Raises ModelError if a tensor of the adapter matches no module of the model, or one is missing.
+    """
+    from peft import get_peft_model
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    peft_config.inference_mode = not trainable
+    name = model.name_or_path or type(model).__name__
+    check_not_merged(str(folder), name)
+    try:
+        with warnings.catch_warnings():  # of tied layers, another path of the base, and copies to the meta device
+            warnings.simplefilter("ignore")
+            adapted = get_peft_model(model, peft_config)
+            loaded = adapted.load_adapter(str(folder), "default", is_trainable=trainable, torch_device="cpu")
+    except (RuntimeError, ValueError, KeyError, TypeError) as error:
+        problem = f"does not fit {name}: {' '.join(str(error).split())[:200]}"
+        raise ModelError(str(folder), problem, "Give the base model it was trained on.") from None
+    if loaded.unexpected_keys:
+        unused = loaded.unexpected_keys
+        problem = f"does not fit {name}, which has no module for {len(unused)} of its tensors, such as {unused[0]}."
+        raise ModelError(str(folder), problem, "Give the base model it was trained on, or rename the tensors.")
+    if loaded.missing_keys:
+        raise ModelError(str(folder), f"lacks {loaded.missing_keys[0]}, which its {CONFIG_FILE} asks for.")
+    modules = dict(adapted.named_modules())
+    tuned = [name for name, module in modules.items() if isinstance(module, BaseTunerLayer)]
+    warn_about_layers(tuned, [name for name, module in modules.items() if hasattr(module, "weight")], str(folder))
+    return adapted
+
+
+def continue_adapter(model: Any, section: LoraSection) -> Any:
+    """Loads the adapter of `lora.adapter` into a model. Only the parameters of the adapter require gradients.
+
+    On the meta device, checks only names and shapes. Raises ModelError if the adapter belongs to another model.
+    """
+    assert section.adapter is not None
+    folder = Path(section.adapter).expanduser()
+    peft_config = read_peft_config(folder)
+    is_scorer = model.get_output_embeddings() is None
+    if is_scorer != (peft_config.task_type == "SEQ_CLS"):
+        kinds = ("a language model", "a reward model")
+        raise ModelError(
+            str(folder),
+            f"is an adapter of {kinds[not is_scorer]}, and the run trains {kinds[is_scorer]}.",
+            "Merge it with raylm adapter merge, set model.path to the result, and remove lora.adapter."
+            if is_scorer
+            else "Set objective.name=reward, or use another adapter.",
+        )
+    peft_config.lora_dropout = section.dropout
+    rows = new_rows(model.config)
+    if rows and not peft_config.trainable_token_indices:
+        logger.warning(
+            "%s does not hold the %d tokens that are new to this model: they are not trained", folder, len(rows)
+        )
+    return load_into(model, folder, peft_config, trainable=True)
+
+
+def load_adapted(section: ModelSection, folder: Path, *, num_tokens: int) -> Any:
+    """Loads a base model in fp32 on the CPU, and an adapter into it. Does not merge them.
+
+    num_tokens: size of the tokenizer in the adapter folder, 0 if it has none. If the adapter was trained with another
+    number of embedding rows, the base is resized. Raises ModelError if the adapter lacks new rows, or belongs to
+    another model.
+    """
+    peft_config = read_peft_config(folder)
+    if peft_config.is_prompt_learning:
+        raise ModelError(str(folder), f"is of PEFT type {peft_config.peft_type.value}, which changes no weights.")
+    model = load_model(section, torch.device("cpu"), scores=peft_config.task_type == "SEQ_CLS")
+    num_rows = model.get_input_embeddings().weight.shape[0]
+    added = set(range(num_rows, num_tokens))
+    saved = _saved_rows(folder, row_layers(model))
+    if added and not saved and not all(added <= held for held in _trained_rows(peft_config, row_layers(model))):
+        raise ModelError(
+            str(folder),
+            f"was trained with {num_tokens} tokens and does not hold the rows from {num_rows} on, which "
+            f"{section.path} lacks.",
+            "Use the extended model as the base.",
+        )
+    if (rows := saved or max(num_rows, num_tokens)) != num_rows:
+        model.resize_token_embeddings(rows, mean_resizing=False)
+    if added:
+        setattr(model.config, NEW_ROWS, [num_rows, len(added)])
+    return load_into(model, folder, peft_config)
+
+
+@torch.no_grad()
+def merge_checked(adapted: Any, name: str) -> Any:
+    """Merges an adapter into its base in place, and returns the model.
+
+    Raises ModelError if its logits differ from those before merging. name: the adapter, for messages.
+    """
+    expected = sample_logits(adapted)
+    untie_adapted(adapted)
+    try:
+        model = adapted.merge_and_unload()
+    except (RuntimeError, ValueError) as error:  # NotImplementedError is a RuntimeError
+        raise ModelError(name, f"cannot be merged: {first_line(error)}", _UNMERGED) from None
+    difference = float((sample_logits(model) - expected).abs().max())
+    if not difference <= _TOLERANCE * max(1.0, float(expected.abs().max())):  # also True for NaN
+        raise ModelError(
+            name,
+            f"cannot be merged: the merged model's logits differ from the adapter model's by up to {difference:.3g}.",
+            _UNMERGED,
+        )
+    return model
+
+
+@torch.no_grad()
+def sample_logits(model: Any) -> torch.Tensor:
+    """Returns the logits of a short sequence with tokens from the full range of the vocabulary, in fp32."""
+    num_rows = model.get_input_embeddings().weight.shape[0]
+    ids = torch.linspace(0, num_rows - 1, _PROBE_TOKENS).long()[None]
+    with running_in_fp32(model):
+        logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits
+    return logits.float()
+
+
+def _saved_rows(folder: Path, layers: list[str]) -> int | None:
+    """Returns the number of rows if an adapter has the full embedding and output layer, else None."""
+    _, shapes = read_adapter(folder, str(folder))
+    saved = [
+        next(
+            (
+                shape[0]
+                for name, shape in shapes.items()
+                if name.endswith((f"{layer}.weight", f"{layer}.base_layer.weight"))
+            ),
+            None,
+        )
+        for layer in layers
+    ]
+    return None if None in saved else saved[0]
+
+
+def _trained_rows(peft_config: Any, layers: list[str]) -> list[set[int]]:
+    """Returns the trained rows of each layer. In the configuration, a plain list belongs to the embedding."""
+    listed = getattr(peft_config, "trainable_token_indices", None) or {}
+    rows = {layers[0]: listed} if isinstance(listed, list) else listed
+    return [{row for name, numbers in rows.items() if layer.endswith(name) for row in numbers} for layer in layers]

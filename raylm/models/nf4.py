@@ -1,0 +1,102 @@
+"""Models with 4-bit weights: NF4 with double quantization, by bitsandbytes.
+
+Source: arXiv:2305.14314, section 3. Each weight is one of 16 values, multiplied by the largest magnitude in its block
+of 64 weights. These magnitudes are stored with 8 bits each, so a weight needs 4.127 bits. Only the linear modules of
+decoder blocks are quantized.
+
+Weights are quantized after the adapters were added, and one after the other when a strategy moves them to the device.
+So a device never has all weights of the files.
+"""
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from raylm.errors import ModelError
+from raylm.models.kernels import package_problem
+from raylm.models.structure import decoder_blocks
+
+
+def check_bitsandbytes() -> None:
+    """Raises ModelError if bitsandbytes cannot be imported."""
+    problem = package_problem("bitsandbytes", "bitsandbytes")
+    if problem:
+        raise ModelError(
+            "training.method=qlora",
+            f"needs {problem}.",
+            "Install it: pip install 'raylm[quantization]' or pip install 'bitsandbytes>=0.50'.",
+        )
+
+
+def check_quantizable(model: Any) -> None:
+    """Raises ModelError if the decoder blocks have no linear modules. The model needs no weights."""
+    if not any(type(module) is nn.Linear for module in decoder_blocks(model).modules()):
+        raise ModelError(
+            model.name_or_path or type(model).__name__,
+            "has no linear modules in its decoder blocks, so there is nothing to quantize.",
+            "Set training.method=lora.",
+        )
+
+
+def use_4bit(model: Any, device: torch.device, *, compute_dtype: torch.dtype, new_norms: bool = False) -> None:
+    """Replaces the frozen linear modules of decoder blocks by those of bitsandbytes, with the same weights.
+    quantize_weights quantizes them later.
+
+    compute_dtype: data type for products. new_norms: set the norms of DoRA to those of the quantized weights, which are
+    computed on `device`. It must be False if the norms were trained.
+    """
+    blocks = decoder_blocks(model)
+    if stored := [module for module in blocks.modules() if hasattr(module, "quant_state")]:  # already in the files
+        for linear in stored:
+            linear.compute_dtype, linear.support_avx512bf16_for_cpu = compute_dtype, False  # as in _as_linear4bit
+        return
+    for name, module in list(blocks.named_modules()):
+        if type(module) is nn.Linear and not module.weight.requires_grad:
+            parent, _, attribute = name.rpartition(".")
+            layer: Any = blocks.get_submodule(parent)
+            if new_norms and getattr(layer, "lora_magnitude_vector", None):
+                layer.base_layer = _as_linear4bit(module, compute_dtype)
+                quantize_weights(layer, device)
+                adapter = layer.active_adapters[0]
+                layer.lora_variant[adapter].init(layer, adapter_name=adapter)
+            setattr(layer, attribute, _as_linear4bit(module, compute_dtype))
+
+
+def _as_linear4bit(linear: nn.Linear, compute_dtype: torch.dtype) -> nn.Module:
+    """Returns a module of bitsandbytes with the same weight, not yet quantized, and the same bias."""
+    from bitsandbytes.nn import Linear4bit, Params4bit
+
+    module = Linear4bit(linear.in_features, linear.out_features, compute_dtype=compute_dtype, device="meta")
+    module.weight = Params4bit(linear.weight.data, quant_type="nf4", module=module)
+    module.bias = linear.bias
+    # Otherwise, processors with AVX512-BF16 would use a kernel that has no gradients.
+    module.support_avx512bf16_for_cpu = False
+    return module
+
+
+def quantize_weights(part: nn.Module, device: torch.device) -> None:
+    """Moves the weights of the modules from use_4bit to `device` and quantizes them there, one after the other."""
+    for module in part.modules():
+        if hasattr(module, "quant_state") and module.quant_state is None:
+            module.weight.data = module.weight.data.to(device, torch.float32)
+            module.weight = module.weight.to(device)  # bitsandbytes quantizes in this method
+
+
+def scales_as_parameters(part: nn.Module) -> None:
+    """Stores the scales of quantized weights as parameters, so that FSDP also shards them."""
+    for module in part.modules():
+        if (state := getattr(module, "quant_state", None)) is not None:
+            module.scales = nn.Parameter(state.absmax[:, None], requires_grad=False)
+            state.absmax = None
+            module.register_forward_pre_hook(_use_gathered_scales)
+
+
+def _use_gathered_scales(module: Any, inputs: Any) -> None:
+    module.quant_state.absmax = module.scales.flatten()
+
+
+def num_elements(parameter: torch.Tensor) -> int:
+    """Returns the number of elements of a parameter. For a 4-bit weight, this is the size of the original matrix."""
+    state = getattr(parameter, "quant_state", None)
+    return parameter.numel() if state is None else int(torch.Size(state.shape).numel())

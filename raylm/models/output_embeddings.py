@@ -1,0 +1,49 @@
+"""Reads single rows of the output layer from the files of a model, without loading the model."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from raylm.config.shared import ModelSection
+from raylm.models.folder import as_folder, read_json
+
+_HEADS = ("lm_head.weight", "embed_out.weight", "output.weight")
+_EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "word_embeddings.weight", "embeddings.weight", "embed_in.weight")
+"""Ends of the names in the files, which can differ from the names of the modules."""
+
+
+def read_output_rows(
+    section: ModelSection, model_config: Any, token_ids: Sequence[int], *, download: bool
+) -> Tensor | None:
+    """Returns the rows of some tokens in the output layer, (tokens, hidden_size) fp32.
+
+    download: whether to download the file with the layer from the hub. Returns None if this file is not available, or
+    if the layer is quantized or has an unknown name.
+    """
+    from safetensors import safe_open
+    from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME, cached_file
+
+    def find(name: str) -> str | None:
+        folder = as_folder(section.path, section.revision)
+        try:
+            path: str | None = cached_file(folder, name, revision=section.revision, local_files_only=not download)
+        except OSError:
+            return None
+        return path
+
+    text_config = model_config.get_text_config()
+    is_tied = any(getattr(part, "tie_word_embeddings", False) for part in (model_config, text_config))
+    endings = tuple(f".{name}" for name in (_HEADS + _EMBEDDINGS if is_tied else _HEADS))
+    file_names = [SAFE_WEIGHTS_NAME]
+    if index := find(SAFE_WEIGHTS_INDEX_NAME):
+        weight_map = read_json(Path(index))["weight_map"]
+        file_names = sorted({file for name, file in weight_map.items() if f".{name}".endswith(endings)})
+    for path in filter(None, map(find, file_names)):
+        with safe_open(path, framework="pt") as file:
+            for weight in (file.get_slice(name) for name in file.offset_keys() if f".{name}".endswith(endings)):
+                if weight.get_shape()[0] == text_config.vocab_size and weight.get_dtype() in ("F32", "F16", "BF16"):
+                    return torch.cat([weight[token : token + 1] for token in token_ids]).float()
+    return None

@@ -1,0 +1,93 @@
+"""Prepares a model for training: adds adapters, freezes parameters, and enables memory savings."""
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from raylm.config.objective import ANSWERS
+from raylm.config.train import TrainConfig
+from raylm.errors import ModelError
+from raylm.models.lora.apply import add_lora, add_new_rows
+from raylm.models.structure import base_of, decoder_blocks
+from raylm.models.vision import vision_parts
+from raylm.optim.build import has_parts
+
+logger = logging.getLogger(__name__)
+
+
+def prepare_model(model: Any, config: TrainConfig) -> Any:
+    """Adds the adapters of the method to a base model. Then only the trained parameters require gradients. Raises
+    ModelError."""
+    if config.method.adapter:
+        lora = config.lora_or_default
+        if lora.adapter:
+            from raylm.models.lora.load import continue_adapter
+
+            model = continue_adapter(model, lora)
+        else:
+            model = add_lora(model, lora, seed=config.run.seed, vision_tower=config.training.vision_tower)
+    elif config.training.method == "new_rows":
+        model = add_new_rows(model)
+    elif not config.training.vision_tower and (parts := vision_parts(model)):
+        parts[0].requires_grad_(False)
+    if config.training.freeze:
+        freeze(model, config.training.freeze)
+    if config.objective.row.rows != ANSWERS:
+        disable_dropout(model)
+    if config.training.gradient_checkpointing:
+        every = int(config.training.gradient_checkpointing)
+        try:
+            base_of(model).gradient_checkpointing_enable({"use_reentrant": False}, every_n_layers=every)
+        except ValueError as error:
+            raise ModelError(config.model.path, str(error), "Set training.gradient_checkpointing=false.") from None
+    if config.training.compile:
+        compile_blocks(model)
+    return model
+
+
+def freeze(model: Any, patterns: Sequence[str]) -> None:
+    """Freezes the parameters whose names match one of the patterns (`has_parts`). The model needs no weights.
+
+    Raises ModelError if a pattern matches no name, or if all parameters are frozen.
+    """
+    named = dict(model.named_parameters())
+    frozen: set[str] = set()
+    for pattern in patterns:
+        held = {name for name in named if has_parts(name, pattern)}
+        if not held:
+            raise ModelError(
+                "training.freeze",
+                f"{pattern!r} matches no parameter.",
+                f"Names have the form {next(iter(named))}.",
+            )
+        frozen |= held
+    if len(frozen) == len(named):
+        raise ModelError("training.freeze", "freezes all parameters.", "Remove a pattern.")
+    for name in frozen:
+        named[name].requires_grad_(False)
+    total = sum(parameter.numel() for parameter in named.values())
+    count = sum(named[name].numel() for name in frozen)
+    logger.info("training.freeze keeps %s of %s parameters (%.2f %%)", f"{count:,}", f"{total:,}", 100 * count / total)
+
+
+def disable_dropout(model: Any) -> None:
+    """Sets the dropout of the model and its adapters to 0, for objectives that compare its log-probabilities with those
+    of the reference model or of the engine, which have none."""
+    for module in model.modules():
+        for name, value in vars(module).items():
+            if isinstance(value, float) and "drop" in f"{type(module).__name__}.{name}".lower():
+                setattr(module, name, 0.0)
+
+
+def compile_blocks(model: Any) -> None:
+    """Compiles the forward pass of each decoder block, once for all numbers of tokens.
+
+    Only the method `forward` is replaced, so names of parameters and hooks do not change. `segments` attention is not
+    compiled, because its number of operations depends on the number of sequences (models/attention/packed.py).
+    """
+    # Otherwise, DDP would split the graph of a block at its gradient buckets.
+    torch._dynamo.config.optimize_ddp = False
+    for block in decoder_blocks(model):
+        block.forward = torch.compile(block.forward, dynamic=True)

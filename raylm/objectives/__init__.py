@@ -1,0 +1,1 @@
+"""Losses, and the forward pass that computes them."""

@@ -1,0 +1,147 @@
+"""Checks and loads every model that raylm runs in packed rows: the policy, a teacher, a reward model, and the models of
+`raylm score` and `raylm evaluate`. The reference model is the policy with its initial weights.
+
+`check_config` makes the checks that need no weights. `load_checked` loads the weights, and checks the outputs after a
+strategy has placed them. The roles differ only in their `ModelUse`, so no role can miss a check.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+import torch
+
+from raylm.config.shared import ModelSection
+from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.errors import ModelError
+from raylm.models.folder import as_folder, has_score_head
+from raylm.models.generation_config import check_generation_config
+from raylm.models.load import (
+    check_attention_support,
+    check_chunked_attention,
+    check_max_seq_len,
+    check_num_labels,
+    check_quantization,
+    load_config,
+    load_for_sharding,
+    load_model,
+    stored_dtype,
+)
+from raylm.models.precision import convert_weights
+from raylm.models.quantized_layers import exact_inputs
+from raylm.objectives.module import LossModule, check_model, try_shared_prompts
+from raylm.objectives.roles import POLICY, ModelUse
+
+
+class PlacedModel(Protocol):
+    """A model whose weights are where they are used: a Strategy or a FrozenModel."""
+
+    module: LossModule
+
+    def call(self, function: Callable[[], None]) -> None:
+        """Calls a function that runs the model without gradients. All ranks must call it."""
+
+
+Placed = TypeVar("Placed", bound=PlacedModel)
+
+
+@dataclass(slots=True)
+class FrozenModel:
+    """A model that is not trained. release: frees gathered weights; all ranks must call it after each use."""
+
+    module: LossModule
+    release: Callable[[], None] = lambda: None
+
+    def call(self, function: Callable[[], None]) -> None:
+        """See PlacedModel."""
+        self.module.call(function)
+        self.release()
+
+
+def check_config(use: ModelUse) -> Any:
+    """Returns the transformers configuration of a model. Reads no weights.
+
+    Raises ModelError if the model cannot be loaded or does not fit its use: its head, its context or its attention.
+    """
+    section = use.section
+    model_config = _load_config(use)
+    check_quantization(model_config, section.path)
+    _check_head(use, model_config)
+    if use.max_seq_len:
+        alternative = "extend the context with model.rope" if use.role is POLICY else "use another model"
+        check_max_seq_len(section, model_config, use.max_seq_len, use.role.length_setting, alternative)
+    check_chunked_attention(model_config, use.row_tokens)
+    check_attention_support(section, model_config)
+    if not use.scores:
+        check_generation_config(as_folder(section.path, section.revision), section.revision, section.path)
+    return model_config
+
+
+def load_checked(use: ModelUse, device: torch.device, precision: str, place: Callable[[Any], Placed]) -> Placed:
+    """Loads a model, places it, and checks its outputs. Returns the result of `place`. All ranks must call it.
+
+    precision: precision of a step. place: gets the result of `load_weights`, and adapts, converts or shards it. Raises
+    ModelError if no implementation of attention gives the right outputs.
+    """
+    placed = place(load_weights(use, device, precision))
+    placed.call(lambda: _check_outputs(placed.module, use, precision))
+    return placed
+
+
+def load_weights(use: ModelUse, device: torch.device, precision: str) -> Any:
+    """Returns the transformers model in the data type of its files: on `device`, or memory-mapped on the CPU if
+    `use.kept_rows` is set. Raises ModelError."""
+    if use.kept_rows:
+        return load_for_sharding(use.section, device, precision=precision, scores=use.scores, rows=use.kept_rows)
+    return load_model(use.section, device, precision=precision, scores=use.scores, dtype=stored_dtype(use.section))
+
+
+def freeze_model(model: Any, precision: str) -> FrozenModel:
+    """Places a model that is neither trained nor sharded. Its matrices keep the data type of the files, which saves
+    half of the memory and changes no output (`weights_as_stored`)."""
+    model.requires_grad_(False)
+    convert_weights(model, precision)
+    return FrozenModel(LossModule(model).eval())
+
+
+def tokenizer_source(section: ModelSection) -> TokenizerSource:
+    """Returns the location of a model's tokenizer, with the revision of the model and its permission to run code."""
+    folder = as_folder(section.path, section.revision)
+    return TokenizerSource(folder, section.path, section.revision, section.trust_remote_code)
+
+
+def _load_config(use: ModelUse) -> Any:
+    """Calls `load_config`. Its errors name the settings of the role instead of those of the section `model`."""
+    try:
+        return load_config(use.section)
+    except ModelError as error:
+        remedy = error.remedy.replace("model.path", use.role.path_setting)
+        if "custom code" in error.problem and use.role.trust_setting:
+            remedy = f"If you trust its authors, set {use.role.trust_setting}."
+        raise ModelError(error.where, error.problem, remedy) from None
+
+
+def _check_head(use: ModelUse, model_config: Any) -> None:
+    path = use.section.path
+    is_reward_model = has_score_head(model_config.architectures)
+    if is_reward_model and not use.scores:
+        remedy = "Set objective.name=reward, or use another model." if use.role is POLICY else "Use a language model."
+        raise ModelError(path, "is a reward model, which has no output layer.", remedy)
+    if use.scores and not is_reward_model and use.role is not POLICY:  # training adds the head to a language model
+        remedy = "Train one with objective.name=reward, and use its run directory."
+        raise ModelError(path, "has no score head, so it is not a reward model.", remedy)
+    check_num_labels(model_config, path)
+
+
+def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
+    with exact_inputs(module.model):
+        check_model(
+            module,
+            use.section.path,
+            packing=use.packs_sequences,
+            precision=precision,
+            may_change=use.section.attention == "auto",
+            remedy=use.packing_remedy,
+        )
+        if use.shares_prompts:
+            try_shared_prompts(module, precision)

@@ -1,0 +1,244 @@
+"""The module that a strategy wraps. Its forward pass computes the sums of the loss and the metrics for a batch.
+
+The decoder runs on all tokens, and the output layer only on positions with a label. This requires that the output layer
+is a linear layer, and that attention does not cross the boundaries of packed sequences. Both are checked by running the
+loaded model on short sequences, because its name does not guarantee them.
+"""
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from raylm.data.batching.batch import Batch, batch_of
+from raylm.errors import ModelError
+from raylm.models.attention.packed import SEGMENTS, packed_arguments, register_segments
+from raylm.models.attention.state_space import set_lengths, split_mixers
+from raylm.models.flops import matrices, step_flops
+from raylm.models.structure import base_of, logit_scale, output_layer
+from raylm.models.vision import image_arguments, vision_parts, zero_of
+from raylm.objectives.base import Objective
+from raylm.objectives.cross_entropy import compute_logits
+from raylm.objectives.sft import NextToken
+from raylm.objectives.shared_prefix import share_prompts
+from raylm.utils.device import autocast
+
+logger = logging.getLogger(__name__)
+
+Compute = Callable[[Any, Tensor, Batch], Tensor]
+"""Function of the transformers model, the last hidden states (tokens, hidden_size) and the batch."""
+
+PROBE_LENGTHS = (5, 30, 17)
+"""Lengths of the test sequences: longer than the attention windows of tiny test models, shorter than their context."""
+PROBE_TOLERANCE = {"fp32": 1e-3, "bf16": 1e-1, "fp16": 3e-2}
+"""Maximum difference, as a fraction of the largest value. Rounding errors grow with the number of layers: for a random
+model with 28 layers, two implementations in bf16 differ by 3e-2. If attention ignores a window or a boundary, the
+difference is above 0.3."""
+
+
+class LossModule(nn.Module):
+    """A transformers or PEFT model whose forward pass computes a training objective."""
+
+    def __init__(self, model: Any, objective: Objective | None = None, *, neftune_alpha: float = 0.0) -> None:
+        """objective: by default the next-token loss. neftune_alpha: strength of the noise on the embeddings."""
+        super().__init__()
+        self.model, self.objective = model, objective or NextToken()
+        self._compute: Compute = self.objective
+        self.compute_output: Callable[..., Tensor] = lambda function, *arguments: function(*arguments)
+        """Calls a function that uses the output layer. FSDP replaces it, and gathers the layer for the call."""
+        self.shares_prompts = False
+        """Whether the common beginning of several sequences is computed once (shared_prefix.py)."""
+        self._neftune_alpha = neftune_alpha
+        embedding = base_of(model).get_input_embeddings()
+        embedding.register_forward_hook(lambda *call: call[-1].float())  # frozen ones may be stored in bf16
+        if neftune_alpha:
+            embedding.register_forward_hook(self._with_noise)
+        self._trainable = frozenset(name for name, p in model.named_parameters() if p.requires_grad)
+        self._matrices = matrices(model)
+        self._vision, self._mixers = vision_parts(base_of(model)), split_mixers(base_of(model))
+
+    def forward(self, batch: Batch) -> Tensor:
+        """Returns the sums of the objective over the batch (Objective), or the result of the function that `computing`
+        has set."""
+        causal = base_of(self.model)
+        return self.compute_output(self._compute, causal, self.hidden(causal, batch), batch)
+
+    def call(self, function: Callable[[], None]) -> None:
+        """Calls a function that uses the weights outside of a forward pass. FSDP gathers the weights for this call."""
+        function()
+
+    @contextmanager
+    def computing(self, function: Compute) -> Iterator[None]:
+        """Within the block, a forward pass returns the result of `function` instead of the objective."""
+        self._compute = function
+        try:
+            yield
+        finally:
+            self._compute = self.objective
+
+    def _with_noise(self, embedding: nn.Module, inputs: Any, embedded: Tensor) -> Tensor:
+        """Adds noise to the embeddings (NEFTune, arXiv:2310.05914, Algorithm 1). Its strength depends on the length of
+        each packed sequence."""
+        if not self.training:
+            return embedded
+        lengths = self._seq_lengths.to(embedded.device)
+        spread = self._neftune_alpha / (lengths * embedded.shape[-1]).sqrt()
+        widths = torch.repeat_interleave(spread, lengths, output_size=embedded.shape[1])[None, :, None]
+        return embedded + (torch.rand_like(embedded) * 2 - 1) * widths.to(embedded.dtype)
+
+    def trainable(self) -> list[tuple[str, nn.Parameter]]:
+        """Returns the parameters that required gradients when this object was created, with their names in the model.
+
+        Some may be frozen at the moment (training/callbacks/lisa.py).
+        """
+        return [(name, p) for name, p in self.model.named_parameters() if name in self._trainable]
+
+    def flops(self, *, tokens: float, loss_tokens: float) -> float:
+        """Returns the floating-point operations of a step, for the parameters that currently require gradients."""
+        return step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
+
+    def hidden(self, causal: Any, batch: Batch) -> Tensor:
+        """Returns the last hidden states, (tokens, hidden_size), multiplied by the scale of the logits."""
+        if not (self.shares_prompts and batch.group_sizes and not batch.images):
+            return self._run_decoder(causal, batch)
+        shared = share_prompts(batch)
+        return self._run_decoder(causal, shared.batch, shared.continues)[shared.copies]
+
+    def _run_decoder(self, causal: Any, batch: Batch, continues: Tensor | None = None) -> Tensor:
+        """See hidden. continues: see segments_attention."""
+        ids, lengths = batch.input_ids, batch.seq_lengths
+        self._seq_lengths = lengths  # for the noise of NEFTune
+        set_lengths(self._mixers, lengths)
+        arguments = image_arguments(causal, ids, batch.position_ids, lengths, batch.images)
+        arguments |= packed_arguments(lengths, _attention_of(causal), ids.device, continues, batch.group)
+        output = _decoder(causal)(input_ids=ids, use_cache=False, **arguments)
+        scale, states = logit_scale(causal), output.last_hidden_state[0]
+        states = states if scale == 1 else states * scale
+        return states + zero_of(self._vision) if self._vision and not batch.images else states
+
+
+def _attention_of(causal: Any) -> Any:
+    """Returns the attention implementation of the text decoder. A vision tower has its own."""
+    return causal.config.get_text_config()._attn_implementation
+
+
+@torch.no_grad()
+def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
+    """Enables computing the common beginning of the sequences of a group only once, if the hidden states stay the same.
+
+    Only the attention implementation `segments` supports this. Layers with a recurrent state, such as those of Mamba,
+    do not. precision: precision of a step.
+    """
+    causal, device = base_of(module.model), next(module.parameters()).device
+    if _attention_of(causal) != SEGMENTS:
+        return
+    ids = np.random.default_rng(0).integers(0, causal.config.get_text_config().vocab_size, 60).astype(np.int32)
+    sides = [np.append(ids[:40], ids[40:47]), np.append(ids[:40], ids[47:])]
+    batch = replace(batch_of(sides, [np.ones(len(side), bool) for side in sides]), group_sizes=(2,)).to(device)
+    was_training = module.training
+    module.eval()
+    with autocast(precision, device):
+        expected = module.hidden(causal, batch)
+        module.shares_prompts = True
+        module.shares_prompts = _close(module.hidden(causal, batch), expected, PROBE_TOLERANCE[precision])
+    module.train(was_training)
+
+
+@torch.no_grad()
+def check_model(
+    module: LossModule,
+    name: str,
+    *,
+    packing: bool,
+    precision: str = "fp32",
+    may_change: bool = False,
+    remedy: str = "Set data.packing=false and training.micro_batch_size=1.",
+) -> None:
+    """Compares the outputs of the model with those of eager attention, on short random sequences.
+
+    packing: whether to compare packed sequences too. precision: precision of a step. may_change: if the outputs are
+    wrong, use another implementation of attention instead of raising an error (`model.attention=auto`). remedy: advice
+    if no implementation is right. Raises ModelError if the outputs or the logits differ.
+    """
+    causal = base_of(module.model)
+    device = next(module.parameters()).device
+    rng = np.random.default_rng(0)
+    text, used = causal.config.get_text_config(), _attention_of(causal)
+    sequences = [rng.integers(0, text.vocab_size, n).astype(np.int32) for n in PROBE_LENGTHS]
+    rows = [sequences] if packing else [[ids] for ids in sequences]
+    was_training = module.training
+    module.eval()
+    tolerance = PROBE_TOLERANCE[precision]
+    with autocast(precision, device):
+        states = torch.cat([_states(module, row, device) for row in rows])
+        text._attn_implementation = "eager"
+        with torch.compiler.set_stance("force_eager"):  # otherwise, blocks would be compiled for each implementation
+            expected = torch.cat([_states(module, [ids], device) for ids in sequences])
+            is_plain = causal.get_output_embeddings() is None or _has_plain_output(causal, sequences[0], tolerance / 10)
+            is_wrong = not _close(states, expected, tolerance)
+            others = _fallbacks(causal) if is_wrong else []
+            right = [name for name in others if name != used and _is_right(module, name, rows, expected, tolerance)]
+        text._attn_implementation = used
+    if not is_plain:
+        raise ModelError(name, "computes its logits in a way that is not supported.")
+    if is_wrong and may_change and right:
+        shown = [str(one).removeprefix("raylm_") for one in (used, right[0])]
+        logger.warning("%s gives wrong outputs with %s attention: it uses %s attention instead", name, *shown)
+        text._attn_implementation = right[0]
+    elif is_wrong:
+        raise ModelError(
+            name,
+            f"gives wrong outputs with model.attention={str(used).removeprefix('raylm_')}"
+            + (", or attends across the boundaries of packed sequences." if packing else "."),
+            f"Set model.attention={right[0].removeprefix('raylm_')}." if right else remedy,
+        )
+    module.train(was_training)
+
+
+def _fallbacks(causal: Any) -> list[str]:
+    """Returns the implementations of attention that need no mask or build one, the fastest first."""
+    accepts_functions = getattr(causal, "_can_set_attn_implementation", lambda: False)()
+    return [*([register_segments()] if accepts_functions else []), "eager"]
+
+
+def _is_right(module: LossModule, attention: str, rows: Sequence[Any], expected: Tensor, tolerance: float) -> bool:
+    """Returns whether the hidden states of some rows are as expected with an implementation of attention."""
+    causal = base_of(module.model)
+    causal.config.get_text_config()._attn_implementation = attention
+    try:
+        found = torch.cat([_states(module, row, expected.device) for row in rows])
+    except ModelError:  # `segments` does not support the model's arguments
+        return False
+    return _close(found, expected, tolerance)
+
+
+def _has_plain_output(causal: Any, input_ids: np.ndarray, tolerance: float) -> bool:
+    states: list[Tensor] = []
+    hook = _decoder(causal).register_forward_hook(lambda *call: states.append(call[-1].last_hidden_state))
+    ids = torch.from_numpy(input_ids.astype(np.int64))[None].to(next(causal.parameters()).device)
+    logits = causal(input_ids=ids, use_cache=False).logits
+    hook.remove()
+    if not states:  # OPT calls a module inside of it
+        return False
+    return _close(compute_logits(states[0] * logit_scale(causal), output_layer(causal)), logits, tolerance)
+
+
+def _decoder(causal: Any) -> Any:
+    """Returns the module that computes the hidden states. Llama 4 has a wrong prefix, and no such module for images."""
+    found = getattr(causal, causal.base_model_prefix, None) or getattr(causal, "model", None)
+    return found or _decoder(causal.get_decoder())
+
+
+def _states(module: LossModule, sequences: list[np.ndarray], device: torch.device) -> Tensor:
+    batch = batch_of(sequences, [np.ones(len(ids), bool) for ids in sequences])
+    return module.hidden(base_of(module.model), batch.to(device))
+
+
+def _close(one: Tensor, other: Tensor, tolerance: float) -> bool:
+    one, other = one.float(), other.float()
+    return bool((one - other).abs().max() <= tolerance * other.abs().max().clamp(min=1.0))

@@ -1,0 +1,87 @@
+"""Policy gradients: the loss of GRPO and its variants, from answers of the model itself and their advantages."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from raylm.config.objective import ObjectiveSection
+from raylm.data.batching.batch import Batch
+from raylm.models.structure import OutputLayer, output_layer
+from raylm.objectives.base import sequence_of_labels, sum_by_sequence
+from raylm.objectives.cross_entropy import labeled_positions, token_log_probs
+
+
+class PolicyObjective:
+    """The clipped policy gradient.
+
+    For each token, the loss is -min(r A, clip(r, 1 - clip_low, 1 + clip_high) A). A is the advantage of its answer. r
+    is the probability of the token under the trained model, divided by that under the model that generated the answer.
+    `Samples.weights` has the average over tokens and answers. Sources:
+
+    - grpo: arXiv:2402.03300, Eq. 3, without the KL term by default.
+    - dr_grpo: arXiv:2503.20783, section 3.2. rloo: arXiv:2402.14740, Eq. 7. dapo: arXiv:2503.14476, Eq. 8 to 13.
+    - gspo (`ratio=answer`): arXiv:2507.18071, Eq. 5 to 7. r is the same for all tokens of an answer: the exponential of
+      the mean of the logarithms.
+    - cispo (`keep_clipped`): arXiv:2506.13585, Eq. 4 and 5. The loss is -clip(r) A log p, where clip(r) is a constant.
+    - raft (`ratio=none`): arXiv:2304.06767, Algorithm 1. The loss is -A log p.
+
+    The KL term is r (q - log q - 1), with q = probability before training / probability now. Its gradient is that of
+    the KL divergence at each token, also for answers of older weights (arXiv:2512.02556, section 3.1).
+    """
+
+    metrics: tuple[str, ...] = ("clipped", "sampler_gap", "kl")
+    """clipped: fraction of the tokens whose ratio is limited. sampler_gap: mean absolute difference between the
+    log-probabilities of trainer and engine, in nats. kl: KL divergence from the model before training."""
+
+    def __init__(self, section: ObjectiveSection, temperature: float) -> None:
+        """temperature: the one of the answers. The log-probabilities are those at this temperature."""
+        self._settings, self._temperature = section.settings, temperature
+
+    def count(self, batch: Batch) -> int:
+        """See Objective."""
+        return batch.loss_tokens
+
+    def __call__(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+        """See Objective."""
+        settings, samples = self._settings, batch.samples
+        log_probs = self.log_probs(causal, hidden, batch)
+        self.losses = log_probs.detach()
+        if samples is None:  # a batch without labels
+            return torch.cat([log_probs.sum()[None], log_probs.new_zeros(len(self.metrics))])
+        change = log_probs - samples.log_probs
+        gap = change.detach().abs()
+        if settings["ratio"] == "answer":
+            change = _mean_of_answers(change, batch)
+        ratio = change.exp()
+        limited = ratio.clamp(1 - settings["clip_low"], 1 + settings["clip_high"])
+        advantages = samples.advantages
+        if settings["ratio"] == "none":
+            gains, clipped = advantages * log_probs, torch.zeros_like(gap)
+        elif settings["keep_clipped"]:
+            gains, clipped = limited.detach() * advantages * log_probs, ratio != limited
+        else:
+            gains = torch.minimum(ratio * advantages, limited * advantages)
+            clipped = gains != ratio * advantages
+        losses, divergence = -gains, torch.zeros_like(gap)
+        if samples.reference is not None:
+            divergence = torch.expm1(samples.reference - log_probs) - (samples.reference - log_probs)
+            losses = losses + settings["kl_weight"] * (log_probs - samples.log_probs).exp() * divergence
+        metrics, losses = (clipped, gap, divergence), samples.weights * losses
+        self.losses = losses.detach()
+        return torch.stack([losses.sum(), *(one.detach().float().sum() for one in metrics)])
+
+    def log_probs(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+        """Returns the log-probability of each label with loss, (loss_tokens,) fp32, at the temperature of the
+        answers."""
+        labeled = labeled_positions(batch.labels, batch.loss_tokens)
+        head, temperature = output_layer(causal), self._temperature
+        bias, cap = (None if value is None else value / temperature for value in (head.bias, head.cap))
+        states = hidden.index_select(0, labeled) / temperature
+        return token_log_probs(states, OutputLayer(head.weight, bias, cap), batch.labels[labeled])
+
+
+def _mean_of_answers(values: Tensor, batch: Batch) -> Tensor:
+    """Replaces the value of each label by the mean over its sequence."""
+    sums, counts = sum_by_sequence(values, batch).unbind(1)
+    return (sums / counts.clamp(min=1))[sequence_of_labels(batch)]

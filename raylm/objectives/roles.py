@@ -1,0 +1,122 @@
+"""The roles in which raylm runs a model, and what each requires of it. load.py checks these requirements."""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import torch
+import torch.distributed as dist
+
+from raylm.config.objective import ANSWERS
+from raylm.config.rollout import RewardSection
+from raylm.config.shared import ModelSection
+from raylm.config.train import TrainConfig
+from raylm.models.folder import exported_model
+
+ROW_TOKENS = 4096
+"""Maximum number of tokens in a forward pass outside of training, unless a single sequence is longer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """The settings that error messages name for a model. trust_setting: allows remote code; empty if there is none."""
+
+    path_setting: str
+    length_setting: str
+    trust_setting: str = ""
+
+
+POLICY = Role("model.path", "data.max_seq_len", "model.trust_remote_code=true")
+TEACHER = Role("objective.teacher", "data.max_seq_len", "objective.teacher_trust_remote_code=true")
+REWARD_MODEL = Role("the path of the reward", "data.max_seq_len", "trust_remote_code=true next to its path in rewards")
+COMMAND_MODEL = Role("the name of the model", "max_seq_len")
+"""The model of `raylm score` or `raylm evaluate`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelUse:
+    """A model, and the rows that it will read."""
+
+    role: Role
+    section: ModelSection
+    max_seq_len: int | None = None
+    """Length of the longest sequence in tokens. None: the caller rejects sequences beyond the model's context."""
+    row_tokens: int = ROW_TOKENS
+    """Number of tokens in a forward pass."""
+    scores: bool = False
+    """Whether the model runs with a score head in place of the output layer."""
+    packs_sequences: bool = True
+    """Whether a forward pass can have several sequences."""
+    packing_remedy: str = "Use another model."
+    """Advice for a model that attends across the boundaries of sequences."""
+    shares_prompts: bool = False
+    """Whether sequences have common prompts, which are computed once if the model supports it."""
+    kept_rows: Callable[[torch.Size], slice] | None = None
+    """For weights that are sharded or quantized after loading: see `rows` of `load_for_sharding`."""
+
+
+def policy_of(config: TrainConfig) -> ModelUse:
+    """Returns the use of the model that a run trains."""
+    has_groups = config.objective.row.rows != ANSWERS  # pairs and rollouts share a row, also without data.packing
+    always_packs = has_groups or config.evaluation is not None
+    use = ModelUse(
+        POLICY,
+        config.model,
+        max_seq_len=config.data.max_seq_len,
+        row_tokens=config.row_tokens * config.training.micro_batch_size,
+        scores=config.objective.row.scores,
+        packs_sequences=always_packs or config.data.packing or config.training.micro_batch_size > 1,
+        shares_prompts=has_groups,
+        kept_rows=_kept_rows(config) if config.shards_weights or config.method.quantized else None,
+    )
+    if has_groups:
+        return use
+    remedy = "Set data.packing=false and training.micro_batch_size=1"
+    return replace(use, packing_remedy=f"{remedy}, and remove section evaluation." if always_packs else f"{remedy}.")
+
+
+def teacher_of(config: TrainConfig) -> ModelUse:
+    """Returns the use of `objective.teacher`, which reads the micro-batches of the policy. Only FSDP shards it."""
+    objective = config.objective
+    assert objective.teacher is not None
+    section = ModelSection(
+        path=exported_model(objective.teacher),
+        revision=objective.teacher_revision,
+        trust_remote_code=objective.teacher_trust_remote_code,
+    )
+    kept_rows = _kept_rows(config) if config.strategy == "fsdp" else None
+    return replace(policy_of(config), role=TEACHER, section=section, kept_rows=kept_rows)
+
+
+def reward_model_of(source: RewardSection, max_seq_len: int | None = None) -> ModelUse:
+    """Returns the use of a reward model of `rollout.rewards`. max_seq_len: length of the longest rollout in tokens."""
+    section = ModelSection(
+        path=exported_model(source.path), revision=source.revision, trust_remote_code=source.trust_remote_code
+    )
+    return ModelUse(REWARD_MODEL, section, max_seq_len, max(ROW_TOKENS, max_seq_len or 0), scores=True)
+
+
+def command_model_of(section: ModelSection, max_seq_len: int | None, *, scores: bool) -> ModelUse:
+    """Returns the use of the model of `raylm score` (scores=True) or `raylm evaluate`."""
+    row_tokens = max(ROW_TOKENS, max_seq_len or 0)
+    return ModelUse(COMMAND_MODEL, section, max_seq_len, row_tokens, scores=scores, shares_prompts=not scores)
+
+
+def _kept_rows(config: TrainConfig) -> Callable[[torch.Size], slice]:
+    """Returns a function from the shape of a weight to the rows of which this rank keeps elements. FSDP shards weights
+    by rows, ZeRO-3 by elements."""
+
+    def rows(shape: torch.Size) -> slice:
+        if not config.shards_weights:
+            return slice(None)
+        rank = dist.get_rank()
+        world_size = dist.get_world_size()
+        if config.strategy == "deepspeed":
+            num_elements = math.ceil(shape.numel() / world_size)
+            row_size = shape[1:].numel()
+            return slice(rank * num_elements // row_size, math.ceil((rank + 1) * num_elements / row_size))
+        num_shards = config.fsdp_or_default.shard_size or world_size
+        num_rows = math.ceil(shape[0] / num_shards)
+        return slice(rank % num_shards * num_rows, (rank % num_shards + 1) * num_rows)
+
+    return rows

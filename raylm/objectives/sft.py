@@ -1,0 +1,57 @@
+"""Supervised fine-tuning (SFT) with the next-token loss, and custom losses of the user."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from raylm.config.trainer import LossSection
+from raylm.data.batching.batch import Batch
+from raylm.errors import ConfigError
+from raylm.models.structure import output_layer
+from raylm.objectives.cross_entropy import labeled_positions, next_token_loss, token_log_probs
+from raylm.utils.imports import load_function
+
+
+class NextToken:
+    """The next-token loss. Terms of section `loss` are added in training mode only."""
+
+    metrics: tuple[str, ...] = ()
+
+    def __init__(self, extras: LossSection | None = None) -> None:
+        self._extras = extras or LossSection()
+
+    def count(self, batch: Batch) -> int:
+        """See Objective."""
+        return batch.loss_tokens
+
+    def __call__(self, causal: Any, hidden: Tensor, batch: Batch, dtype: torch.dtype | None = None) -> Tensor:
+        """See Objective. dtype: see next_token_loss."""
+        smoothing = self._extras.label_smoothing if causal.training else 0.0
+        self.losses = torch.empty(batch.loss_tokens, device=hidden.device)
+        options: Any = {"label_smoothing": smoothing, "dtype": dtype, "count": batch.loss_tokens, "each": self.losses}
+        loss = next_token_loss(hidden, output_layer(causal), batch.labels, **options)
+        return torch.stack([loss])  # FSDP warns of views
+
+
+class OwnLoss(NextToken):
+    """The function in `objective.function` while training, and the next-token loss in evaluations."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__()
+        self._path, self._function = path, load_function(path, "objective.function")
+
+    def __call__(self, causal: Any, hidden: Tensor, batch: Batch, dtype: torch.dtype | None = None) -> Tensor:
+        """See Objective."""
+        labeled = labeled_positions(batch.labels, batch.loss_tokens)
+        if not causal.training or not len(labeled):
+            return super().__call__(causal, hidden, batch, dtype)
+        log_probs = token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
+        losses = self._function(log_probs)
+        if getattr(losses, "shape", None) != log_probs.shape:
+            problem = (
+                f"{self._path} returned {getattr(losses, 'shape', losses)!r} for {len(labeled)} log-probabilities."
+            )
+            raise ConfigError("objective.function", problem, "Return a tensor with the loss of each.")
+        self.losses = losses.detach().float()
+        return torch.stack([losses.sum()])

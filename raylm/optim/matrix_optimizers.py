@@ -1,0 +1,148 @@
+"""Muon, GaLore and APOLLO. They update the matrices inside decoder blocks, and AdamW updates all other parameters.
+
+They are not taken from the libraries, for these reasons. torch.optim's Muon always orthogonalizes in bfloat16, which is
+several times slower than fp32 on CPUs without bfloat16 products. pytorch-optimizer 4.1.0 keeps GaLore's projection in
+an object that checkpoints cannot store. Its APOLLO projects the scaled gradient back, so updates have a low rank; the
+paper scales the full gradient.
+"""
+
+from abc import abstractmethod
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from raylm.optim.elementwise import UpdateRule, adam_direction
+from raylm.utils.dtypes import has_native_bf16
+
+
+class MatrixRule(UpdateRule):
+    """Groups with `hidden` set use `update`, all others torch.optim's AdamW.
+
+    A matrix is (rows, columns), or (experts, rows, columns) for those of all experts.
+    """
+
+    counts_on_device = True
+    """Fused AdamW reads the step count on the device."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        # Each step passes it the groups and the state of this optimizer.
+        self._adamw = torch.optim.AdamW([torch.zeros(1)], fused=True)
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        """Performs one step."""
+        others = [group for group in self.param_groups if not group["hidden"]]
+        self._adamw.param_groups = [{**self._adamw.defaults, **group} for group in others]
+        self._adamw.state = self.state
+        self._adamw.step()
+        super().step()
+
+
+class Muon(MatrixRule):
+    """arXiv:2502.16982, Algorithm 1, with updates scaled to the size of AdamW's.
+
+    Momentum is an average, not a sum, as in torch.optim. The orthogonalization removes the difference in scale.
+    """
+
+    def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
+        """See UpdateRule."""
+        if "momentum_buffer" not in state:
+            state["momentum_buffer"] = torch.zeros_like(parameter)
+        buffer = state["momentum_buffer"].lerp_(gradient, 1 - group["momentum"])
+        direction = gradient.lerp(buffer, group["momentum"]) if group["nesterov"] else buffer
+        parameter.mul_(1 - group["lr"] * group["weight_decay"])
+        scale = 0.2 * max(parameter.shape[-2:]) ** 0.5
+        parameter.add_(orthogonalize(direction, group["ns_steps"]), alpha=-group["lr"] * scale)
+
+
+def orthogonalize(matrix: Tensor, steps: int) -> Tensor:
+    """Returns approximately the nearest matrix with orthonormal rows or columns, by Newton-Schulz iteration.
+
+    matrix: (…, rows, columns).
+    """
+    a, b, c = 3.4445, -4.7750, 2.0315
+    tall = matrix.shape[-2] > matrix.shape[-1]
+    x = matrix.to(torch.bfloat16 if has_native_bf16(matrix.device) else matrix.dtype)
+    x = x.mT if tall else x
+    x = x / torch.linalg.matrix_norm(x, keepdim=True).clamp(min=1e-7)
+    product = torch.addmm if x.ndim == 2 else torch.baddbmm
+    for _ in range(steps):
+        gram = x @ x.mT
+        x = product(x, product(gram, gram, gram, beta=b, alpha=c), x, beta=a)
+    return x.mT if tall else x
+
+
+class _LowRank(MatrixRule):
+    """Applies Adam to a projection of the gradient, which reduces the shorter side of a matrix to `rank`. The
+    projection is replaced every `interval_steps` steps."""
+
+    def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
+        """See UpdateRule."""
+        tall = gradient.shape[-2] >= gradient.shape[-1]
+        gradient = gradient.mT if tall else gradient  # (…, short, long) from here on
+        number, steps_since = divmod(int(state.get("step", 0)), group["interval_steps"])
+        if steps_since == 0:
+            state["projection"] = self._projection(gradient, min(group["rank"], gradient.shape[-2]), number)
+        low = state["projection"].mT @ gradient  # (…, rank, long)
+        update = self._full_update(group, gradient, low, adam_direction(group, low, state), state)
+        parameter.mul_(1 - group["lr"] * group["weight_decay"])
+        parameter.add_(update.mT if tall else update, alpha=-group["lr"] * group["scale"])
+
+    @abstractmethod
+    def _projection(self, gradient: Tensor, rank: int, number: int) -> Tensor:
+        """Returns (…, short, rank), or (short, rank) for all matrices. number: of the projection, counted from 0."""
+
+    @abstractmethod
+    def _full_update(
+        self, group: dict[str, Any], gradient: Tensor, low: Tensor, direction: Tensor, state: dict[str, Any]
+    ) -> Tensor:
+        """Returns the update, (…, short, long). low: projected gradient; direction: Adam's update for it."""
+
+
+class GaLore(_LowRank):
+    """arXiv:2403.03507, Algorithm 2: Adam in the space of the gradient's largest singular vectors.
+
+    interval_steps is the paper's subspace change frequency T, scale its alpha.
+    """
+
+    def _projection(self, gradient: Tensor, rank: int, number: int) -> Tensor:
+        vectors: Tensor = torch.linalg.svd(gradient, full_matrices=False)[0]
+        return vectors[..., :rank].contiguous()
+
+    def _full_update(
+        self, group: dict[str, Any], gradient: Tensor, low: Tensor, direction: Tensor, state: dict[str, Any]
+    ) -> Tensor:
+        update: Tensor = state["projection"] @ direction
+        return update
+
+
+class Apollo(_LowRank):
+    """arXiv:2412.05270, Algorithm 1: the gradient, each channel scaled as Adam scales it in a random projection.
+
+    scale_type=tensor uses one scale for the matrix (APOLLO-Mini, with rank=1 and scale=11.3, the square root of 128).
+    max_growth limits the growth of the update's norm from one step to the next: the paper's gamma.
+    """
+
+    def _projection(self, gradient: Tensor, rank: int, number: int) -> Tensor:
+        """Depends on number and shape only, so all ranks and resumed runs draw the same."""
+        short, long = gradient.shape[-2:]
+        generator = torch.Generator().manual_seed((number * 1_000_003 + short) * 1_000_003 + long)
+        drawn = torch.randn(short, rank, generator=generator, dtype=torch.float64) / rank**0.5
+        return drawn.to(gradient.device, gradient.dtype)
+
+    def _full_update(
+        self, group: dict[str, Any], gradient: Tensor, low: Tensor, direction: Tensor, state: dict[str, Any]
+    ) -> Tensor:
+        over = -2 if group["scale_type"] == "channel" else (-2, -1)
+        length = torch.linalg.vector_norm(low, dim=over, keepdim=True).clamp_(1e-30)
+        update = gradient * (torch.linalg.vector_norm(direction, dim=over, keepdim=True) / length)
+        norm = torch.linalg.matrix_norm(update, keepdim=True)
+        if (before := state.get("update_norm")) is not None:
+            limit = (before * group["max_growth"] / norm.clamp(1e-30)).clamp_(max=1.0)
+            limit = torch.where(before > 0, limit, 1.0)
+            update *= limit
+            norm *= limit
+        state["update_norm"] = norm
+        return update

@@ -1,0 +1,215 @@
+"""`raylm plan`: steps, time and memory of a run before it starts.
+
+It needs neither Ray nor the weights, and makes every check that a run makes before Ray starts.
+"""
+
+from dataclasses import dataclass
+
+import psutil
+import torch
+
+from raylm.config.train import TrainConfig
+from raylm.data.estimate import survey
+from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.errors import ConfigError
+from raylm.objectives.module import LossModule
+from raylm.planning.memory import Memory, layout_name, memory_table
+from raylm.training.callbacks.lisa import Lisa
+from raylm.training.checks import check_processor
+from raylm.training.datasets import evaluation_plan, expected_steps, warn_of_length
+from raylm.utils.device import matmul_peak_flops, resolve_precision
+
+PROGRAM_BYTES = 600 * 2**20
+"""Host memory of a worker before it loads the model: Python, PyTorch, transformers and Ray."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Size, time and memory of a run.
+
+    data_source: how the number of rows was determined (data/estimate.py).
+    rejected: unusable rows by reason, among the rows that were read.
+    flops: of matrix products (models/flops.py).
+    seconds: duration at `tokens_per_second`.
+    limit_bytes: memory for the tensors of a rank.
+    memory: memory of a rank for each strategy.
+    node_bytes: maximum host memory that the workers of a node like this machine need.
+    node_limit_bytes: host memory of this machine; 0 if `memory_gib` is set.
+    """
+
+    model: str
+    method: str
+    strategy: str
+    workers: int
+    device: str
+    precision: str
+    parameters: int
+    trainable_parameters: int
+    data_source: str
+    rejected: dict[str, int]
+    sequences: int
+    steps_per_epoch: tuple[int, ...]
+    steps: int
+    tokens: int
+    rows_per_step: int
+    tokens_per_step: int
+    loss_share: float
+    flops_per_token: float
+    flops: float
+    tokens_per_second: float
+    rate_source: str
+    seconds: float
+    limit_bytes: int
+    limit_source: str
+    memory: tuple[Memory, ...]
+    node_workers: int
+    node_bytes: int
+    node_limit_bytes: int
+
+    @property
+    def chosen(self) -> Memory:
+        """Memory of the configured strategy."""
+        return next(row for row in self.memory if row.chosen)
+
+    @property
+    def fits(self) -> bool:
+        """Whether the configured strategy fits into the memory of a rank and of a node."""
+        return self.chosen.fits and self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
+
+
+def plan_training(
+    config: TrainConfig,
+    source: TokenizerSource,
+    *,
+    tokens_per_second: float | None = None,
+    utilization: float = 0.4,
+    memory_gib: float | None = None,
+) -> Plan:
+    """Returns the plan of a run on machines with this machine's kind of processor.
+
+    tokens_per_second: measured throughput of all ranks. Default: `utilization` (MFU) of the peak of matrix products,
+    which is measured here: per GPU, or on all cores together.
+    memory_gib: memory per rank. Default: that of the GPU, or an equal share of this machine's memory.
+    Raises RaylmError for every problem that would stop the run before it starts.
+    """
+    _check_options(tokens_per_second, utilization, memory_gib)
+    if config.objective.is_online:
+        raise ConfigError(
+            "objective.name",
+            f"{config.objective.name} cannot be planned, because the length of answers is unknown.",
+            "Measure a few steps instead: raylm train FILE training.max_steps=3.",
+        )
+    device = _device(config)
+    check_processor(config, on_gpu=device.type == "cuda")
+    precision = resolve_precision(config.training.precision, device)
+    data = survey(config.data.train, config.data, source, seed=config.run.seed, where="data.train")
+    data.report.check_kind("data.train", config.objective)
+    if config.data.eval:
+        evaluated = survey(config.data.eval, config.data, source, seed=config.run.seed, where="data.eval")
+        if evaluated.exact:
+            evaluation_plan(config, evaluated.table.lengths, evaluated.table.weights.sources)
+    module, trainable = _meta_module(config, precision)
+    steps_per_epoch, steps, tokens_per_step = expected_steps(config, data)
+    if data.source != "beginning":  # else the number of steps is unknown
+        warn_of_length(config, steps)
+    tokens = tokens_per_step * steps
+    flops = module.flops(tokens=1.0, loss_tokens=data.loss_share)
+    workers = config.cluster.max_workers
+    rate, rate_source = tokens_per_second, "given"
+    if rate is None:
+        peak = matmul_peak_flops(precision, device) * (workers if device.type == "cuda" else 1)
+        rate, rate_source = utilization * peak / flops, f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
+    limit, limit_source = _limit(device, workers, memory_gib)
+    row_tokens = config.training.micro_batch_size * config.row_tokens // config.training.sequence_parallel_size
+    memory = memory_table(
+        module,
+        config,
+        tokens=row_tokens,
+        loss_tokens=max(1, round(row_tokens * data.loss_share)),
+        sequences=max(1, row_tokens // max(1, round(data.table.lengths.sum() / max(1, len(data.table.lengths))))),
+        precision=precision,
+        limit_bytes=limit,
+        on_gpu=device.type != "cpu",
+    )
+    chosen = next(row for row in memory if row.chosen)
+    node_workers = min(workers, torch.cuda.device_count()) if device.type == "cuda" else workers
+    rank_bytes = PROGRAM_BYTES + chosen.host + (0 if device.type == "cuda" else chosen.peak)
+    return Plan(
+        model=config.model.path,
+        method=config.training.method,
+        strategy=layout_name(config),
+        workers=workers,
+        device=device.type,
+        precision=precision,
+        parameters=sum(p.numel() for p in module.parameters()),
+        trainable_parameters=trainable,
+        data_source=data.source,
+        rejected=data.report.rejected_by_reason,
+        sequences=data.num_sequences,
+        steps_per_epoch=steps_per_epoch,
+        steps=steps,
+        tokens=tokens,
+        rows_per_step=config.training.global_batch_size,
+        tokens_per_step=tokens_per_step,
+        loss_share=data.loss_share,
+        flops_per_token=flops,
+        flops=flops * tokens,
+        tokens_per_second=rate,
+        rate_source=rate_source,
+        seconds=tokens / rate,
+        limit_bytes=limit,
+        limit_source=limit_source,
+        memory=memory,
+        node_workers=node_workers,
+        node_bytes=node_workers * rank_bytes + chosen.exporting,
+        node_limit_bytes=0 if memory_gib else psutil.virtual_memory().total,
+    )
+
+
+def _check_options(tokens_per_second: float | None, utilization: float, memory_gib: float | None) -> None:
+    for name, value in (("tokens_per_second", tokens_per_second), ("memory_gib", memory_gib)):
+        if value is not None and not 1e-6 <= value <= 1e15:
+            raise ConfigError(name, f"{value} is not between 1e-6 and 1e15.")
+    if not 0 < utilization <= 1:
+        raise ConfigError("utilization", f"{utilization} is not between 0 and 1.")
+
+
+def _device(config: TrainConfig) -> torch.device:
+    gpu = torch.cuda.is_available() and config.cluster.use_gpu is not False
+    return torch.device("cuda", 0) if gpu else torch.device("cpu")
+
+
+def _meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
+    """Returns the module of the first training step on the meta device, and the number of parameters that the run
+    trains."""
+    from raylm.models.attention.packed import resolve_attention
+    from raylm.models.load import stored_dtype, structure_of
+    from raylm.models.precision import convert_weights
+    from raylm.models.prepare import prepare_model
+
+    model = structure_of(config.model, scores=config.objective.row.scores).to(stored_dtype(config.model))
+    model.set_attn_implementation(resolve_attention("segments", torch.device("cpu")))
+    model.config.use_cache = False
+    with torch.device("meta"):
+        module = LossModule(prepare_model(model, config))
+    convert_weights(module.model, precision)
+    trainable = sum(parameter.numel() for _, parameter in module.trainable())
+    if config.training.method == "lisa":
+        lisa = Lisa(config.lisa_or_default, module.model, module.trainable(), seed=config.run.seed)
+        active = lisa.names(0)
+        for name, parameter in module.trainable():
+            parameter.requires_grad_(name in active)
+    return module, trainable
+
+
+def _limit(device: torch.device, workers: int, memory_gib: float | None) -> tuple[int, str]:
+    """Returns the memory for the tensors of a rank, and a description of where the number comes from."""
+    if device.type == "cuda" and memory_gib is None:
+        return int(torch.cuda.get_device_properties(device).total_memory), torch.cuda.get_device_name(device)
+    if memory_gib is None:
+        total, source = psutil.virtual_memory().total // workers, f"this machine's memory divided by {workers}"
+    else:
+        total, source = round(memory_gib * 2**30), "given"
+    if device.type == "cuda":
+        return total, source
+    return total - PROGRAM_BYTES, f"{source}, less {PROGRAM_BYTES / 2**30:.2f} for Python and its libraries"

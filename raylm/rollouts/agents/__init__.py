@@ -1,0 +1,1 @@
+"""Agents and environments: rollouts of several turns."""

@@ -1,0 +1,198 @@
+"""Conversations of several turns, in which tools or a simulated user reply to the model."""
+
+import asyncio
+import inspect
+import json
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from types import MethodType, SimpleNamespace
+from typing import Any
+
+from openai import BadRequestError, DefaultHttpxClient, OpenAI
+from transformers.utils import get_json_schema
+
+from raylm.config.rollout import RolloutSection
+from raylm.errors import ConfigError, first_line
+from raylm.rollouts.agents.openenv import RemoteEnvironment
+from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, LIMIT_REACHED, Assignment
+from raylm.rollouts.agents.supervisor import Context
+from raylm.utils.imports import describe_error, load_function
+
+Message = dict[str, Any]
+Tools = Mapping[str, Callable[..., Any]]
+
+_HOOKS = ("reset", "step", "get_reward")
+"""Optional methods of an environment (docs/online-training.md). The other public ones are tools, except `_CLOSERS`."""
+_CLOSERS = ("close", "aclose")
+"""Methods that release an environment. One that needs arguments is a tool, such as `close(ticket)`."""
+
+
+@dataclass(frozen=True)
+class Environment:
+    """A loaded `rollout.environment`."""
+
+    source: type | SimpleNamespace | None
+    """The user's class, the user's functions, or None for an OpenEnv server."""
+    schemas: list[Message]
+    """The tools in OpenAI's format."""
+
+    @property
+    def lacks_reward(self) -> bool:
+        """Whether it is a class without `get_reward`."""
+        return isinstance(self.source, type) and not hasattr(self.source, "get_reward")
+
+    def play(self, section: RolloutSection, assignment: Assignment, context: Context) -> object:
+        """Has one conversation with the model. Returns the reward of the environment, or None."""
+        names = [schema["function"]["name"] for schema in self.schemas]
+        instance: Any
+        if isinstance(self.source, type):
+            instance = self.source()
+            # From the class, because an attribute of the object can have the name of a tool.
+            tools = {name: MethodType(getattr(self.source, name), instance) for name in names}
+        else:
+            instance = self.source or RemoteEnvironment(section, assignment.seeds.group, context)
+            tools = {name: getattr(instance, name) for name in names}
+        _open(instance, tools, context)
+        _converse(section, instance, tools, self.schemas, assignment, context)
+        return context.wait(instance.get_reward()) if hasattr(instance, "get_reward") else None
+
+
+def load_environment(section: RolloutSection) -> Environment:
+    """Imports the environment of a run. Raises ConfigError, also for a tool without types or descriptions."""
+    if section.is_remote:
+        return Environment(None, [])
+    loaded = [load_function(path, "rollout.environment") for path in section.program_paths]
+    source: type | SimpleNamespace
+    functions: Tools
+    if isinstance(loaded[0], type):
+        source = loaded[0]
+        public = [name for name in dir(source) if not name.startswith("_")]
+        names = [name for name in public if inspect.isfunction(inspect.getattr_static(source, name))]
+        functions = {name: MethodType(getattr(source, name), source) for name in names}  # without the argument self
+    else:
+        functions = {function.__name__: function for function in loaded}
+        source = SimpleNamespace(**functions)
+    tools = {name: function for name, function in functions.items() if _is_tool(name, function)}
+    schemas = _schemas(list(tools.values()))
+    for name, schema in zip(tools, schemas, strict=True):
+        schema["function"]["name"] = name  # an alias or a decorator can give the function another name
+    return Environment(source, schemas)
+
+
+def _is_tool(name: str, function: Callable[..., Any]) -> bool:
+    if name not in _CLOSERS:
+        return name not in _HOOKS
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        return True
+    return False
+
+
+def _schemas(tools: Sequence[Callable[..., Any]]) -> list[Message]:
+    try:
+        return [get_json_schema(tool) for tool in tools]
+    except Exception as error:  # transformers has an exception for each fault
+        remedy = "Each parameter of a tool needs a type, and a line under `Args:` in the docstring."
+        raise ConfigError("rollout.environment", f"{first_line(error).rstrip('.!')}.", remedy) from None
+
+
+def _open(instance: Any, tools: Tools, context: Context) -> None:
+    """Enters an environment that is a context manager, and registers what releases an environment."""
+    for enter, leave in (("__aenter__", "__aexit__"), ("__enter__", "__exit__")):
+        if hasattr(instance, enter) and hasattr(instance, leave):
+            context.wait(getattr(instance, enter)())
+            context.call_at_end(leave, partial(getattr(instance, leave), None, None, None))
+            return
+    for name in _CLOSERS:
+        if name not in tools and callable(getattr(instance, name, None)):
+            context.call_at_end(name, getattr(instance, name))
+            return
+
+
+def _converse(
+    section: RolloutSection,
+    environment: Any,
+    tools: Tools,
+    schemas: list[Message],
+    assignment: Assignment,
+    context: Context,
+) -> None:
+    # The address is on this machine, so it needs no proxy, and loading certificates takes time.
+    http = DefaultHttpxClient(verify=False, trust_env=False)
+    client = OpenAI(base_url=assignment.address, api_key="none", timeout=None, max_retries=0, http_client=http)
+    row = json.loads(assignment.row)
+    prompt, asked = row["prompt"], row.get("asked", {})
+    given = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+    messages = in_openai_format(asked.get("messages", given))
+    if hasattr(environment, "reset"):
+        task = context.wait(environment.reset(prompt=prompt, **row["columns"]))
+        if task:
+            messages[-1]["content"] += task
+    options: dict[str, Any] = {"tools": schemas} if schemas else {}
+    if variables := asked.get("chat_template_kwargs"):
+        options["extra_body"] = {"chat_template_kwargs": variables}
+    for _ in range(section.max_turns):
+        ask = partial(client.chat.completions.create, model="policy", messages=messages, **options)
+        try:
+            response = context.wait(asyncio.to_thread(ask))  # background tasks of the environment keep running
+        except BadRequestError as error:
+            if CONTEXT_IS_FULL.search(str(error)):
+                context.report(f"{LIMIT_REACHED} data.max_seq_len")
+                return
+            raise
+        answer = response.choices[0].message
+        messages.append(answer.model_dump(exclude_none=True))
+        reply: Any = [
+            {
+                "role": "tool",
+                "tool_call_id": call.id,
+                "name": call.function.name,
+                "content": _call(tools, call.function, context),
+            }
+            for call in answer.tool_calls or ()
+        ]
+        if not reply and hasattr(environment, "step"):
+            reply = context.call("step", partial(environment.step, answer.content or ""))
+        if not reply:
+            return
+        messages += [{"role": "user", "content": reply}] if isinstance(reply, str) else reply
+    context.report(f"{LIMIT_REACHED} rollout.max_turns")
+
+
+def in_openai_format(messages: Sequence[Message]) -> list[Message]:
+    """Returns messages in which each call has an id, which its result repeats, and its arguments are JSON text."""
+    changed, ids = list[Message](), deque[str]()
+    for message in map(dict, messages):
+        if calls := message.get("tool_calls"):
+            message["tool_calls"] = []
+            for call in calls:
+                ids.append(call.get("id") or f"call-{len(changed)}-{len(ids)}")
+                function = dict(call["function"])
+                if not isinstance(function["arguments"], str):
+                    function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
+                message["tool_calls"].append({"id": ids[-1], "type": "function", "function": function})
+        elif message["role"] == "tool" and ids:
+            message = {"tool_call_id": ids.popleft(), **message}
+        changed.append(message)
+    return changed
+
+
+def _call(tools: Tools, call: Any, context: Context) -> str:
+    """Returns the result of a tool as text, or what went wrong."""
+    if call.name not in tools:
+        return f"Error: there is no tool {call.name}."
+    tool = tools[call.name]
+    try:
+        arguments = json.loads(call.arguments or "{}")
+        inspect.signature(tool).bind(**arguments)
+    except (ValueError, TypeError) as error:
+        return f"Error: {first_line(error)}"
+    try:
+        result = context.call(call.name, partial(tool, **arguments))
+    except Exception as error:  # the user's code may raise anything
+        context.report(f"{call.name} {describe_error(error)}")
+        return f"Error: {type(error).__name__}: {first_line(error)}"
+    return result if isinstance(result, str) else json.dumps(result, ensure_ascii=False, default=str)

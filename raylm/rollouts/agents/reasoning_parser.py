@@ -1,0 +1,47 @@
+"""A reasoning parser for vLLM's server, with which programs get `content` and `reasoning` separately.
+
+It does not parse: the conversation has split the completion (server.py), with its tokens and its prompt, which vLLM
+does not give to parsers. A streamed completion arrives as one part.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from raylm.data.templates.reasoning import Completion
+
+_NAME = "raylm"
+
+
+def register_parser(completion_of: Callable[[str], Completion]) -> str:
+    """Registers the parser in this process and returns its name.
+
+    completion_of: returns the completion for a text that the engine has returned.
+    """
+    from vllm.entrypoints.generate.base.protocol import DeltaMessage
+    from vllm.reasoning import ReasoningParser, ReasoningParserManager
+
+    class Parser(ReasoningParser):
+        """vLLM creates one for each request."""
+
+        _has_reasoning = False
+
+        def extract_reasoning(self, model_output: str, request: Any) -> tuple[str | None, str | None]:
+            completion = completion_of(model_output)
+            return completion.reasoning or None, completion.answer
+
+        def extract_reasoning_streaming(self, previous_text: str, current_text: str, *_: Any, **__: Any) -> Any:
+            completion = completion_of(current_text)
+            self._has_reasoning = completion.reasoning is not None
+            return DeltaMessage(reasoning=completion.reasoning or None, content=completion.answer)
+
+        def is_reasoning_end(self, input_ids: Sequence[int]) -> bool:
+            return False  # vLLM asks this about the prompt, and would skip the parser
+
+        def is_reasoning_end_streaming(self, input_ids: Sequence[int], delta_ids: Iterable[int]) -> bool:
+            return True
+
+        def extract_content_ids(self, input_ids: list[int]) -> list[int]:
+            return [] if self._has_reasoning else input_ids  # without tokens, tool parsers read the text
+
+    ReasoningParserManager.register_module(_NAME, module=Parser)
+    return _NAME

@@ -1,0 +1,183 @@
+"""Runs the programs that talk to the model in online training: agents, and environments with tools.
+
+The contract with these programs (docs/online-training.md, "What a program can rely on"):
+
+1. Process. Each conversation has its own process, which imports the program's module (fork_server.py).
+2. Random numbers. Each conversation has its own seed, which depends only on `run.seed` and its place in the run. The
+   conversations about one prompt also get a common seed (seeds.py).
+3. Variables. Only for an agent, OPENAI_BASE_URL is the trained model. An environment keeps the user's variables.
+4. Tools. The model can call only the tools whose schemas it gets (environments.py).
+5. Event loop. All asynchronous calls of a conversation run in one event loop.
+6. Time limits. The parent process enforces them, so a program cannot disable them (supervisor.py).
+7. End. `close` and Python's exit handlers run, also after an error or a timeout. Then all child processes are ended.
+
+    engine: Programs --socket--> fork server --fork--> supervisor --fork--> conversation --> its child processes
+
+The fork server has imported the installed packages that the program needs. Importing the program itself there would be
+faster, but all conversations would share its clients and random generators.
+"""
+
+import asyncio
+import json
+import os
+import pickle
+import re
+import secrets
+import shutil
+import socket
+import subprocess
+import sys
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from raylm.config.rollout import RolloutSection
+from raylm.errors import ConfigError
+
+LIMIT_REACHED = "the conversation ended because it has reached"
+"""Start of the problem that an environment reports if its conversation was not complete."""
+CONTEXT_IS_FULL = re.compile("maximum (context|model) length")
+"""Part of vLLM's error for a prompt that is too long."""
+SEED_BITS = 31
+"""Size of the seeds. All common generators accept such numbers."""
+
+_MAX_CONVERSATIONS = 512
+
+
+class Outcome(NamedTuple):
+    """How a program ended. reward: None if it gives none. problem: for the log. has_failed: its conversation must not
+    be trained on."""
+
+    reward: float | None
+    problem: str = ""
+    has_failed: bool = False
+
+
+@dataclass(frozen=True)
+class Seeds:
+    """The seed of a conversation, and the seed that it shares with the other conversations about its prompt."""
+
+    conversation: int
+    group: int
+
+
+@dataclass(frozen=True)
+class Assignment:
+    """The input of a conversation. See `Programs.run`."""
+
+    row: str
+    address: str
+    seeds: Seeds
+
+
+@dataclass(frozen=True)
+class LoadedProgram:
+    """What an import shows about a program."""
+
+    tools: tuple[dict[str, Any], ...] = ()
+    """Schemas of the tools of an environment."""
+    lacks_reward: bool = False
+    """Whether it is an environment class without `get_reward`."""
+    libraries: tuple[str, ...] = ()
+    """Modules that the fork server can import in advance."""
+    ignores_columns: bool = False
+    """Whether it is an environment without `reset`, the only method that gets the columns of a row."""
+
+
+def load_program(section: RolloutSection) -> LoadedProgram:
+    """Imports the agent or environment in another process, in which OPENAI_BASE_URL leads to no model.
+
+    Raises ConfigError if the program cannot be loaded, or if its command does not exist.
+    """
+    setting = "rollout.agent" if section.agent else "rollout.environment"
+    if section.is_command:
+        if not shutil.which(section.command[0]):
+            problem = f"{section.command[0]} is not an executable file or a command on the PATH."
+            raise ConfigError(setting, problem, "Use file.py:name, or a command such as `python agent.py`.")
+        return LoadedProgram()
+    if section.is_remote:
+        return LoadedProgram()
+    process, connection = _start_python("send_loaded_program", section)
+    with process, connection, connection.makefile("rb") as stream:
+        reply = stream.read()
+    if not reply:
+        raise ConfigError(setting, f"the process that loads it ended with exit code {process.returncode}.")
+    loaded: LoadedProgram | ConfigError = pickle.loads(reply)  # noqa: S301  (from our own process)
+    if isinstance(loaded, ConfigError):
+        raise loaded
+    return loaded
+
+
+class Programs:
+    """Starts the program of a run once for each conversation. Belongs to an event loop."""
+
+    def __init__(self, section: RolloutSection) -> None:
+        self._section = section
+        self._free = asyncio.Semaphore(_MAX_CONVERSATIONS)
+        self._lock = asyncio.Lock()
+        self._server: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+
+    async def run(self, row: str, address: str, seeds: Seeds | None = None) -> Outcome:
+        """Runs the program for a dataset row, and returns when all its processes have ended. If the call is canceled,
+        or if this process ends, the program is stopped as after a timeout.
+
+        row: see data/tokenization/prompts.py. address: of an OpenAI endpoint. seeds: None draws new ones.
+        """
+        seeds = seeds or Seeds(secrets.randbits(SEED_BITS), secrets.randbits(SEED_BITS))
+        async with self._free:
+            try:
+                reply = await self._exchange(pickle.dumps(Assignment(row, address, seeds)))
+            except ConnectionError:
+                reply = b""
+        if not reply:
+            return Outcome(None, "could not run: the process that starts it has ended", has_failed=True)
+        outcome: Outcome = pickle.loads(reply)  # noqa: S301  (from our own process)
+        return outcome
+
+    def close(self) -> None:
+        """Ends the fork server. It also ends with this process."""
+        if self._server:
+            process, connection = self._server
+            connection.close()
+            process.kill()
+            process.wait()
+            self._server = None
+
+    async def _exchange(self, assignment: bytes) -> bytes:
+        """Sends an assignment to a new supervisor. Returns its reply, which is empty if it was killed."""
+        async with self._lock:  # in a thread, because sending blocks while the server imports packages
+            connection = await asyncio.to_thread(self._connect)
+        reader, writer = await asyncio.open_unix_connection(sock=connection)
+        try:
+            writer.write(assignment)
+            return await reader.read()
+        finally:
+            writer.close()
+
+    def _connect(self) -> socket.socket:
+        """Returns a socket to a new supervisor. Starts the fork server, or replaces it if it was killed."""
+        if self._server is None or self._server[0].poll() is not None:
+            self.close()
+            self._server = _start_python("serve", self._section)
+        ours, theirs = socket.socketpair()
+        with theirs:
+            socket.send_fds(self._server[1], [b"."], [theirs.fileno()])
+        return ours
+
+
+def _start_python(function: str, section: RolloutSection) -> "tuple[subprocess.Popen[bytes], socket.socket]":
+    """Calls a function of fork_server.py in a new Python process. Returns the process and a socket to it."""
+    code = (
+        "import json, sys; sys.path[:] = json.loads(sys.argv.pop()); "
+        f"from raylm.rollouts.agents.fork_server import main, {function}; main({function})"
+    )
+    ours, theirs = socket.socketpair()
+    with theirs:
+        arguments = [str(theirs.fileno()), section.model_dump_json(), json.dumps(list(map(str, sys.path)))]
+        process = subprocess.Popen(
+            [sys.executable, "-c", code, *arguments],
+            stdin=subprocess.DEVNULL,
+            pass_fds=[theirs.fileno()],
+            env={"PYTHONHASHSEED": "0", **os.environ},  # the order of a set is the same in each run
+            start_new_session=True,  # it stops the programs in order when the socket closes, also after ctrl-c
+        )
+    return process, ours

@@ -1,0 +1,389 @@
+"""Runs a user's program in a child process, enforces its time limits, and ends all processes that it has started.
+
+The parent keeps the clock, because a program can replace timers and catch exceptions. At a limit it sends a signal,
+which raises an exception in the child, so that `finally` blocks and `close` run. It kills a child that does not react.
+Each conversation has its own parent, which adopts orphaned processes and therefore also finds daemons. The cost is a
+second fork.
+"""
+
+import asyncio
+import atexit
+import ctypes
+import faulthandler
+import gc
+import inspect
+import math
+import multiprocessing.util
+import os
+import re
+import signal
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection, Pipe, wait
+from typing import IO, Any, Generic, NoReturn, TypeVar
+
+import psutil
+
+from raylm.config.rollout import RolloutSection
+from raylm.utils.code_files import is_user_file
+from raylm.utils.imports import describe_error
+
+T = TypeVar("T")
+
+_GRACE_S = 5.0
+"""Time in which a process must react to a signal."""
+_POLL_S = 1.0
+_INTERRUPT_CALL = signal.SIGUSR1
+_INTERRUPT_PROGRAM = signal.SIGUSR2
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_FRAME = re.compile(r'File "(.*)", line (\d+) in (.*)')
+
+
+class ProgramFailure(Exception):
+    """A failure that its message describes completely, so the log names no line of code."""
+
+
+class Interrupted(KeyboardInterrupt):
+    """Stops a program. `except Exception` does not catch a KeyboardInterrupt, and event loops pass it on."""
+
+
+class _CallInterrupted(KeyboardInterrupt):
+    """Stops one call of a program."""
+
+
+@dataclass
+class Report(Generic[T]):
+    """The result of a supervised function. failure: why there is no value. problems: what else went wrong."""
+
+    value: T | None = None
+    failure: str = ""
+    problems: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class _CallStart:
+    name: str
+    deadline: float
+
+
+class _CallEnd:
+    pass
+
+
+class _ClockRestart:
+    pass
+
+
+def supervise(work: "Callable[[Context], T]", section: RolloutSection, caller: socket.socket | None) -> Report[T]:
+    """Calls `work` in a child process. Returns when all descendants of this process have ended.
+
+    caller: the work is stopped if the other side closes this socket.
+    """
+    _set_process_option(_PR_SET_CHILD_SUBREAPER, 1)
+    reader, writer = Pipe(duplex=False)
+    with reader, tempfile.TemporaryFile() as trace:
+        process_id = os.fork()
+        if process_id == 0:
+            if caller:
+                caller.close()
+            reader.close()
+            Context(writer, section.tool_timeout_s).run(work, trace)
+        writer.close()
+        return _Supervisor(process_id, reader, caller, trace, section).watch()
+
+
+class Context:
+    """The event loop, the time limits and the cleanup of a program. Is used in the child process."""
+
+    def __init__(self, writer: Connection, call_timeout_s: float) -> None:
+        self._writer = writer
+        self._call_timeout_s = call_timeout_s
+        self._call_deadline = math.inf
+        self._is_working = True
+        self._cleanups: list[tuple[str, Callable[[], object]]] = []
+        self._loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(self._loop)
+
+    def wait(self, value: Any) -> Any:
+        """Returns the result of an awaitable, which runs in the event loop of the conversation, or any other value."""
+        if not inspect.isawaitable(value):
+            return value
+        if self._loop.is_closed():  # by the program
+            self._loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(self._loop)  # asyncio.run in the program removes it
+        task = asyncio.ensure_future(value, loop=self._loop)
+        with _hide_running_loop():
+            try:
+                return self._loop.run_until_complete(task)
+            finally:
+                if task.cancel():  # it was interrupted, and its `finally` blocks have not run
+                    self._loop.run_until_complete(asyncio.wait([task]))
+
+    def call(self, name: str, function: Callable[[], Any]) -> Any:
+        """Returns the result of a function, which can be asynchronous. Raises TimeoutError after
+        `rollout.tool_timeout_s`. name: for messages."""
+        try:
+            try:
+                self._call_deadline = time.monotonic() + self._call_timeout_s
+                self._writer.send(_CallStart(name, self._call_deadline))
+                return self.wait(function())
+            finally:
+                self._call_deadline = math.inf
+        except _CallInterrupted as interruption:
+            error = TimeoutError(f"no result after {self._call_timeout_s:g} s")
+            raise error.with_traceback(interruption.__traceback__) from None
+        finally:
+            self._writer.send(_CallEnd())
+
+    def report(self, problem: str) -> None:
+        """Records a problem that does not make the conversation fail."""
+        self._writer.send(problem)
+
+    def restart_clock(self) -> None:
+        """Starts `rollout.timeout_s` again."""
+        self._writer.send(_ClockRestart())
+
+    def call_at_end(self, name: str, function: Callable[[], object]) -> None:
+        """Registers a function, which can be asynchronous, that runs after the work. name: for messages."""
+        self._cleanups.append((name, function))
+
+    def run(self, work: "Callable[[Context], object]", trace: IO[bytes]) -> NoReturn:
+        """Does the work, sends its report, cleans up, and ends the process. trace: gets the stack at a timeout."""
+        try:
+            os.setsid()
+            _set_process_option(_PR_SET_PDEATHSIG, signal.SIGKILL)
+            os.register_at_fork(after_in_child=self._writer.close)
+            signal.signal(_INTERRUPT_CALL, self._interrupt_call)
+            signal.signal(_INTERRUPT_PROGRAM, self._interrupt_program)
+            faulthandler.register(_INTERRUPT_PROGRAM, trace, all_threads=False, chain=True)  # works in C code too
+            atexit.register(_kill_awaited_children)  # runs after the handlers of the program
+            former_modules = set(sys.modules)
+            self._writer.send(self._try(work))
+            self._clean_up()
+            _finalize(former_modules)
+        finally:
+            os._exit(0)  # Python's own exit would wait for threads, and is slow with PyTorch
+
+    def _try(self, work: "Callable[[Context], object]") -> Report[object]:
+        try:
+            return Report(work(self))
+        except ProgramFailure as failure:
+            return Report(failure=str(failure))
+        except BaseException as error:  # the user's code may raise anything
+            return Report(failure=describe_error(error))
+        finally:
+            self._is_working = False
+
+    def _clean_up(self) -> None:
+        self._cleanups.insert(0, ("a task", self._cancel_tasks))
+        while self._cleanups:
+            name, function = self._cleanups.pop()
+            try:
+                self.wait(function())
+            except BaseException as error:
+                self.report(f"{name} {describe_error(error)}")
+
+    async def _cancel_tasks(self) -> None:
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._loop.shutdown_asyncgens()
+
+    def _interrupt_call(self, *_: object) -> None:
+        if time.monotonic() >= self._call_deadline:  # else the call has ended in the meantime
+            raise _CallInterrupted
+
+    def _interrupt_program(self, *_: object) -> None:
+        if self._is_working:
+            raise Interrupted
+
+
+@contextmanager
+def _hide_running_loop() -> Iterator[None]:
+    """Lets another event loop run in this thread. Between its calls, the synchronous API of Playwright leaves its own
+    loop marked as running, although it is suspended."""
+    suspended = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(suspended)
+
+
+def _kill_awaited_children() -> None:
+    """Kills the processes for which the exit handler of `multiprocessing` would wait. It ends daemons itself."""
+    for child in multiprocessing.active_children():
+        if not child.daemon:
+            child.kill()
+
+
+def _finalize(former_modules: set[str]) -> None:
+    """Runs exit handlers and destructors as Python does at its exit, but only deletes the modules of the user."""
+    atexit._run_exitfuncs()
+    gc.collect()
+    for name in [name for name in reversed(sys.modules) if name not in former_modules]:
+        namespace = getattr(sys.modules.get(name), "__dict__", {})
+        if namespace.get("__file__") and is_user_file(namespace["__file__"]):
+            while namespace:
+                namespace.popitem()  # the last name first, so that destructors can still use the imports
+    gc.collect()
+    sys.stdout.flush()
+    sys.stderr.flush()
+
+
+class _Supervisor:
+    """The parent's side of `supervise`."""
+
+    def __init__(
+        self,
+        process_id: int,
+        reader: Connection,
+        caller: socket.socket | None,
+        trace: IO[bytes],
+        section: RolloutSection,
+    ) -> None:
+        self._process_id = process_id
+        self._reader = reader
+        self._sources: list[Connection | socket.socket] = [reader, caller] if caller else [reader]
+        self._trace = trace
+        self._section = section
+        self._problems: list[str] = []
+        self._exit_code: int | None = None
+
+    def watch(self) -> Report[Any]:
+        try:
+            report = self._wait_for_report()
+            self._wait_for_cleanup()
+        except TimeoutError as error:
+            self._interrupt()
+            report = Report(failure=f"{error}{self._describe_place()}")
+        except EOFError:
+            report = Report(failure=f"ended its process with exit code {self._kill()}")
+        self._kill()
+        _end_descendants()
+        if sys.platform != "linux":  # orphans were not adopted
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._process_id, signal.SIGKILL)
+        report.problems = self._problems
+        return report
+
+    def _wait_for_report(self) -> Report[Any]:
+        deadline = time.monotonic() + self._section.timeout_s
+        while True:
+            message = self._receive(deadline)
+            if isinstance(message, Report):
+                return message
+            if isinstance(message, _CallStart):
+                self._wait_for_call(message, deadline)
+            elif isinstance(message, _ClockRestart):
+                deadline = time.monotonic() + self._section.timeout_s
+
+    def _wait_for_call(self, call: _CallStart, deadline: float) -> None:
+        try:
+            self._receive(min(deadline, call.deadline))
+            return
+        except TimeoutError:
+            if time.monotonic() < call.deadline:
+                raise
+        os.kill(self._process_id, _INTERRUPT_CALL)
+        try:
+            self._receive(time.monotonic() + _GRACE_S)
+        except TimeoutError:
+            limit_s = self._section.tool_timeout_s
+            raise TimeoutError(f"{call.name} could not be interrupted after {limit_s:g} s") from None
+
+    def _interrupt(self) -> None:
+        os.kill(self._process_id, _INTERRUPT_PROGRAM)
+        deadline = time.monotonic() + _GRACE_S
+        with suppress(TimeoutError, EOFError):
+            while not isinstance(self._receive(deadline), Report):
+                pass
+            self._wait_for_cleanup()
+
+    def _wait_for_cleanup(self) -> None:
+        limit_s = min(self._section.tool_timeout_s, self._section.timeout_s) + _GRACE_S
+        deadline = time.monotonic() + limit_s
+        with suppress(EOFError):
+            while time.monotonic() < deadline:  # also if the caller has gone
+                with suppress(TimeoutError):
+                    self._receive(deadline)
+            self._problems.append(f"did not finish its cleanup within {limit_s:g} s")
+
+    def _receive(self, deadline: float) -> object:
+        """Returns the next message that is not a problem. Raises EOFError if the child has ended, and TimeoutError at
+        the deadline, or once when the caller has gone."""
+        while True:
+            remaining_s = deadline - time.monotonic()
+            ready = wait(self._sources, min(max(remaining_s, 0), _POLL_S))
+            if self._reader in ready:
+                message = self._reader.recv()
+                if not isinstance(message, str):
+                    return message
+                self._problems.append(message)
+            elif self._has_ended(os.WNOHANG):  # a process that it has started can keep the pipe open
+                if not self._reader.poll():
+                    raise EOFError
+            elif ready:
+                self._sources = [self._reader]
+                raise TimeoutError("was stopped")
+            elif remaining_s <= 0:
+                raise TimeoutError(f"did not end within {self._section.timeout_s:g} s")
+
+    def _has_ended(self, options: int) -> bool:
+        if self._exit_code is None:
+            process_id, status = os.waitpid(self._process_id, options)
+            if process_id:
+                self._exit_code = os.waitstatus_to_exitcode(status)
+        return self._exit_code is not None
+
+    def _kill(self) -> int | None:
+        """Kills the child if it runs. Returns its exit code."""
+        if not self._has_ended(os.WNOHANG):
+            os.kill(self._process_id, signal.SIGKILL)
+            self._has_ended(0)
+        return self._exit_code
+
+    def _describe_place(self) -> str:
+        """Returns the line of the user's code at which the child was interrupted, or an empty text."""
+        self._trace.seek(0)
+        for file, line, name in _FRAME.findall(self._trace.read().decode(errors="replace")):
+            if is_user_file(file) and not file.startswith("<"):
+                return f" ({file}, line {line}, in {name})"
+        return ""
+
+
+def _end_descendants() -> None:
+    """Sends SIGTERM to all descendants, and later SIGKILL. Does not wait for processes that cannot be killed."""
+    started = time.monotonic()
+    terminated: set[int] = set()
+    while _has_children() and time.monotonic() < started + 2 * _GRACE_S:
+        for process in psutil.Process().children(recursive=True):
+            with suppress(psutil.Error):
+                if time.monotonic() > started + _GRACE_S:
+                    process.kill()
+                elif process.pid not in terminated:
+                    process.terminate()
+                    terminated.add(process.pid)
+        time.sleep(max(0.01, (time.monotonic() - started) / 10))
+
+
+def _has_children() -> bool:
+    """Returns whether a child process runs. Removes those that have ended from the process table."""
+    try:
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    except ChildProcessError:
+        return False
+    return True
+
+
+def _set_process_option(option: int, value: int) -> None:
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))

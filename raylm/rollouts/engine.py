@@ -1,0 +1,320 @@
+"""A vLLM engine in a Ray actor that answers prompts with the current weights of a training."""
+
+import asyncio
+import logging
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from raylm.config.engine import gpus_of_engine
+from raylm.config.objective import ObjectiveSection
+from raylm.config.train import TrainConfig
+from raylm.data.templates.reasoning import CompletionReader
+from raylm.data.tokenization.prompts import end_token_ids, markers_of_prompts
+from raylm.engines.vllm_engine import engine_environment, load_engine, model_options, row_seed
+from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, Outcome, Programs, Seeds
+from raylm.rollouts.agents.server import Conversation, Endpoint, Tokens, start_endpoint
+from raylm.runs.worker_log import log_actor_to_events
+from raylm.utils.cluster import results_of
+
+logger = logging.getLogger(__name__)
+
+_CPU_CACHE_GIB = 1.0
+_MAX_CONCURRENCY = 100_000
+"""Requests that an engine has at a time. vLLM lets them wait."""
+_GPU_MEMORY = 0.9
+_CPU_BLOCK_SIZE = 32
+"""Tokens per block of the prefix cache. vLLM's default on CPUs is 128, so shorter prompts would not be shared."""
+
+
+class Prompt(NamedTuple):
+    """A tokenized prompt. place: its file and row. row: arguments of reward functions
+    (data/tokenization/prompts.py)."""
+
+    place: str
+    ids: list[int]
+    row: str
+
+
+class Answer(NamedTuple):
+    """An answer to a prompt, or a whole conversation.
+
+    sequences: its tokens, several if a program has changed what was said before. is_truncated: an answer has
+    reached the maximum length, or a limit has ended the conversation. turns: all messages after the prompt, if a
+    program has talked to the model. outcome: how this program ended.
+    """
+
+    sequences: list[Tokens]
+    text: str
+    is_truncated: bool
+    turns: list[dict[str, Any]] | None = None
+    outcome: Outcome | None = None
+
+    @property
+    def num_tokens(self) -> int:
+        """Number of tokens that the model has sampled."""
+        return sum(step >= 0 for tokens in self.sequences for step in tokens.weights_steps)
+
+
+class Weights(NamedTuple):
+    """The weights after a step. folder: a checkpoint; later ones have greater names."""
+
+    step: int
+    folder: Path
+
+
+def place_for_weights(rounds: Path, num_bytes: int) -> Path:
+    """Returns where trainer and engines exchange weights: in shared memory if Ray has one node and there is space for
+    num_bytes, else in the run directory. rounds: folder there."""
+    import ray
+
+    memory = Path("/dev/shm")
+    is_alone = ray.is_initialized() and sum(node["Alive"] for node in ray.nodes()) == 1
+    has_space = memory.is_dir() and shutil.disk_usage(memory).free > num_bytes
+    return memory / "raylm-weights" if is_alone and has_space else rounds / "weights"
+
+
+class Request(NamedTuple):
+    """What an engine answers at a time. key: identifies it; the seed of an answer depends on its key only. None:
+    returns the most likely answers. samples: number of answers. max_tokens: limit below `rollout.max_tokens`."""
+
+    prompt: Prompt
+    key: str | None
+    samples: int
+    max_tokens: int | None = None
+
+
+def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_share: float, run_dir: Path) -> list[Any]:
+    """Starts the engines of a run as Ray actors. They end with this process.
+
+    gpu_share: fraction of a GPU for each engine; below 1 if it shares the GPU with a worker. run_dir: gets their
+    warnings.
+    """
+    import ray
+
+    assert config.rollout is not None
+    options = config.rollout.engine
+    environment = engine_environment(_CPU_CACHE_GIB, options, use_gpu=use_gpu)
+    if not use_gpu:  # engines and workers take turns, so both use all cores; waiting threads must release them
+        environment |= {"OMP_NUM_THREADS": str(os.cpu_count() or 1), "OMP_WAIT_POLICY": "PASSIVE"}
+    actor = ray.remote(
+        num_cpus=0,
+        num_gpus=gpus_of_engine(options) * gpu_share if use_gpu else 0,
+        max_restarts=config.cluster.max_failures,
+        max_task_retries=config.cluster.max_failures,
+        max_concurrency=_MAX_CONCURRENCY,
+        scheduling_strategy="DEFAULT",  # not on the resources of the worker that starts them
+        runtime_env={"env_vars": environment},
+    )(RolloutEngine)
+    share = gpu_share if use_gpu else None
+    return [actor.remote(config, gpu_share=share, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
+
+
+class Engines:
+    """Distributes work to the engines of a run."""
+
+    progress = ""
+
+    def __init__(self, actors: Sequence[Any]) -> None:
+        """actors: of RolloutEngine."""
+        self._actors = actors
+
+    def close(self) -> None:
+        """Ends the engines."""
+        for actor in self._actors:
+            actor.__ray_terminate__.options(max_task_retries=0).remote()
+
+    def start(self) -> Any:
+        """See RolloutEngine."""
+        return results_of([actor.start.remote() for actor in self._actors])[0]
+
+    def load(self, weights: Weights) -> None:
+        """See RolloutEngine."""
+        results_of([actor.load.remote(weights) for actor in self._actors])
+
+    def rest(self) -> None:
+        """See RolloutEngine."""
+        results_of([actor.rest.remote() for actor in self._actors])
+
+    def answer(self, weights: Weights, requests: Sequence[Request]) -> Iterator[tuple[int, list[Answer]]]:
+        """Yields the place of each request and its answers as soon as they are complete. Answers to the same prompt
+        come from the same engine, which has its states."""
+        import ray
+
+        prompts = {place: number for number, place in enumerate(dict.fromkeys(one.prompt.row for one in requests))}
+        pending = {}
+        for place, request in enumerate(requests):
+            actor = self._actors[prompts[request.prompt.row] % len(self._actors)]
+            pending[actor.answer.remote(weights, request)] = place
+        while pending:
+            (reference,), _ = ray.wait(list(pending))
+            yield pending.pop(reference), results_of([reference])[0]
+
+
+class RolloutEngine:
+    """Loads an engine with the weights of the base model. Runs in a Ray actor."""
+
+    def __init__(self, config: TrainConfig, *, gpu_share: float | None, run_dir: Path) -> None:
+        """gpu_share, run_dir: see `start_engines`. gpu_share is None without a GPU."""
+        from raylm.objectives.load import tokenizer_source
+
+        log_actor_to_events(run_dir, "engine")
+        assert config.rollout is not None
+        self._config, self._section, data = config, config.rollout, config.data
+        source = tokenizer_source(config.model)
+        self._tokenizer = source.load()
+        self._stop_token_ids = end_token_ids(self._tokenizer, config.model.path, data)
+        self._loaded: Weights | None = None
+        self._lock = asyncio.Lock()
+        self._can_sleep, self._sleeps = bool(gpu_share and gpu_share < 1 and not self._section.max_age), False
+        on_gpu = {"gpu_memory_utilization": (gpu_share or 1) * _GPU_MEMORY, "enable_sleep_mode": self._can_sleep}
+        options = {
+            **(on_gpu if gpu_share else {"block_size": _CPU_BLOCK_SIZE}),
+            "worker_extension_cls": "raylm.rollouts.weight_sync.Extension",
+            "weight_transfer_config": {"backend": "raylm"},
+            "logprobs_mode": "processed_logprobs",  # at the sampling temperature, as the trainer computes them
+            "enable_prefix_caching": True,
+            **self._section.engine,
+        }
+        self._engine = load_engine(
+            source.folder,
+            dtype="auto",
+            max_model_len=data.max_seq_len,
+            seed=config.run.seed,
+            use_gpu=bool(gpu_share),
+            options=model_options(config.model, options),
+            asynchronous=True,
+        )
+        self._programs = Programs(self._section) if self._section.converses else None
+        self._endpoint: Endpoint | None = None
+
+    async def start(self) -> Any:
+        """Returns the data type of the weights. Like any call, waits until the engine has started."""
+        await self.rest()
+        return self._engine.model_config.dtype
+
+    async def load(self, weights: Weights) -> None:
+        """Replaces the weights, if these are newer. Running requests continue with them: their states are computed
+        again."""
+        from vllm.distributed.weight_transfer.base import WeightTransferInitRequest, WeightTransferUpdateRequest
+
+        async with self._lock:
+            if self._sleeps:
+                await self._engine.wake_up()
+                self._sleeps = False
+            if self._loaded is None:
+                # Only the model matters. A session has a section `rollout` without rewards, which is not valid.
+                config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveSection()})
+                request = WeightTransferInitRequest({"config": config.model_dump_json()})
+                await self._engine.init_weight_transfer_engine(request)
+            if self._loaded is None or weights.folder > self._loaded.folder:
+                await self._engine.pause_generation(mode="keep")
+                await self._engine.start_weight_update()
+                await self._engine.update_weights(WeightTransferUpdateRequest({"folder": str(weights.folder)}))
+                await self._engine.finish_weight_update(str(weights.step))
+                await self._engine.resume_generation()
+                self._loaded = weights
+
+    async def rest(self) -> None:
+        """Frees the memory of a GPU that a worker shares, until weights are loaded again."""
+        async with self._lock:
+            if self._can_sleep and not self._sleeps:
+                await self._engine.sleep()
+                self._sleeps = True
+
+    async def answer(self, weights: Weights, request: Request) -> list[Answer]:
+        """Answers a prompt, or lets the program of the run talk to the model. weights: see `load`; an engine that has
+        replaced a lost one does not have them."""
+        await self.load(weights)
+        try:
+            return await (self._sample(request) if self._programs is None else self._converse(request, self._programs))
+        except Exception:
+            if self._engine.errored:  # Ray starts another engine, and repeats the request
+                logger.exception("the engine is lost")
+                os._exit(1)
+            raise
+
+    @cached_property
+    def _reader(self) -> CompletionReader:
+        markers = markers_of_prompts(self._tokenizer, self._config.model.path, self._config.data)
+        return CompletionReader(self._tokenizer, markers)
+
+    async def _sample(self, request: Request) -> list[Answer]:
+        from vllm.sampling_params import RequestOutputKind, SamplingParams
+
+        limits: Any = {"n": request.samples, "max_tokens": request.max_tokens}
+        given = SamplingParams(**limits, output_kind=RequestOutputKind.FINAL_ONLY)
+        prompt, ids = {"prompt_token_ids": list(request.prompt.ids)}, request.prompt.ids
+        outputs = [one async for one in self._engine.generate(prompt, self._sampling(given, request.key), uuid4().hex)]
+        answers = []
+        for one in sorted(outputs[-1].outputs, key=lambda one: one.index):
+            text = self._reader.read_output(ids, one).text
+            answers.append(Answer([Tokens(ids).answered(one)], text, one.finish_reason == "length"))
+        return answers
+
+    async def _converse(self, request: Request, programs: Programs) -> list[Answer]:
+        async with self._lock:
+            self._endpoint = self._endpoint or await start_endpoint(self._engine, self._tokenizer, self._config.data)
+        key, sampling = request.key, self._sampling
+        conversation = Conversation(
+            self._tokenizer,
+            lambda given, call: sampling(given, key and f"{key}:{call}"),
+            self._reader,
+            max_tokens=self._section.max_tokens,
+        )
+        with self._endpoint.serving(conversation) as address:
+            outcome = await programs.run(request.prompt.row, address, seeds_of(request, self._config))
+        is_truncated = conversation.is_truncated or conversation.is_full or LIMIT_REACHED in outcome.problem
+        if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no answer was awaited
+            reason = outcome.problem and f": {outcome.problem}"
+            outcome = Outcome(None, f"has not got an answer of the model{reason}", has_failed=True)
+        # Only an agent knows its prompt.
+        text = "\n".join(map(describe_message, conversation.messages if self._section.agent else conversation.turns))
+        return [Answer(conversation.sequences, text, is_truncated, conversation.turns, outcome)]
+
+    def _sampling(self, given: Any, key: str | None) -> Any:
+        """Returns the parameters of a request. Other samplers than that of the temperature would make the probabilities
+        wrong. given: the parameters that a client wants."""
+        from vllm import SamplingParams
+
+        kept = ("n", "stop", "output_kind", "skip_special_tokens", "spaces_between_special_tokens")
+        limits = (self._section.max_tokens, given.max_tokens)
+        return SamplingParams(
+            **{name: getattr(given, name) for name in kept},
+            temperature=0.0 if key is None else self._section.temperature,
+            seed=None if key is None else row_seed(self._config.run.seed, key),
+            max_tokens=min(limit for limit in limits if limit),
+            stop_token_ids=self._stop_token_ids or None,
+            logprobs=0,
+        )
+
+
+def seeds_of(request: Request, config: TrainConfig) -> Seeds:
+    """Returns the seeds of a conversation. The keys of the conversations about one prompt are `GROUP:SAMPLE`.
+
+    The seeds of an evaluation depend on the row and its place in its file, so each evaluation has the same tasks.
+    """
+    assert config.rollout is not None
+    key = request.key or f"{os.path.basename(request.prompt.place)}:{request.prompt.row}"
+    group = key.rpartition(":")[0] if request.key and config.rollout.samples > 1 else key
+    return Seeds(
+        conversation=row_seed(config.run.seed, f"program {key}") % 2**SEED_BITS,
+        group=row_seed(config.run.seed, f"group {group}") % 2**SEED_BITS,
+    )
+
+
+def describe_message(message: Mapping[str, Any]) -> str:
+    """Returns the role and the text of a message, and the calls of tools. message: of a chat
+    completion, or an item of the responses API."""
+    role = message.get("role", "tool")
+    items = [message] if message.get("type") == "function_call" else message.get("tool_calls") or ()
+    calls = [call.get("function", call) for call in items]
+    parts = [
+        "assistant:" if calls else f"{role}:",
+        str(message.get("content") or message.get("output") or ""),
+    ]
+    return " ".join([*parts, *(f"{one['name']}({one['arguments']})" for one in calls)]).strip()

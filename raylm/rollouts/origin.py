@@ -1,0 +1,121 @@
+"""Decides whether recorded rounds belong to the attempt that would train on them.
+
+A resumed run reads the rounds after its checkpoint instead of generating them. That is right only if it would generate
+the same ones: with the same code, from the same weights. Other rounds are stale. They move to a subfolder of `rounds/`,
+where they show what went wrong, and are made again.
+"""
+
+import logging
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from raylm.config.base import flatten
+from raylm.config.trainer import ScheduleSection
+from raylm.optim.schedules import learning_rate_factor
+from raylm.runs.attempts import Attempt, read_attempts
+from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, check_identity
+from raylm.runs.run_dir import RunDir
+from raylm.utils.files import write_whole
+from raylm.utils.formatting import counted
+
+logger = logging.getLogger(__name__)
+
+_PROGRAMS = ("rollout.agent", "rollout.environment")
+_REWARDS = "rollout.rewards"
+_OF_ROUNDS = (CONTENT, ROWS, TOKENS, "model.rope", "training.global_batch_size", "rollout.")
+"""Prefixes of the keys of an identity that determine what a round contains."""
+
+
+def check_replayed_run(run_dir: str, identity: Mapping[str, Any]) -> None:
+    """Raises CheckpointError if the rounds of `rollout.replay` come from another model, other prompts or other settings
+    of section `rollout` than a run with this identity has."""
+    attempts = read_attempts(Path(run_dir))
+    if attempts:
+        remedy = "Restore it, or remove rollout.replay to generate new rounds."
+        keys = flatten(attempts[-1].identity) | flatten(identity)
+        others = [key for key in keys if not key.startswith(_OF_ROUNDS)]
+        check_identity(Path(run_dir), attempts[-1], identity, remedy=remedy, ignored=others)
+
+
+def set_stale_rounds_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
+    """Moves the rounds and unrated answers that `attempt` would not generate again to `rounds/stale-NUMBER`. Steps
+    before its first one stay. earlier: all attempts before it."""
+    if not run.rounds.is_dir() or not attempt.identity.get("rollout"):
+        return
+    makers = _attempts_after(earlier, attempt.first_step)
+    is_unknown = not makers  # of a version that recorded no attempts
+    has_new_program = is_unknown or any(
+        maker.code.get(key) != attempt.code.get(key) for maker in makers for key in _PROGRAMS
+    )
+    has_new_code = has_new_program or any(maker.code.get(_REWARDS) != attempt.code.get(_REWARDS) for maker in makers)
+    if not has_new_code and not any(_updates_differ(maker, attempt) for maker in makers):
+        return
+    folder = run.rounds / f"stale-{attempt.number}"
+    num_steps = sum(
+        _remove_stale_steps(file, folder, attempt.first_step, has_new_code=has_new_code)
+        for file in sorted(run.rounds.glob("round-*.feather"), reverse=True)
+    )
+    steps_per_round = attempt.identity["rollout"]["steps_per_round"]
+    for file in run.rounds.glob("answers-*"):
+        number = int(file.name.split("-")[1])
+        if has_new_program or number * steps_per_round > attempt.first_step:
+            folder.mkdir(exist_ok=True)
+            file.replace(folder / file.name)
+    if num_steps:
+        cause = "other code" if has_new_code else "the weights of other optimizer settings"
+        steps = counted(num_steps, "step")
+        logger.warning("The answers of %s come from %s, so they are made again. They move to %s.", steps, cause, folder)
+
+
+def _attempts_after(attempts: Sequence[Attempt], step: int) -> list[Attempt]:
+    """Returns the attempts whose rounds after `step` can still be there: the last one that started at this step or
+    before it, which has removed older stale ones, and all later ones."""
+    first = max((index for index, attempt in enumerate(attempts) if attempt.first_step <= step), default=0)
+    return list(attempts[first:])
+
+
+def _updates_differ(before: Attempt, now: Attempt) -> bool:
+    """Returns whether two attempts get different weights from the same rounds. A longer run changes most schedules."""
+    if any(before.identity[section] != now.identity[section] for section in ("optimizer", "schedule")):
+        return True
+    if before.num_steps is None or now.num_steps is None:  # a session
+        return True
+    schedule = ScheduleSection.model_validate(now.identity["schedule"])
+    return any(
+        learning_rate_factor(schedule, step, before.num_steps) != learning_rate_factor(schedule, step, now.num_steps)
+        for step in range(now.first_step, min(before.num_steps, now.num_steps))
+    )
+
+
+def _remove_stale_steps(file: Path, folder: Path, first_step: int, *, has_new_code: bool) -> int:
+    """Removes the stale steps of a round, and returns their number. Keeps a copy of the whole round in `folder`.
+
+    With new code, all steps from `first_step` on are stale, else those with answers of later weights.
+    """
+    import pyarrow as pa
+    import pyarrow.compute as pc
+    from pyarrow import feather
+
+    steps = feather.read_table(file, columns=["step"])["step"].to_numpy()
+    stale = steps[steps >= first_step]
+    if not len(stale):
+        return 0
+    table = feather.read_table(file)
+    if not has_new_code:
+        weights_steps = table["weights_steps"].combine_chunks()
+        is_later = pc.greater(pc.list_flatten(weights_steps), first_step)
+        stale = steps[pc.list_parent_indices(weights_steps).filter(is_later).to_numpy()]
+    if not len(stale):
+        return 0
+    first_stale = max(first_step, int(stale.min()))
+    folder.mkdir(exist_ok=True)
+    write_whole(folder / file.name, file.read_bytes())
+    kept = table.filter(pc.less(table["step"], first_stale))
+    if kept.num_rows:
+        sink = pa.BufferOutputStream()
+        feather.write_feather(kept, sink, compression="zstd")
+        write_whole(file, sink.getvalue().to_pybytes())
+    else:
+        file.unlink()
+    return len(set(steps[steps >= first_stale].tolist()))

@@ -1,0 +1,99 @@
+"""Brings the weights of a training to a running vLLM engine, by vLLM's interface for weight transfer.
+
+vLLM's workers import this module before they load the model, because it contains their extension.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+from vllm.distributed.weight_transfer import WeightTransferEngine, WeightTransferEngineFactory
+from vllm.model_executor.layers.vocab_parallel_embedding import ParallelLMHead
+from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
+from vllm.platforms import current_platform
+
+from raylm.config.train import TrainConfig
+from raylm.models.export.shards import merged_tensors, stored_tensors, unique_tensors
+from raylm.models.load import load_for_sharding
+from raylm.models.prepare import prepare_model
+from raylm.models.structure import base_of
+from raylm.objectives.module import LossModule
+from raylm.runs.checkpoints.layout import SavedState, read_meta
+from raylm.runs.checkpoints.state import restore_weights
+
+if current_platform.is_cpu():
+    import raylm.engines.patches.cpu  # noqa: F401  (vLLM accepts one extension, so this one includes the fixes)
+
+
+class TrainedWeights(WeightTransferEngine[Any, Any]):
+    """Loads the weights in a worker. Trainer and engine exchange them in files, which are in shared memory if there is
+    one node (`place_for_weights`).
+
+    vLLM's own classes copy from GPU to GPU. They need full weights on the trainer's GPU, in the names of the model's
+    files, and another group of processes after each lost engine.
+    """
+
+    init_info_cls = update_info_cls = SimpleNamespace
+
+    def init_transfer_engine(self, init_info: Any) -> None:
+        """init_info.config: a TrainConfig as JSON."""
+        self._source = MergedWeights(TrainConfig.model_validate_json(init_info.config))
+
+    def start_weight_update(self) -> None:
+        """See WeightTransferEngine."""
+        initialize_layerwise_reload(self.model)
+
+    def update_weights(self, update_info: dict[str, Any]) -> None:
+        """See WeightTransferEngine, whose method fails on CPUs."""
+        self.receive_weights(self.parse_update_info(update_info))
+
+    def receive_weights(self, update_info: Any) -> None:
+        """update_info.folder: a checkpoint."""
+        model: Any = self.model
+        model.load_weights(self._source.read(Path(update_info.folder)))
+
+    def finish_weight_update(self) -> None:
+        """See WeightTransferEngine."""
+        finalize_layerwise_reload(self.model, self.model_config)
+        # On CPUs, the output layer multiplies with a packed copy of its weights. If they are tied to the embedding,
+        # vLLM 0.32 does not renew this copy.
+        for layer in self.model.modules():
+            if isinstance(layer, ParallelLMHead):
+                layer.quant_method.process_weights_after_loading(layer)
+
+    def shutdown(self) -> None:
+        """See WeightTransferEngine."""
+
+
+WeightTransferEngineFactory.register_engine("raylm", TrainedWeights)
+
+
+class Extension:
+    """The worker extension, which vLLM makes a base class of its worker. It only has to be imported."""
+
+
+class MergedWeights:
+    """The weights of a trained model with merged adapters, under the names of its files. The base model is
+    memory-mapped."""
+
+    def __init__(self, config: TrainConfig) -> None:
+        self._config = config
+        section = config.model.model_copy(update={"attention": "auto"})
+        self._model = prepare_model(load_for_sharding(section, torch.device("cpu"), precision="fp32"), config)
+        self._trainable = LossModule(self._model).trainable() if config.method.merges else []
+        for _, parameter in self._trainable:
+            parameter.data = parameter.data.float()  # modules_to_save has the data type of the base
+
+    def read(self, checkpoint: Path) -> Iterator[tuple[str, Tensor]]:
+        """Yields the weights, one decoder block at a time."""
+        state = SavedState(checkpoint, read_meta(checkpoint))
+        if self._config.method.merges:
+            restore_weights(self._trainable, state)
+            weights = merged_tensors(self._model)
+        else:
+            tensors = unique_tensors(base_of(self._model))
+            weights = ((name, state.get(f"model/{name}", tensor)) for name, tensor in tensors)
+        return stored_tensors(self._model, weights, torch.float32)

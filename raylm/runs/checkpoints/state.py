@@ -1,0 +1,146 @@
+"""Weights and optimizer state as a flat mapping of named tensors, independent of the strategy.
+
+`model/NAME` is a trainable weight, and `optimizer/NAME/KEY` is a tensor of its optimizer state. Scalars are 0-d
+tensors. Frozen weights are not in the state, because the base model has them. Each rank holds pieces of the tensors.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from raylm.errors import CheckpointError
+from raylm.runs.checkpoints.layout import SavedState
+
+Named = Sequence[tuple[str, nn.Parameter]]
+
+EMA = "ema"
+"""Name of the moving average of a parameter in its optimizer state."""
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """Consecutive elements of a tensor in row-major order.
+
+    values: the elements, in any shape. start: index of the first element. shape: shape of the full tensor.
+    """
+
+    values: Tensor
+    start: int
+    shape: tuple[int, ...]
+
+
+def share_of(state: Mapping[str, Tensor], *, rank: int, world_size: int) -> dict[str, Piece]:
+    """Selects the tensors that a rank writes if all ranks hold full tensors. Ranks write about the same number of
+    bytes."""
+    by_size = sorted(state, key=lambda name: (-state[name].nbytes, name))
+    owners = assign_owners({name: state[name].nbytes for name in by_size}, world_size)
+    return {name: Piece(state[name], 0, tuple(state[name].shape)) for name in by_size if owners[name] == rank}
+
+
+def assign_owners(sizes: Mapping[str, int], world_size: int) -> dict[str, int]:
+    """Returns the rank that owns each tensor: the one with the smallest total size so far.
+
+    sizes: by name. In the order of the model, the parameters of each block are distributed to all ranks, so the work is
+    balanced even if LISA trains only a few blocks.
+    """
+    loads = [0] * world_size
+    owners = {}
+    for name, size in sizes.items():
+        owners[name] = loads.index(min(loads))
+        loads[owners[name]] += size
+    return owners
+
+
+def collect_state(trainable: Named, optimizer: Any) -> dict[str, Tensor]:
+    """Returns the state without copying tensors. The caller must copy or write them before the next step."""
+    state: dict[str, Tensor] = {}
+    for name, parameter in trainable:
+        state[f"model/{name}"] = parameter.detach()
+        for key, value in optimizer.state.get(parameter, {}).items():
+            state[f"optimizer/{name}/{key}"] = value if isinstance(value, Tensor) else torch.tensor(value)
+    return state
+
+
+State = Mapping[str, Tensor]
+"""Full tensors by name. A SavedState reads them from a checkpoint on access."""
+
+Read = Callable[[State, str, nn.Parameter], Tensor]
+"""Function that returns a tensor of a state on the device of a parameter, and sharded like it."""
+
+
+def shape_of(state: State, name: str) -> tuple[int, ...]:
+    """Returns the shape of a tensor without reading it."""
+    return state.shape(name) if isinstance(state, SavedState) else tuple(state[name].shape)
+
+
+def read_range(state: State, name: str, start: int, count: int) -> Tensor:
+    """Returns `count` elements of a tensor from `start` on, (count,). Reads only these elements from a checkpoint."""
+    if isinstance(state, SavedState):
+        return state.read_range(name, start, count)
+    return state[name].flatten().narrow(0, start, count)
+
+
+def _read_full(state: State, name: str, parameter: nn.Parameter) -> Tensor:
+    return state[name].to(parameter.device)
+
+
+@torch.no_grad()
+def restore_state(
+    trainable: Named, optimizer: Any, state: State, *, read: Read = _read_full, only: str | None = None
+) -> None:
+    """Restores weights and optimizer state. only: restores only optimizer tensors with this key.
+
+    Raises CheckpointError if the state belongs to another model.
+    """
+    restore_weights(trainable, state, read=read)
+    slots = optimizer_slots(state)
+    fused = any(group.get("fused") for group in optimizer.param_groups)
+    counts_on_device = getattr(optimizer, "counts_on_device", fused)
+
+    def read_slot(key: str, parameter: nn.Parameter) -> Tensor:
+        """Reads a tensor to the device where the optimizer expects it. Counts are on the CPU, except for fused
+        kernels."""
+        if shape_of(state, key):
+            return read(state, key, parameter).clone()
+        return state[key].to(parameter.device if counts_on_device else "cpu", copy=True)
+
+    for name, parameter in trainable:
+        if name in slots:
+            optimizer.state[parameter] = {
+                slot: read_slot(key, parameter) for slot, key in slots[name].items() if only in (None, slot)
+            }
+
+
+def optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str]]:
+    """Returns the names of optimizer tensors: name of the parameter -> key in the optimizer -> name in the state."""
+    slots: dict[str, dict[str, str]] = {}
+    for key in state:
+        kind, _, rest = key.partition("/")
+        if kind == "optimizer":
+            name, _, slot = rest.rpartition("/")
+            slots.setdefault(name, {})[slot] = key
+    return slots
+
+
+@torch.no_grad()
+def restore_weights(trainable: Named, state: State, *, read: Read = _read_full) -> None:
+    """Restores the weights of a state, but not the optimizer state. Raises CheckpointError."""
+    check_weights({name: parameter.shape for name, parameter in trainable}, state)
+    for name, parameter in trainable:
+        parameter.copy_(read(state, f"model/{name}", parameter))
+
+
+def check_weights(shapes: Mapping[str, torch.Size], state: State) -> None:
+    """Raises CheckpointError if the weights in a state have other names or shapes."""
+    expected = {f"model/{name}" for name in shapes}
+    actual = {name for name in state if name.startswith("model/")}
+    if expected != actual:
+        name = sorted(expected ^ actual)[0].removeprefix("model/")
+        raise CheckpointError("the checkpoint", f"is of another model: {name} is only in one of them.")
+    for name, shape in shapes.items():
+        actual_shape = shape_of(state, f"model/{name}")
+        if actual_shape != tuple(shape):
+            raise CheckpointError("the checkpoint", f"has {name} of shape {actual_shape}, the model {tuple(shape)}.")

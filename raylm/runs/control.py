@@ -1,0 +1,86 @@
+"""Requests to a running training: to stop, or to wait at a step.
+
+A request is a file in the run directory. Rank 0 checks for them between steps.
+"""
+
+import logging
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from raylm.utils.files import write_whole
+
+logger = logging.getLogger(__name__)
+
+STOP_FILE = "stop"
+HOLD_FILE = "hold"
+
+TIME_LIMIT = "training.max_time_s is over"
+REQUESTED = "it was asked to stop"
+"""After this reason, the run exports no model, because the user does not want to wait."""
+NO_IMPROVEMENT = "the evaluation no longer improves"
+
+
+def reason_to_stop(run_dir: Path, deadline: float | None) -> str | None:
+    """Returns why a run should stop now, or None. deadline: Unix time."""
+    if (run_dir / STOP_FILE).exists():
+        return REQUESTED
+    return TIME_LIMIT if deadline is not None and time.time() >= deadline else None
+
+
+def is_held(run_dir: Path, step: int) -> bool:
+    """Returns whether a run has to wait after `step` steps. A run that was asked to stop does not wait."""
+    try:
+        return step >= int((run_dir / HOLD_FILE).read_text()) and not (run_dir / STOP_FILE).exists()
+    except FileNotFoundError:
+        return False
+
+
+def hold(run_dir: Path, step: int | None) -> None:
+    """Makes a run wait after `step` steps. None: lets it continue."""
+    if step is None:
+        (run_dir / HOLD_FILE).unlink(missing_ok=True)
+    else:
+        write_whole(run_dir / HOLD_FILE, str(step))
+
+
+@contextmanager
+def on_first_signal(act: Callable[[], None]) -> Iterator[None]:
+    """Within the block, the first SIGTERM or ctrl-c calls `act`, and a second one ends the process. Outside the main
+    thread, signals keep their handlers."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    former = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+
+    def handle(number: int, frame: Any) -> None:
+        for each in former:
+            signal.signal(each, lambda number, frame: None)
+        act()
+        time.sleep(0.5)  # `timeout` sends a signal to the process and to its group, so it arrives twice
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    for number in former:
+        signal.signal(number, handle)
+    try:
+        yield
+    finally:
+        for number, handler in former.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+
+
+@contextmanager
+def stop_on_signals(run_dir: Path) -> Iterator[None]:
+    """Within the block, the first SIGTERM or ctrl-c asks the run to stop after the current step, with a checkpoint."""
+
+    def stop() -> None:
+        (run_dir / STOP_FILE).touch()
+        logger.info("stopping after the current step, with a checkpoint; a second signal ends the run immediately")
+
+    with on_first_signal(stop):
+        yield

@@ -1,0 +1,147 @@
+"""The identity of what a setting names: a model, the user's code, a file or a file of a dataset.
+
+A name is not its content. Runs, stored results, versions of replicas and model cards therefore compare the result of
+`identify`, never a path or an address. tests/runs/test_fingerprint.py has a row for each setting that names content.
+"""
+
+import hashlib
+import os
+import re
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from raylm.config.base import flatten
+from raylm.config.rollout import RewardSection
+from raylm.data.sources.resolve import SourceFile, version_of_rows
+from raylm.models.folder import (
+    code_files,
+    digest_file,
+    exported_model,
+    locate,
+    model_content,
+    model_files,
+    resolve_commit,
+)
+from raylm.utils.code_files import find_code_files
+from raylm.utils.urls import hide_secrets
+
+UNKNOWN = ""
+"""Identity of content whose changes cannot be detected. Finished results that depend on it are never reused."""
+_OTHER_MODEL_FILES = ("tekken.json", "params.json", "pytorch_model*.bin", "modules.json", "[0-9]_*/*", "*Pooling/*")
+"""Files that engines read and no export writes: Mistral's and PyTorch's formats, and modules of embedding models."""
+_ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
+"""Arguments of vLLM that name code: a file, or `module.name`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """A model or adapter: a folder, run directory, GGUF file, hub id, or the address of a server.
+
+    weights: how much of them counts. `all` reads the files once (`digest_file`). `sample` reads one row of each tensor
+    and does not depend on the sharding, so that a training resumes with any copy of its base model.
+    """
+
+    path: str
+    revision: str | None = None
+    weights: Literal["all", "sample", "none"] = "all"
+
+
+@dataclass(frozen=True, slots=True)
+class Code:
+    """Functions or classes (`file.py:name`, `package.module:name`), or the words of a command. The user's modules that
+    they import count too."""
+
+    names: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class File:
+    """A local file, all of which is read. It must not contain a secret, which could be guessed from its digest."""
+
+    path: str
+
+
+def identify(content: Model | Code | File | SourceFile) -> str:
+    """Returns a text that changes with the content, and not with its folder. Runs none of the user's code.
+
+    Returns UNKNOWN for a server, a web file without an ETag or a date, and a hub dataset without a known commit. The
+    identity of a dataset file includes its modification time, because only its beginning and end are read. Raises
+    ModelError, DataError and OSError if the content cannot be read.
+    """
+    if isinstance(content, Model):
+        return _identify_model(content)
+    if isinstance(content, Code):
+        return _identify_code(content.names)
+    if isinstance(content, File):
+        return digest_file(Path(content.path).expanduser())
+    return version_of_rows(content)
+
+
+def identify_templates(settings: Sequence[str | None]) -> list[str]:
+    """Returns the identities of the templates that are YAML files. settings: values of `template`."""
+    paths = [os.path.expanduser(name) for name in settings if name and name.endswith((".yaml", ".yml"))]
+    return [identify(File(path)) for path in paths if os.path.isfile(path)]
+
+
+def identify_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the identity of each argument of vLLM that names code, a local file, or a folder with files of a model.
+
+    vLLM has hundreds of arguments, so files and folders are recognized by the value and not by the key.
+    """
+    identities = {}
+    for key, value in flatten(engine).items():
+        texts = [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, str)]
+        for position, text in enumerate(texts):
+            if _ENGINE_CODE.fullmatch(key):
+                is_dotted = ":" not in text and not text.endswith(".py")
+                identities[f"{key}.{position}"] = identify(Code([":".join(text.rsplit(".", 1)) if is_dotted else text]))
+            elif os.path.isfile(text):
+                identities[f"{key}.{position}"] = identify(File(text))
+            elif os.path.isdir(text):
+                identities[f"{key}.{position}"] = _digest_model_files(Path(text))
+    return identities
+
+
+def _identify_model(model: Model) -> str:
+    if model.path.startswith(("http://", "https://")):
+        return UNKNOWN
+    path = exported_model(model.path)
+    if model.weights != "all":
+        return model_content(path, model.revision, with_weights=model.weights == "sample")
+    location = locate(path)
+    if location.kind == "hub":
+        return f"{path}@{resolve_commit(path, model.revision)}"
+    if location.kind == "gguf":
+        return digest_file(Path(location.path))[:16]
+    return _digest_model_files(Path(location.path))
+
+
+def _digest_model_files(folder: Path) -> str:
+    """Returns a digest of the files that an engine reads from a folder."""
+    others = [file for pattern in _OTHER_MODEL_FILES for file in folder.glob(pattern)]
+    candidates = {*model_files(folder), *code_files(folder), *others}
+    files = sorted(file for file in candidates if file.is_file() and file.name != "README.md")
+    with ThreadPoolExecutor() as pool:
+        digests = list(pool.map(digest_file, files))
+    lines = [f"{file.name} {digest}\n" for file, digest in zip(files, digests, strict=True)]
+    return hashlib.sha256("".join(lines).encode()).hexdigest()[:16]
+
+
+def _identify_code(names: Sequence[str]) -> str:
+    digest = hashlib.sha256()
+    for name in names:
+        files = find_code_files(name)
+        digest.update(b"".join(file.read_bytes() for file in files))
+        digest.update(str(Path(name).name if files else hide_secrets(name)).encode() + b"\0")
+    return digest.hexdigest()[:16]
+
+
+def digest_rewards(sources: Sequence[RewardSection], weights: Literal["all", "sample"] = "sample") -> str:
+    """Returns a digest of the code of reward functions and the content of reward models. weights: see `Model`."""
+    functions = [source.path for source in sources if source.is_function]
+    code = identify(Code(functions)) if functions else ""
+    models = [identify(Model(source.path, source.revision, weights)) for source in sources if not source.is_function]
+    return identify(Code([code, *models])) if models else code

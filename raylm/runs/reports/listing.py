@@ -1,0 +1,183 @@
+"""The table of `raylm runs`: all runs in a folder, and the settings in which they differ."""
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from pathlib import Path, PurePath
+from typing import Any
+
+from raylm.config.base import flatten
+from raylm.errors import ModelError, RunDirError
+from raylm.models.export.probe import read_probe
+from raylm.models.folder import name_of_model
+from raylm.runs.metrics import EVENTS_FILE, latest_metrics, read_events
+from raylm.runs.reports.run_report import LAST_PHASES
+from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
+from raylm.utils.formatting import align_columns, format_value, join_names
+from raylm.utils.locks import is_locked
+
+
+@dataclass(frozen=True, slots=True)
+class RunSummary:
+    """A run. Metrics are the latest ones."""
+
+    run: str
+    """Name of the run: the path of its directory in the folder."""
+    run_dir: str
+    date: str
+    """Local time of the first start, such as `2026-12-23 22:47`."""
+    state: str
+    """The current phase, or that in which the process has ended."""
+    objective: str
+    data: str
+    """Name of the first training dataset, and the number of others: `tickets.csv +2`."""
+    model: str
+    """The base model."""
+    step: int
+    train_loss: float | None
+    eval_loss: float | None
+    accuracy: float | None
+    """Accuracy on preference pairs: of the evaluation if there is one, else of the training."""
+    reward: float | None
+    """Mean reward of generated answers: of the evaluation if there is one, else of the training."""
+    tokens_per_second: float | None
+    result: str
+    """The main metric of the objective: `reward 0.27`, `eval accuracy 0.85` or `eval loss 1.168`."""
+    exported: str | None
+    """Path or address of the exported model, or of the adapter if the run exports no model."""
+
+
+SORT_KEYS = tuple(field.name for field in fields(RunSummary))
+_MAX_DATA, _MAX_MODEL = 16, 21
+"""Maximum width of two columns, so that lines have at most 100 characters with usual names."""
+
+
+def summarize_runs(folder: Path, *, sort: str = "date") -> list[RunSummary]:
+    """Returns all runs in a folder and its subfolders, sorted by one of SORT_KEYS in ascending order. Runs without that
+    value, or with NaN, come last. Raises RunDirError if there are no runs."""
+    if not folder.is_dir():
+        raise RunDirError(str(folder), "there is no such folder.", "Give a folder that contains runs.")
+    folders = [path.parent for path in sorted(folder.rglob(CONFIG_FILE)) if "export" not in path.parts]
+    runs = [run for run in folders if (run / EVENTS_FILE).is_file()]
+    if not runs:
+        raise RunDirError(str(folder), "contains no runs.")
+
+    def order(run: RunSummary) -> tuple[bool, Any]:
+        value = getattr(run, sort)
+        is_unknown = value is None or value != value
+        return is_unknown, 0 if is_unknown else value
+
+    return sorted((_summary(run, folder) for run in runs), key=order)
+
+
+def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
+    """Returns the run directory that has made an exported model or adapter, and the step of its weights. The run may
+    have moved to another place in `folder`. Raises ModelError and RunDirError."""
+    probe = read_probe(model)
+    if probe is None or not probe.started:
+        raise ModelError(
+            str(model), "does not say which run has made it.", "Give a folder that `raylm train` has written."
+        )
+    for run in (model.resolve().parent, Path(probe.run), *(path.parent for path in folder.rglob(EVENTS_FILE))):
+        if (events := read_events(run)) and events[0]["time"] == probe.started:
+            return run, probe.step
+    raise RunDirError(probe.run, f"has made {model}, but is not there anymore.", "Give the folder with the runs.")
+
+
+def compare_runs(runs: Sequence[Path]) -> dict[str, list[Any]]:
+    """Returns the settings in which runs differ: dotted key -> one value per run."""
+    trees = [flatten(_config(run)) for run in runs]
+    keys = sorted({key for tree in trees for key in tree} - {"run.dir"})
+    table = {key: [tree.get(key) for tree in trees] for key in keys}
+    return {key: values for key, values in table.items() if any(value != values[0] for value in values)}
+
+
+def table_lines(summaries: Sequence[RunSummary]) -> list[str]:
+    """Returns the table as aligned lines of text, with a header."""
+    rows = [
+        [
+            run.date[:10],
+            run.objective,
+            _shorten(run.data, _MAX_DATA),
+            _shorten(name_of_model(run.model), _MAX_MODEL),
+            run.result,
+            _place(run),
+        ]
+        for run in summaries
+    ]
+    return align_columns([["date", "objective", "data", "base model", "result", "model"], *rows])
+
+
+def _place(run: RunSummary) -> str:
+    """Returns where the model of a run is, and the state of the run if it has not finished."""
+    if run.exported is None:
+        return f"none: {run.run_dir} {run.state}"
+    return run.exported if run.state == "done" else f"{run.exported} ({run.state})"
+
+
+def _shorten(text: str, width: int) -> str:
+    """Replaces the middle of a long text, because names differ at their ends: `Llama-3.1…Instruct`."""
+    left = width // 2
+    return text if len(text) <= width else f"{text[:left]}…{text[left + 1 - width :]}"
+
+
+def difference_lines(runs: Sequence[str], differences: Mapping[str, Sequence[Any]]) -> list[str]:
+    """Returns the settings in which runs differ as lines of text: the setting, then each value with its runs."""
+    lines = []
+    for key, values in differences.items():
+        runs_by_value: dict[str, list[str]] = {}
+        for run, value in zip(runs, values, strict=True):
+            runs_by_value.setdefault(format_value(value), []).append(run)
+        rows = [[f"  {value}", join_names(names)] for value, names in runs_by_value.items()]
+        lines += [key, *align_columns(rows)]
+    return lines
+
+
+def _summary(run: Path, folder: Path) -> RunSummary:
+    metrics, events, config = latest_metrics(run), read_events(run), _config(run)
+    names = [PurePath(source["path"]).name for source in config["data"]["train"]]
+    result = ""
+    for name in ("reward", "accuracy", "loss"):
+        for prefix, key in (("eval ", f"eval/{name}"), ("", f"train/{name}")):
+            if not result and key in metrics:
+                result = f"{prefix}{name} {metrics[key]:.4g}"
+    return RunSummary(
+        run=str(run.relative_to(folder)) if run != folder else run.name,
+        run_dir=str(run),
+        date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
+        state=_state(run, events[-1]["phase"] if events else "starting"),
+        objective=config["objective"]["name"],
+        data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
+        model=config["model"]["path"],
+        step=int(metrics.get("step", 0)),
+        train_loss=metrics.get("train/loss"),
+        eval_loss=metrics.get("eval/loss"),
+        accuracy=metrics.get("eval/accuracy", metrics.get("train/accuracy")),
+        reward=metrics.get("eval/reward", metrics.get("train/reward")),
+        tokens_per_second=metrics.get("train/tokens_per_second"),
+        result=result,
+        exported=_exported(RunDir(run), events),
+    )
+
+
+def _exported(run: RunDir, events: Sequence[Mapping[str, Any]]) -> str | None:
+    for folder, file in ((run.export, "config.json"), (run.adapter, "adapter_config.json")):
+        if (folder / file).is_file():
+            return str(folder)
+    address = str(events[-1].get("model") or "") if events else ""
+    return address if "://" in address else None
+
+
+def _state(run: Path, phase: str) -> str:
+    if phase in LAST_PHASES or is_locked(run / MARKER):
+        return phase
+    return f"{'failed' if RunDir(run).failure.is_file() else 'interrupted'} ({phase})"
+
+
+def _config(run: Path) -> dict[str, Any]:
+    import yaml
+
+    try:
+        return dict(yaml.safe_load((run / CONFIG_FILE).read_text(encoding="utf-8")))
+    except (OSError, yaml.YAMLError, TypeError, ValueError):
+        raise RunDirError(str(run), f"contains no readable {CONFIG_FILE}.") from None

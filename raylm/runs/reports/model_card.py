@@ -1,0 +1,126 @@
+"""The model card of an exported model or adapter: README.md with its origin.
+
+The card describes the attempts that the exported checkpoint contains, so it is right for a run that was resumed with
+other settings, on another machine, or from the checkpoint of another run. A card is published, so it has no
+secret and no absolute path.
+"""
+
+import json
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from itertools import dropwhile
+from pathlib import Path
+from typing import Any
+
+from raylm.config.base import flat_settings
+from raylm.config.load import to_yaml
+from raylm.config.train import TrainConfig
+from raylm.models.folder import locate, signed
+from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
+from raylm.runs.checkpoints.layout import CheckpointMeta
+from raylm.runs.environment import this_host
+from raylm.runs.metrics import read_metrics
+from raylm.runs.run_dir import RunDir
+from raylm.utils.files import write_whole
+from raylm.utils.formatting import counted, format_value
+from raylm.utils.urls import hide_arguments, hide_folders, hide_secrets
+
+_PACKAGES = ("raylm", "torch", "transformers", "peft")
+_RESULTS = ("train/loss", "train/accuracy", "train/reward")
+
+
+def write_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointMeta) -> None:
+    """Writes README.md into the folder of an exported model or adapter, unless the user has written one. meta: of the
+    checkpoint with its weights."""
+    if (folder / "README.md").exists():
+        return
+    from huggingface_hub import ModelCardData
+
+    model = config.model
+    facts = ModelCardData(
+        base_model=model.path if locate(model.path).kind == "hub" else None,
+        library_name="peft" if folder == run.adapter else "transformers",
+        tags=["raylm", config.objective.name, config.training.method],
+    )
+    lines = [line for line in read_metrics(run.path) if line["step"] == meta.step]
+    metrics = {key: value for line in lines for key, value in line.items()}
+    results = {key: value for key, value in metrics.items() if key.startswith("eval/") or key in _RESULTS}
+    datasets = [dataset for attempt in meta.attempts for dataset in attempt.datasets]
+    host = this_host()
+    sections = {
+        "Data": list(dict.fromkeys(map(_describe_dataset, datasets))),
+        "Results": [f"- `{key}`: {format_value(value)}" for key, value in results.items()],
+        "Versions": [f"- {name} {host[name]}" for name in _PACKAGES if name in host],
+        "How to repeat it": ["\n\n".join(_describe_attempts(meta.attempts, meta.step))] if meta.attempts else [],
+    }
+    name = config.metrics.run_name or run.path.name
+    revision = f", revision {model.revision}" if model.revision else ""
+    text = f"---\n{facts.to_yaml().strip()}\n---\n\n# {name}\n\n"
+    text += f"{hide_folders(model.path)}{revision}, after {counted(meta.step, 'step')}.\n"
+    text += "".join(f"\n## {title}\n\n{chr(10).join(lines)}\n" for title, lines in sections.items() if lines)
+    write_whole(folder / "README.md", signed(text))
+
+
+def _describe_dataset(dataset: DatasetRecord) -> str:
+    rows = "read in windows" if dataset.num_rows is None else counted(dataset.num_rows, "row")
+    version = f"digest `{dataset.digest}`" if dataset.digest else "version unknown"
+    return f"- {hide_folders(dataset.path)}: {rows}, {version}"
+
+
+def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:
+    """Yields the paragraphs of the recipe for the weights after `step`. Omits attempts that only continue the one
+    before them."""
+    previous = None
+    if attempts[0].first_step:
+        yield f"An older version of raylm has taken the first {counted(attempts[0].first_step, 'step')}. Then:"
+    for attempt in attempts:
+        if previous is None or not attempt.takes_same_steps(previous):
+            yield from _describe_attempt(attempt, previous)
+        previous = attempt
+    if attempts[-1].num_steps not in (None, step):
+        yield f"These are the weights after step {step} of {attempts[-1].num_steps}."
+
+
+def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[str]:
+    settings = _public_settings(attempt)
+    block = f"```yaml\n{to_yaml(settings).strip()}\n```"
+    start = f"From the checkpoint of step {attempt.first_step}: " if previous else ""
+    if attempt.is_session:
+        yield f"{start}`raylm.Session`, in a program whose data and loss are not recorded, with these settings:"
+        yield block
+    elif previous is None or previous.is_session:
+        resume = " training.resume=auto" if previous else ""
+        yield f"{start}`raylm train run.yaml{resume}`, with this `run.yaml`:"
+        yield block
+    else:
+        first = _public_settings(previous)
+        defaults = hide_folders(hide_secrets(flat_settings(attempt.load_config())))
+        changed = {
+            key: settings.get(key, defaults.get(key))
+            for key in {**first, **settings}
+            if first.get(key) != settings.get(key)
+        }
+        overrides = [
+            f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changed.items()
+        ]
+        yield f"{start}the same with `{shlex.join(['training.resume=auto', *overrides])}`."
+    for change in describe_code_changes(previous.code, attempt.code) if previous else ():
+        yield f"Before this, {change}."
+
+
+def _public_settings(attempt: Attempt) -> dict[str, Any]:
+    """Returns the settings that differ from their defaults, by dotted key. A card is published, and any argument of an
+    agent's command can be a secret, so only the program and its script remain."""
+    config = attempt.load_config()
+    settings: dict[str, Any] = hide_folders(hide_secrets(flat_settings(config, changed=True)))
+    settings["data.date"] = config.data.date.isoformat()  # the default is the current day
+    if attempt.is_session:
+        settings = {key: value for key, value in settings.items() if key != "data.train"}
+    if config.rollout and config.rollout.is_command:
+        words = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
+        command = list(dropwhile(re.compile(r"\w+=").match, words))  # without variables of the environment
+        public = [*command[:1], *(word for word in command[1:2] if re.fullmatch(r"[^\s=]+\.(py|sh|js)", word))]
+        hidden = ["REMOVED"] if len(words) > len(public) else []
+        settings["rollout.agent"] = shlex.join([*hide_folders(public), *hidden])
+    return settings

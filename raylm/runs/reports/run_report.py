@@ -1,0 +1,225 @@
+"""Creates report.html of a run."""
+
+import json
+import math
+import re
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+
+from raylm.config.base import flat_settings
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.data.tokenization.table import ROW
+from raylm.errors import CheckpointError, ConfigError, RunDirError
+from raylm.runs.checkpoints.layout import best_checkpoint, list_checkpoints, read_meta
+from raylm.runs.environment import read_hosts
+from raylm.runs.metrics import dataset_losses, read_events, read_metrics
+from raylm.runs.reports.html import TEMPLATES, new_figure, write_page
+from raylm.runs.row_log import loudest_rows, row_names, sort_by_loss, sudden_steps, trained_rows
+from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
+from raylm.utils.formatting import clock
+
+FIRST_PHASE = "starting Ray"
+LAST_PHASES = ("done", "stopped")
+
+
+def write_report(run_dir: Path) -> Path:
+    """Writes report.html and curves.png into a run directory. The run may have failed or still be running.
+
+    Returns the path of the page. Raises RunDirError if the folder is not a run directory.
+    """
+    run = RunDir(run_dir)
+    if not (run_dir / MARKER).is_file() or not (run_dir / CONFIG_FILE).is_file():
+        raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
+    config = None
+    with suppress(ConfigError):  # written by another version of raylm
+        config = load_config(TrainConfig, run_dir / CONFIG_FILE)
+    events, metrics = read_events(run_dir), read_metrics(run_dir)
+    times = [time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])) for event in events]
+    paths = {"data.train": run_dir / "data.json", "data.eval": run_dir / "data-eval.json"}
+    data = {name: json.loads(path.read_text()) for name, path in paths.items() if path.is_file()}
+    steps: dict[int, dict[str, Any]] = {}  # a step can have several lines
+    for line in metrics:
+        steps.setdefault(line["step"], {}).update(line)
+    measured = {key for line in metrics for key in line if key.startswith("eval/")}
+    return write_page(
+        run_dir,
+        TEMPLATES / "run.html.jinja",
+        {"curves.png": _draw_curves(metrics)},
+        name=(config and config.metrics.run_name) or run_dir.name,
+        run=run,
+        config=config,
+        settings=(run_dir / CONFIG_FILE).read_text(encoding="utf-8"),
+        changed={key: "null" if value is None else value for key, value in flat_settings(config, changed=True).items()}
+        if config
+        else {},
+        state=_state(run, events),
+        summary=summarize(metrics),
+        started=times[0] if times else None,
+        ended=times[-1] if times else None,
+        latest={key: value for line in [*events, *metrics] for key, value in line.items()},
+        metrics=metrics,
+        evaluations=[line for line in steps.values() if measured & line.keys()],
+        evaluation_columns={"step": "step", **{key: key for key in sorted(measured)}},
+        answers=_sample_answers(run),
+        **(_conspicuous(run, metrics) if config and not config.objective.is_online else {}),
+        data=data,
+        phases={phase: clock(seconds) for phase, seconds in phase_seconds(events, metrics).items()},
+        checkpoints=_checkpoints(run),
+        hosts=read_hosts(run_dir),
+        exported_step=run.exported_step.read_text() if run.exported_step.is_file() else None,
+    )
+
+
+def phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[str, Any]]) -> dict[str, float]:
+    """Returns the wall time of each phase, summed over all sessions. The time between two sessions is not counted."""
+    lines = sorted((line for line in [*events, *metrics] if "time" in line), key=lambda line: line["time"])
+    seconds: dict[str, float] = {}
+    phase = FIRST_PHASE
+    for line, following in pairwise(lines):
+        phase = re.sub(r"^answers \d+ of \d+$", "generating answers", line.get("phase", phase))
+        if phase not in LAST_PHASES and following.get("phase") != FIRST_PHASE:
+            seconds[phase] = seconds.get(phase, 0.0) + following["time"] - line["time"]
+    return seconds
+
+
+def _state(run: RunDir, events: Sequence[dict[str, Any]]) -> str:
+    if run.failure.is_file():
+        return f"failed: {run.failure.read_text()}"
+    phase = events[-1]["phase"] if events else "not started"
+    if phase == "stopped":
+        return f"stopped: {events[-1].get('reason', '')}"
+    return phase if phase in LAST_PHASES else f"not finished; its last phase: {phase}"
+
+
+def summarize(metrics: Sequence[dict[str, Any]]) -> str:
+    """Returns how the reward or the loss of a run has changed, in one or two sentences. Empty with fewer than two
+    values."""
+    names = {"train/reward": "mean reward", "eval/loss": "evaluation loss", "train/loss": "training loss"}
+    for key, name in names.items():
+        values = {line["step"]: line[key] for line in metrics if key in line}
+        if len(values) > 1:
+            count = 1 if key == "eval/loss" else 1 + len(values) // 10  # values of single steps are noisy
+            first, last = fmean(list(values.values())[:count]), fmean(list(values.values())[-count:])
+            text = f"The {name} went from {first:.4g} to {last:.4g}."
+            best = min(values, key=lambda step: values[step])
+            is_overfit = key == "eval/loss" and last > 1.01 * values[best]
+            return f"{text} It was lowest after step {best} ({values[best]:.4g})." if is_overfit else text
+    return ""
+
+
+def _checkpoints(run: RunDir) -> list[dict[str, Any]]:
+    metas = []
+    for path in list_checkpoints(run.checkpoints):
+        with suppress(CheckpointError):  # the run has just deleted it
+            metas.append(read_meta(path))
+    best = best_checkpoint(metas)
+    return [
+        {
+            "step": meta.step,
+            "MiB": sum(file["bytes"] for file in meta.files.values()) / 2**20,
+            "evaluation loss": meta.eval_loss,
+            "": "best" if meta is best else "",
+        }
+        for meta in metas
+    ]
+
+
+def _conspicuous(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the rows that have raised the loss most, and the steps that stand out with their worst rows."""
+    records = trained_rows(run)
+    if not len(records):
+        return {}
+    loudest, steps = loudest_rows(records, 5), sudden_steps(metrics)
+    for step in steps:
+        rows = records[records["step"] == step["step"]]
+        step["rows"] = ", ".join(row_names(run, sort_by_loss(rows)[:3]["row"]))
+    names = row_names(run, np.array([one.record["row"] for one in loudest], ROW))
+    rows = [
+        {
+            "row": name,
+            "equal rows": one.copies,
+            "first step": int(one.record["step"]),
+            "loss": float(one.record["loss"]),
+        }
+        for name, one in zip(names, loudest, strict=True)
+    ]
+    return {"loud_rows": rows, "sudden_steps": steps}
+
+
+def _sample_answers(run: RunDir) -> list[dict[str, Any]]:
+    """Returns the first and the last answer of the model to rows of `data.eval`, changed ones first. With online
+    training, the best and the worst answer to each of the first four prompts in the first and the last round."""
+    if run.answers.is_file():
+        texts: dict[str, dict[int, dict[str, Any]]] = {}
+        for text in run.answers.read_text(encoding="utf-8").splitlines():
+            line = json.loads(text)
+            texts.setdefault(line["question"], {})[line["step"]] = line
+        rows = [
+            {
+                "question": question,
+                "expected": steps[max(steps)]["expected"],
+                **{
+                    f"after step {step}" if step else "before": steps[step]["answer"]
+                    for step in (min(steps), max(steps))
+                },
+            }
+            for question, steps in texts.items()
+        ]
+        return sorted(rows, key=lambda row: len(set(list(row.values())[2:])) == 1)
+    from pyarrow import feather
+
+    files, answers = sorted(run.rounds.glob("round-*.feather")), []
+    for file in dict.fromkeys([*files[:1], *files[-1:]]):
+        groups: dict[int, list[dict[str, Any]]] = {}
+        for row in feather.read_table(file, columns=["step", "group", "prompt", "text", "reward"]).to_pylist():
+            groups.setdefault(row["group"], []).append(row)
+        scored = [[row for row in group if not math.isnan(row["reward"])] or group for group in groups.values()]
+        by_reward = [sorted(group, key=lambda row: row["reward"]) for group in scored[:4]]
+        for row in (row for group in by_reward for row in (group[-1], group[0])):
+            prompt = json.loads(row["prompt"])["prompt"]
+            shown = prompt if isinstance(prompt, str) else prompt[-1]["content"]
+            answers.append({"step": row["step"] + 1, "prompt": shown, "answer": row["text"], "reward": row["reward"]})
+    return answers
+
+
+def _draw_curves(metrics: Sequence[dict[str, Any]]) -> Any:
+    """Plots the metrics over steps, the most important ones of each objective first. Returns None if there are no
+    metrics."""
+    panels = {
+        "reward": ["train/reward", "eval/reward"],
+        "length of answers (tokens)": ["train/answer_tokens", "eval/answer_tokens"],
+        "fraction of answers or prompts": ["train/truncated", "train/unscored", "train/flat_prompts"],
+        "accuracy": ["train/accuracy", "eval/accuracy"],
+        "loss": ["train/loss", "eval/loss", *dataset_losses(metrics)],
+        "rewards": ["train/chosen_reward", "train/rejected_reward", "eval/chosen_reward", "eval/rejected_reward"],
+        "learning rate": ["train/learning_rate"],
+        "gradient norm (before clipping)": ["train/grad_norm"],
+        "tokens per second": ["train/tokens_per_second"],
+    }
+    known = {key for line in metrics for key in line}
+    panels = {title: keys for title, keys in panels.items() if known.intersection(keys)}
+    if not panels:
+        return None
+    rows = -(-len(panels) // 2)
+    figure, grid = new_figure(10, 3 * rows, rows=rows, columns=2)
+    for axes, (title, keys) in zip(grid.flat, panels.items(), strict=False):
+        for key in keys:
+            points = [(line["step"], line[key]) for line in metrics if key in line]
+            if points:
+                axes.plot(*zip(*points, strict=True), "-" if key.startswith("train/") else ".--", label=key)
+                axes.legend()
+        axes.set_title(title, fontsize=10)
+        axes.set_xlabel("step")
+        axes.xaxis.get_major_locator().set_params(integer=True)
+        axes.grid(alpha=0.3)
+    if len(panels) % 2:
+        grid.flat[-1].axis("off")
+    return figure

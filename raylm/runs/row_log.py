@@ -1,0 +1,148 @@
+"""The rows that each step of a run has trained on, with their losses. training/callbacks/row_log.py writes them.
+
+`rows/TIME-START-ATTEMPT/RANK` has the records of a rank from step START + 1 on. After a restart, the new group of
+workers has a new folder, and repeats the steps after its checkpoint. A record names its file by the number that the
+file has in this attempt (attempts.py).
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from raylm.data.tokenization.table import ROW
+from raylm.runs.attempts import Attempt, read_attempts
+from raylm.runs.run_dir import RunDir
+
+TRAINED = np.dtype([("step", "<u4"), ("row", ROW), ("loss", "<f4")])
+"""A row in a step (from 1). loss: in nats, the mean over its labels, or that of the pair."""
+
+
+_BEFORE, _MIN_JUMP = 10, 1.5
+"""Number of steps with which a step is compared, and the ratio from which on its value is conspicuous."""
+
+
+class LoudRow(NamedTuple):
+    """A row that has raised the loss. record: the first one, or the first one whose loss was not finite. copies: number
+    of rows with the same tokens. excess: the losses above the mean of their steps, summed over all copies and epochs;
+    infinite if a loss was not finite."""
+
+    record: np.void
+    copies: int
+    excess: float
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """The steps after `first_step` up to `last_step`, which one group of workers has taken last. last_step: None for
+    the newest group. folder: has their rows."""
+
+    attempt: Attempt
+    first_step: int
+    last_step: int | None
+    folder: Path
+
+
+def list_stages(run: RunDir) -> list[Stage]:
+    """Returns which attempt has taken which steps, the first steps first. Steps that were repeated count once, and an
+    attempt whose workers never started has none."""
+    attempts = {attempt.number: attempt for attempt in read_attempts(run.path)}
+    stages: list[Stage] = []
+    for folder in sorted(run.rows.glob("*-*-*"), reverse=True):
+        _, first_step, number = map(int, folder.name.split("-"))
+        last_step = stages[-1].first_step if stages else None
+        if number in attempts and (last_step is None or first_step < last_step):
+            stages.append(Stage(attempts[number], first_step, last_step, folder))
+    return stages[::-1]
+
+
+def trained_rows(run: RunDir) -> np.ndarray:
+    """Returns the rows of all steps, (rows,) TRAINED, sorted by step. Their files are those of `row_files`."""
+    stages = list_stages(run)
+    _, numbers = _number_files(stages)
+    parts = [np.zeros(0, TRAINED)]
+    for stage in stages:
+        is_online = bool(stage.attempt.identity.get("rollout"))  # the record then names a row of a round
+        for file in sorted(stage.folder.iterdir()):
+            content = file.read_bytes()  # a kill can leave an incomplete record
+            records = np.frombuffer(content[: len(content) // TRAINED.itemsize * TRAINED.itemsize], TRAINED)
+            records = records.copy() if stage.last_step is None else records[records["step"] <= stage.last_step]
+            if len(records) and not is_online:
+                records["row"]["file"] = np.array(numbers[stage.attempt.number])[records["row"]["file"]]
+            parts.append(records)
+    records = np.concatenate(parts)
+    return records[np.argsort(records["step"], kind="stable")]
+
+
+def row_files(run: RunDir) -> list[str]:
+    """Returns the training files of all attempts. A file that has moved to another folder has its newest path."""
+    return _number_files(list_stages(run))[0]
+
+
+def _number_files(stages: Sequence[Stage]) -> tuple[list[str], dict[int, list[int]]]:
+    """Returns `row_files`, and for each attempt the positions of its own files in them."""
+    positions: dict[str, int] = {}
+    by_names: dict[tuple[str, ...], list[int]] = {}
+    numbers = {}
+    for stage in reversed(stages):
+        paths = list(stage.attempt.files)
+        names = tuple(path.rpartition("/")[2] for path in paths)
+        if names not in by_names:
+            by_names[names] = [positions.setdefault(path, len(positions)) for path in paths]
+        numbers[stage.attempt.number] = by_names[names]
+    return list(positions), numbers
+
+
+def sort_by_loss(records: np.ndarray) -> np.ndarray:
+    """Returns records with the highest loss first, after those whose loss is NaN."""
+    return records[np.argsort(-np.nan_to_num(records["loss"], nan=np.inf, posinf=np.inf), kind="stable")]
+
+
+def loudest_rows(records: np.ndarray, count: int = 10) -> list[LoudRow]:
+    """Returns the rows that have raised the loss most. Copies of a row count together, because a wrong row that occurs
+    often is soon learned, and then has a low loss. records: see trained_rows."""
+    if not len(records):
+        return []
+    _, step = np.unique(records["step"], return_inverse=True)
+    is_finite = np.isfinite(records["loss"])
+    losses = np.where(is_finite, records["loss"], 0)
+    means = np.bincount(step, losses) / np.maximum(np.bincount(step, is_finite), 1)
+    excess = np.where(is_finite, np.maximum(losses - means[step], 0), np.inf)
+    _, first, content = np.unique(records["row"]["digest"], return_index=True, return_inverse=True)
+    sums = np.bincount(content, excess)
+    found = []
+    for number in np.argsort(-sums)[:count]:
+        copies = len(np.unique(records["row"][content == number]))
+        diverged = np.flatnonzero((content == number) & ~is_finite)
+        record = records[diverged[0] if len(diverged) else first[number]]
+        found.append(LoudRow(record, copies, float(sums[number])))
+    return found
+
+
+def row_names(run: RunDir, rows: np.ndarray) -> list[str]:
+    """Returns file and number of rows, such as `data.jsonl:57`. A file has its folder in its name only if another one
+    has the same name. rows: ROW."""
+    paths = row_files(run)
+    names = [path.rpartition("/")[2] for path in paths]
+    names = [name if names.count(name) == 1 else path for name, path in zip(names, paths, strict=True)]
+    return [f"{names[file]}:{number}" for file, number in zip(rows["file"], row_numbers(rows), strict=True)]
+
+
+def row_numbers(rows: np.ndarray) -> np.ndarray:
+    """Returns the lines of rows, or their numbers from 1 if the file has no lines or is a single one. rows: ROW."""
+    return np.maximum(rows["line"], rows["index"] + 1)
+
+
+def sudden_steps(metrics: Sequence[Mapping[str, Any]], count: int = 3) -> list[dict[str, Any]]:
+    """Returns the steps whose loss or gradient norm was far above the median of the steps before, the largest first."""
+    found = []
+    for key, name in (("train/loss", "loss"), ("train/grad_norm", "gradient norm")):
+        lines = [(line["step"], line[key]) for line in metrics if key in line]
+        for place, (step, value) in enumerate(lines[_BEFORE:], _BEFORE):
+            usual = median(former for _, former in lines[place - _BEFORE : place])
+            if value > _MIN_JUMP * usual > 0:
+                found.append({"step": step, "metric": name, "value": value, "usual": usual})
+    return sorted(found, key=lambda one: -one["value"] / one["usual"])[:count]

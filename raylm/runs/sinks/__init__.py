@@ -1,1 +1,0 @@
-"""Clients for experiment trackers. Each module has a class `Tracker`, which follow.py describes."""

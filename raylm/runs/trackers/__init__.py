@@ -1,0 +1,1 @@
+"""Clients for experiment trackers. Each module has a class `Tracker`, which uploader.py describes."""

@@ -1,0 +1,182 @@
+"""Sends the metrics of a run to its trackers while it runs.
+
+On the driver, one thread per tracker reads new lines of metrics.jsonl and sends them. So credentials stay on the
+driver, a slow tracker delays no step, and lines that could not be sent are still in the file. The cost: trackers
+measure the machine of the driver, not those of the workers.
+"""
+
+import importlib
+import json
+import logging
+import os
+import re
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Protocol
+
+from raylm.config.metrics import MetricsSection
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, first_line
+from raylm.runs.metrics import METRICS_FILE, Tail
+from raylm.runs.run_dir import RunDir
+from raylm.runs.trackers.mlflow import tracking_uri
+from raylm.runs.trackers.secrets import without_secrets
+from raylm.utils.files import write_whole
+
+logger = logging.getLogger(__name__)
+
+FOLDER = "tracking"
+POLL_S = 1.0
+RETRY_S = 60.0
+"""Seconds between attempts to reach a tracker after an error."""
+CLOSING_S = 60.0
+"""Maximum time that a finished run waits for its trackers."""
+
+
+class Tracker(Protocol):
+    """Sends one run to a tracker. All methods may raise any error; the caller retries later."""
+
+    run_id: str
+
+    def __init__(self, config: TrainConfig, run_dir: Path, run_id: str | None) -> None:
+        """Continues the run `run_id` of the tracker if it exists, otherwise creates a run."""
+
+    def write(self, lines: Sequence[dict[str, Any]]) -> None:
+        """Sends lines of metrics.jsonl, in ascending order of steps."""
+
+    def close(self, status: str) -> None:
+        """Ends the run as `finished`, `stopped` or `failed`."""
+
+
+def tracker_class(name: str) -> type[Tracker]:
+    """Returns the class for a name in `metrics.sinks`."""
+    return importlib.import_module(f"raylm.runs.trackers.{name}").Tracker
+
+
+def check_sinks(section: MetricsSection) -> None:
+    """Raises ConfigError if the package of a tracker is not installed, or if W&B has no API key."""
+    packages: list[str] = [*section.sinks]
+    if "mlflow" in packages and not re.match(r"https?://|databricks", tracking_uri(section) or ""):
+        packages += ["sqlalchemy", "alembic"]  # MLflow's client needs them to write a database
+    for name in packages:
+        if find_spec(name) is None:
+            raise ConfigError(
+                "metrics.sinks", f"{name} is not installed.", "Install it: pip install 'raylm[tracking]'."
+            )
+    if "wandb" in section.sinks and section.wandb_or_default.mode == "online" and not os.environ.get("WANDB_API_KEY"):
+        import wandb
+
+        if not wandb.api.api_key:
+            raise ConfigError(
+                "metrics.sinks",
+                "wandb has no API key.",
+                "Set WANDB_API_KEY, call `wandb login`, or set metrics.wandb.mode=offline.",
+            )
+
+
+@contextmanager
+def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
+    """Sends metrics to the trackers in `metrics.sinks` while the block runs."""
+    followers = follow_run(config, run_dir)
+    status = "failed"
+    try:
+        yield
+        status = "stopped" if RunDir(run_dir).stopped.is_file() else "finished"
+    finally:
+        for follower in followers:
+            follower.end(status)
+        wait_for(followers)
+
+
+def follow_run(config: TrainConfig, run_dir: Path) -> list["Follower"]:
+    """Starts one thread per tracker in `metrics.sinks`. Each sends metrics until `Follower.end` is called."""
+    return [Follower(name, config, run_dir) for name in config.metrics.sinks]
+
+
+def wait_for(followers: Sequence["Follower"]) -> None:
+    """Waits up to CLOSING_S until the trackers have all metrics. Warns of those that lack some."""
+    deadline = time.monotonic() + CLOSING_S
+    for follower in followers:
+        follower.join(max(0.0, deadline - time.monotonic()))
+        if follower.is_alive() or follower.problem:
+            effect = "To send them, continue the run with training.resume=auto"
+            logger.warning("metrics.sinks: %s lacks metrics of %s. %s", follower.sink, follower.run_dir, effect)
+
+
+class Follower(threading.Thread):
+    """A thread that sends one run to one tracker.
+
+    A file in `run.dir`/tracking has the tracker's id of the run and the last step sent for each metric. So a resumed
+    run continues the same run in the tracker, and repeated steps are not sent twice.
+    """
+
+    def __init__(self, sink: str, config: TrainConfig, run_dir: Path) -> None:
+        super().__init__(name=f"raylm-{sink}", daemon=True)
+        self.sink, self.run_dir, self._config = sink, run_dir, config
+        self.problem = ""
+        """The error of the last attempt to send; empty if it succeeded."""
+        self._tracker: Tracker | None = None
+        self._ended, self._status = threading.Event(), ""
+        self._file = run_dir / FOLDER / f"{sink}.json"
+        section = config.metrics
+        servers = {"wandb": section.wandb_or_default.entity, "mlflow": section.mlflow_or_default.tracking_uri}
+        place = [section.project, servers.get(sink)]  # for which the run id is valid
+        self._state: dict[str, Any] = {"place": place, "run_id": None, "sent": {}}
+        with suppress(OSError, ValueError):  # the first session, or a file that a full disk has damaged
+            former = json.loads(self._file.read_text())
+            self._state = former if former["place"] == place else self._state
+        self.start()
+
+    def end(self, status: str) -> None:
+        """Asks the thread to send the remaining lines, close the run in the tracker with `status`, and end."""
+        self._status = status
+        self._ended.set()
+
+    def run(self) -> None:
+        """Sends new lines until `end` is called. Lines that could not be sent are retried with the next ones."""
+        tail, lines = Tail(self.run_dir / METRICS_FILE, from_start=True), list[dict[str, Any]]()
+        pause, ending = POLL_S, False
+        while not ending:
+            ending = self._ended.wait(pause)
+            lines += tail.read()
+            try:
+                self._send(lines)
+                if ending and self._tracker:
+                    self._tracker.close(self._status)
+                pause, lines, self.problem = POLL_S, [], ""
+            except Exception as error:  # whatever a tracker's client raises
+                if not self.problem:
+                    self.problem = without_secrets(f"{type(error).__name__}: {first_line(error)}")[:300]
+                    effect = "Training continues; missing metrics are sent once it works again"
+                    logger.warning("metrics.sinks: %s failed: %s. %s", self.sink, self.problem, effect)
+                pause = RETRY_S
+
+    def _send(self, lines: Sequence[dict[str, Any]]) -> None:
+        """Sends lines, without metrics that were already sent: lines repeat steps if workers have restarted."""
+        if not lines:
+            return
+        if self._tracker is None:
+            self._tracker = tracker_class(self.sink)(self._config, self.run_dir, self._state["run_id"])
+            if self._tracker.run_id != self._state["run_id"]:
+                self._save(run_id=self._tracker.run_id, sent={})
+        newest, unsent = dict(self._state["sent"]), []
+        for line in lines:
+            stamp = {"step": line["step"], "time": line["time"]}
+            metrics = {
+                name: value for name, value in line.items() if name not in stamp and line["step"] > newest.get(name, -1)
+            }
+            newest |= dict.fromkeys(metrics, line["step"])
+            if metrics:
+                unsent.append(stamp | metrics)
+        if unsent:
+            self._tracker.write(unsent)
+            self._save(sent=newest)
+
+    def _save(self, **changes: Any) -> None:
+        self._state |= changes
+        self._file.parent.mkdir(exist_ok=True)
+        write_whole(self._file, json.dumps(self._state))

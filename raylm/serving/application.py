@@ -1,0 +1,164 @@
+"""The Serve application of a plan: deployments, their resources and the environment of their replicas."""
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raylm.config.engine import gpus_of_engine, spans_nodes
+from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
+from raylm.engines.vllm_engine import cpu_environment
+from raylm.serving.plan import PlannedModel, ServePlan, fingerprint, plan_server, warn_if_open
+
+GATEWAY = "gateway"
+
+DeploymentOptions = Mapping[str, Mapping[str, Any]]
+"""Name of a deployment -> arguments of Serve's `Deployment.options`."""
+
+
+def plan_for_serve(args: ServeArgs) -> ServePlan:
+    """Returns the plan for `serve run` and `serve deploy`. Raises the errors of `plan_server`.
+
+    The cluster may have no node for the replicas yet: `serve run` connects after this call, KubeRay deploys as soon as
+    the head node runs, and an autoscaler starts nodes for the replicas.
+    """
+    plan = plan_server(ServeConfig.model_validate(args.model_dump(exclude_unset=True)), may_grow=True)
+    warn_if_open(plan.guard, "http_options.host")  # which is not known here
+    return plan
+
+
+def build_application(
+    plan: ServePlan, removed: Sequence[PlannedModel] = (), options: DeploymentOptions | None = None
+) -> Any:
+    """Returns one deployment that clients reach directly, or a gateway with one deployment for each model behind it.
+
+    removed: models of the running application that the plan no longer has. They keep running, but no name leads to
+    them. options: those of running deployments that must not restart; they replace the plan's. Each deployment gets the
+    plan, so that `raylm deploy` can ask what runs (running_plan.py).
+    """
+    from ray import serve
+
+    def bind(deployment: Any, *arguments: Any, plan: ServePlan) -> Any:
+        return _with_options(deployment, **(options or {}).get(deployment.name, {})).bind(*arguments, plan=plan)
+
+    if not plan.has_gateway:
+        from raylm.serving.replica import Replica
+
+        [model] = plan.models
+        return bind(_deployment(serve.ingress()(Replica), model), model.args, plan.guard, model.adapters, plan=plan)
+
+    from raylm.serving.gateway.forward import EngineReplica
+    from raylm.serving.gateway.ingress import EngineRoute, Gateway
+
+    running = [*plan.models, *removed]
+    with_removed = plan.model_copy(update={"models": tuple(running)})
+    engines = {
+        model.deployment: bind(_deployment(EngineReplica, model), model.args, model.adapters, plan=with_removed)
+        for model in running
+    }
+    routes = [
+        EngineRoute(
+            model.deployment,
+            model.names,
+            may_sleep=model.args.min_replicas == 0,
+            records=model.args.record is not None,
+        )
+        for model in plan.models
+    ]
+    cors = _cors([model.args.engine for model in plan.models])
+    gateway = serve.deployment(
+        serve.ingress()(Gateway),
+        name=GATEWAY,
+        ray_actor_options={"num_cpus": 0},
+        graceful_shutdown_timeout_s=max(model.args.drain_timeout_s for model in running),
+        **_COMMON,
+    )
+    version = fingerprint(routes, plan.guard, cors, sorted(engines))
+    return bind(_with_options(gateway, version=version), routes, engines, plan.guard, cors, plan=plan)
+
+
+def _cors(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Returns the arguments of the gateway's CORSMiddleware, which answers preflight requests.
+
+    A preflight names no model, so the gateway allows what the engine arguments of any model allow.
+    """
+    enabled = [engine for engine in engines if engine.get("allowed_origins")]
+    arguments: dict[str, Any] = {"allow_credentials": any(engine.get("allow_credentials") for engine in enabled)}
+    for kind in ("origins", "methods", "headers"):
+        values = [engine.get(f"allowed_{kind}", "*") for engine in enabled]
+        arguments[f"allow_{kind}"] = sorted(
+            {one for each in values for one in ([each] if isinstance(each, str) else each)}
+        )
+    return arguments
+
+
+def _deployment(replica: type, model: PlannedModel) -> Any:
+    """Returns the Serve deployment of a model."""
+    from ray import serve
+
+    args, gpus = model.args, model.num_gpus
+    options: dict[str, Any] = {"num_replicas": args.num_replicas}
+    if args.is_autoscaled:
+        scaling = {key: getattr(args, key) for key in ("min_replicas", "max_replicas", "downscale_delay_s")}
+        scaling["target_ongoing_requests"] = args.target_ongoing_requests
+        # One replica starts even if the minimum is 0, so that a model that does not load fails at deployment.
+        options = {"autoscaling_config": {**scaling, "initial_replicas": max(args.min_replicas, 1)}}
+    if gpus and spans_nodes(args.engine):
+        # The engine's ranks are actors with one GPU each: the first on the replica's node, the others on as few nodes
+        # as possible.
+        ranks = [{"GPU": 1}] * (gpus_of_engine(args.engine) - 1)
+        options["placement_group_bundles"] = [{"CPU": args.num_cpus, "GPU": 1}, *ranks]
+        options["placement_group_strategy"] = "PACK"
+        gpus = 0
+    environment = replica_environment(args, on_cpu=model.num_gpus == 0, alone=model.is_alone)
+    deployment = serve.deployment(
+        replica,
+        name=model.deployment,
+        ray_actor_options={
+            "num_cpus": args.num_cpus,
+            "num_gpus": gpus,
+            "runtime_env": {"env_vars": environment},
+        },
+        max_constructor_retry_count=1,  # an engine that fails once fails again: report the reason instead
+        graceful_shutdown_timeout_s=args.drain_timeout_s,
+        **options,
+        **_COMMON,
+    )
+    return _with_options(deployment, version=model.version)
+
+
+def _with_options(deployment: Any, **options: Any) -> Any:
+    return deployment.options(**options, _internal=True)  # Ray 2.60 has no public API for `version`
+
+
+_COMMON: dict[str, Any] = {
+    # The engine queues and batches requests itself, so Serve must not hold them back.
+    "max_ongoing_requests": 100_000,
+    # An upgrade starts new replicas, at least one, and waits for them before it stops as many old ones.
+    "max_surge_percent": 25,
+    "graceful_shutdown_wait_loop_s": 0.5,
+    "health_check_period_s": 2,  # Serve replaces a replica at the third failure in a row
+    "logging_config": {"enable_access_log": False},
+}
+
+
+def replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = True) -> dict[str, str]:
+    """Returns the environment variables of a replica and its engine.
+
+    Without a GPU, the engine runs the model in its own process instead of a worker process, which saves one process
+    start and one hop. It uses one thread per core, or `num_cpus` threads if other replicas or models may run on the
+    node (`alone` is False).
+    """
+    environment = {
+        "VLLM_NO_USAGE_STATS": "1",
+        "DO_NOT_TRACK": "1",
+        "VLLM_MAX_N_SEQUENCES": "128",  # answers to one prompt, as in OpenAI's API; vLLM's default is 16384
+        "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0",  # an allowed host could redirect to any other
+    }
+    if on_cpu:
+        threads = (os.cpu_count() or 1) if alone and args.max_replicas == 1 else args.num_cpus
+        environment |= {
+            "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # AsyncLLM still starts its engine process; the worker runs in it
+            "OMP_NUM_THREADS": str(threads),
+            **cpu_environment(args.engine),
+        }
+    return environment

@@ -1,0 +1,48 @@
+"""An example request that users can copy into a shell."""
+
+import json
+import os
+import shlex
+from pathlib import Path
+from typing import Any
+
+from raylm.config.load import read_yaml
+from raylm.config.serving import ModelArgs
+from raylm.engines.tool_parsers import refuses_chats
+from raylm.models.folder import as_folder, has_score_head, read_model_config
+from raylm.runs.run_dir import CONFIG_FILE
+from raylm.serving.engine_args import is_pooling
+from raylm.serving.middleware.auth import KEY_VARIABLE
+
+
+def curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
+    """Returns a curl command for a first request to a server.
+
+    The shell reads the API key, so the command does not contain it. url: `http://HOST:PORT`. model: name that clients
+    send as `model`.
+    """
+    body: dict[str, Any]
+    messages = [{"role": "user", "content": "Who are you?"}]
+    if has_score_head(read_model_config(args.model).get("architectures")):
+        messages.append({"role": "assistant", "content": "An assistant."})
+        path, body = "classify", {"model": model, "messages": messages}
+    elif is_pooling(args):
+        path, body = "v1/embeddings", {"model": model, "input": "Who are you?"}
+    # Without max_tokens, curl could wait for minutes on a small machine before it prints the answer.
+    elif refuses_chats(as_folder(args.model), args.engine):
+        path, body = "v1/completions", {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
+    else:
+        messages = _system_message(args.model) + messages
+        path, body = "v1/chat/completions", {"model": model, "messages": messages, "max_tokens": 64}
+    key = f"${KEY_VARIABLE}" if key_file or os.environ.get(KEY_VARIABLE) else ""
+    if key_file and not key_file.endswith((".yaml", ".yml")):  # a YAML file lists several keys
+        key = f"$(head -n 1 {shlex.quote(key_file)})"
+    header = f' -H "authorization: Bearer {key}"' if key else ""
+    return f"curl {url}/{path} -H 'content-type: application/json'{header} -d {shlex.quote(json.dumps(body))}"
+
+
+def _system_message(model: str) -> list[dict[str, str]]:
+    """Returns the message with `data.system` of the run that has exported a model. It answers worse without."""
+    config = Path(model).parent / CONFIG_FILE
+    system = read_yaml(config).get("data", {}).get("system") if config.is_file() else None
+    return [{"role": "system", "content": system}] if system else []

@@ -1,0 +1,107 @@
+"""ASGI over a Serve handle: the engine's process runs the app, and the gateway forwards its messages.
+
+A request is one small dict with the full body. A response is a stream of lists of ASGI messages. Messages that the app
+sends while the previous list is in transit go into one list. The first message is never delayed.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
+
+from raylm.config.serving import ModelArgs
+from raylm.serving.middleware.asgi import CONSENT, DISCONNECT, KEY_NAME, App, Message, Send
+from raylm.serving.replica import Replica
+
+_FORWARDED = (
+    *("type", "http_version", "method", "scheme", "path", "raw_path", "query_string", "client", "server"),
+    CONSENT,
+    KEY_NAME,
+)
+
+
+def request_of(scope: Message, body: bytes) -> dict[str, Any]:
+    """Returns the request for the engine: plain values, without the state and extensions of the gateway's server."""
+    request = {key: scope[key] for key in _FORWARDED if key in scope}
+    request["headers"] = [(bytes(name), bytes(value)) for name, value in scope["headers"]]
+    return {"scope": request, "body": body}
+
+
+async def messages_of(app: App, request: dict[str, Any]) -> AsyncIterator[list[Message]]:
+    """Runs the request through the app and yields the messages that it sends. Raises the errors of the app.
+
+    Closing the iterator cancels the app, and reports a disconnect to tasks that the app has started and not ended.
+    """
+    sent: asyncio.Queue[Message | None] = asyncio.Queue()
+    is_closed = asyncio.Event()
+    bodies = [{"type": "http.request", "body": request["body"], "more_body": False}]
+
+    async def receive() -> Message:
+        if bodies:
+            return bodies.pop()
+        await is_closed.wait()
+        return DISCONNECT
+
+    async def send(message: Message) -> None:
+        sent.put_nowait(message)
+
+    scope = {"asgi": {"version": "3.0", "spec_version": "2.3"}, "root_path": "", "extensions": {}, **request["scope"]}
+    task: asyncio.Task[None] = asyncio.ensure_future(app(scope, receive, send))
+    task.add_done_callback(lambda _: sent.put_nowait(None))
+    try:
+        has_ended = False
+        while not has_ended:
+            batch = [await sent.get()]
+            while not sent.empty():
+                batch.append(sent.get_nowait())
+            has_ended = batch[-1] is None
+            if messages := [message for message in batch if message is not None]:
+                yield messages
+        await task
+    finally:
+        is_closed.set()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
+class EngineReplica(Replica):
+    """A replica behind a gateway. Clients cannot reach it directly, so the gateway can check keys and limits."""
+
+    async def __init__(  # type: ignore[misc]  # Serve awaits it
+        self, args: ModelArgs, adapters: Mapping[str, str] | None = None, plan: object = None
+    ) -> None:
+        """Starts the engine and the app. Raises ServingError with vLLM's reason if the engine does not start."""
+        from uvicorn import Config
+        from uvicorn.lifespan.on import LifespanOn
+
+        await super().__init__(args, None, adapters, plan)
+        self._app = await self.__serve_build_asgi_app__()
+        self._lifespan = LifespanOn(Config(self._app, lifespan="on", log_config=None))
+        await self._lifespan.startup()
+
+    async def handle(self, request: dict[str, Any]) -> AsyncIterator[list[Message]]:
+        """Returns the response to a request of `request_of`. Cancelling the call aborts the request in the engine."""
+        return messages_of(self._app, request)
+
+    async def answer(self, request: dict[str, Any]) -> bytes:
+        """Returns the body of a short response."""
+        batches = [batch async for batch in messages_of(self._app, request)]
+        return b"".join(message.get("body", b"") for batch in batches for message in batch)
+
+    async def __del__(self) -> None:
+        """Stops the engine. Serve awaits this destructor."""
+        if hasattr(self, "_lifespan"):
+            await self._lifespan.shutdown()
+
+
+async def relay(handle: Any, request: dict[str, Any], send: Send) -> None:
+    """Forwards the engine's response. If the caller is cancelled, the engine's request is cancelled too.
+
+    handle: of `EngineReplica`, with `stream=True`. Raises Ray's errors if the engine's replica is lost.
+    """
+    responses = handle.handle.remote(request)
+    try:
+        async for messages in responses:
+            for message in messages:
+                await send(message)
+    finally:
+        responses.cancel()

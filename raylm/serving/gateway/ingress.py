@@ -1,0 +1,245 @@
+"""The gateway: the deployment that clients reach if requests must be assigned to one of several models or replicas.
+
+It reads the body once, finds `model`, and forwards the request through a Serve handle (forward.py). The response is the
+engine's own. This costs a hop through a second process, so a single model has no gateway.
+"""
+
+import asyncio
+import json
+import logging
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import parse_qs
+
+from starlette.applications import Starlette
+from starlette.datastructures import Headers
+from starlette.middleware.cors import CORSMiddleware
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from raylm.serving.gateway.forward import relay, request_of
+from raylm.serving.middleware.access_log import write_beside_the_replica_log
+from raylm.serving.middleware.admission import Guard, GuardSettings
+from raylm.serving.middleware.asgi import App, Message, Receive, Send, error_body, is_preflight, route_of, send_json
+from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
+from raylm.serving.middleware.metrics import request_counters
+from raylm.serving.recording.completion_ids import parse_id, tag_model
+from raylm.utils.formatting import join_names
+from raylm.utils.ttl_cache import Cached
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.5
+_LIST_S = 10.0
+_GRACE_S = 0.25
+_HEALTH_S = 1.0
+_FORM_MODEL = re.compile(rb'name="model"\r\n\r\n(.*?)\r\n')
+
+
+@dataclass(frozen=True, slots=True)
+class EngineRoute:
+    """Routing settings of one model."""
+
+    deployment: str
+    names: tuple[str, ...]
+    """Names that clients send as `model`, with `name` first."""
+    may_sleep: bool = False
+    """Whether the model can be scaled down to no replica."""
+    records: bool = False
+    """Whether answers are recorded, so that the engine accepts feedback."""
+
+
+class Gateway:
+    """Holds the handles of the engines for the life of a Serve replica.
+
+    guard: settings of admission control. Its limits apply to all engines together, because there is only one gateway.
+    cors: see `GatewayApp`.
+    """
+
+    async def __init__(  # type: ignore[misc]  # Serve awaits it
+        self,
+        routes: list[EngineRoute],
+        engines: Mapping[str, Any],
+        guard: GuardSettings,
+        cors: Mapping[str, Any],
+        plan: object = None,
+    ) -> None:
+        """Returns when every engine is ready. Until then the previous gateway, if there is one, keeps serving."""
+        self._plan = plan
+        node_key = os.environ.get(KEY_VARIABLE)
+        self._guard = guard.or_key(ApiKey(ONLY_KEY, digest(node_key), record=True)) if node_key else guard
+        self._app = GatewayApp([(route, engines[route.deployment]) for route in routes], cors).starlette()
+        while not await are_up(routes):
+            await asyncio.sleep(_POLL_S)
+
+    async def read_plan(self) -> object:
+        """Returns the ServePlan with which this replica was started (serving/running_plan.py)."""
+        return self._plan
+
+    async def __serve_build_asgi_app__(self) -> App:
+        """Returns the gateway's app behind admission control."""
+        if self._guard.access_log:
+            write_beside_the_replica_log()
+        return Guard(self._app, self._guard, observe=request_counters())
+
+
+async def are_up(routes: Sequence[EngineRoute]) -> bool:
+    """Returns whether each model has a running replica or may have none. Queries Serve once for all models."""
+    from ray import serve
+
+    status = await asyncio.to_thread(serve.status)
+    deployments = status.applications[serve.get_replica_context().app_name].deployments
+    deployed = [(route, deployments.get(route.deployment)) for route in routes]
+    return all(
+        deployment is not None and (route.may_sleep or deployment.replica_states.get("RUNNING", 0) > 0)
+        for route, deployment in deployed
+    )
+
+
+class GatewayApp:
+    """Forwards requests to the engines, and answers requests that concern all of them.
+
+    engines: routes with the handle of their deployment. cors: arguments of Starlette's CORSMiddleware. It answers only
+    preflights; other responses have the headers of their engine.
+    """
+
+    def __init__(self, engines: list[tuple[EngineRoute, Any]], cors: Mapping[str, Any]) -> None:
+        self._engines = engines
+        self._by_name = {name: engine for engine in engines for name in engine[0].names}
+        self._by_tag = {tag_model(name): engine for name, engine in self._by_name.items()}
+        self._default = next((engine for engine in engines if engine[0].records), engines[0])
+        self._cors = CORSMiddleware(self, **cors)
+        self._are_up = Cached(self._check, _HEALTH_S)
+
+    def starlette(self) -> Starlette:
+        """Returns the app with its routes."""
+        routes = [Route("/health", self._health), Route("/v1/models", self._models), Route("/{path:path}", self)]
+        return Starlette(routes=routes)
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Forwards a request to the engine of its model."""
+        if is_preflight(scope):  # has no API key, so it must not get model names or reach an engine
+            await self._cors.preflight_response(Headers(scope=scope))(scope, receive, send)
+            return
+        body = await Request(scope, receive).body()
+        content = _parse(body)
+        name = content.get("model") or _form_value(body) or _query_value(scope)  # /metrics?model=NAME
+        engine = self._find(name)
+        needs_name = scope["method"] == "POST" or route_of(scope) == "/metrics"
+        if scope["method"] == "POST" and route_of(scope) == "/v1/feedback":
+            answer_id = parse_id(content.get("id"))
+            # Any other engine than the answer's refuses the id.
+            engine = self._by_tag.get(answer_id.model_tag, self._default) if answer_id else self._default
+        elif engine is None and not name and not needs_name:
+            engine = self._default  # for routes such as /version, which all engines answer alike
+        if engine is not None:
+            await _while_connected(_forward(engine, scope, body, send), receive)
+            return
+        names = join_names([name for route, _ in self._engines for name in route.names])
+        if name:
+            message = f"The model `{name}` does not exist. Use one of {names}, or MODEL:ADAPTER."
+            await send_json(send, 404, error_body(message, "NotFoundError", 404, "model"))
+        else:
+            message = f"model is missing. Use one of {names}."
+            await send_json(send, 400, error_body(message, "BadRequestError", 400, "model"))
+
+    def _find(self, name: Any) -> tuple[EngineRoute, Any] | None:
+        """Returns the engine for a name, or for MODEL:ADAPTER. A single engine gets all requests."""
+        if len(self._engines) == 1:
+            return self._engines[0]
+        matches = [known_name for known_name in self._by_name if f"{name}:".startswith(f"{known_name}:")]
+        return self._by_name[max(matches, key=len)] if matches else None  # names can contain colons
+
+    async def _check(self) -> bool:
+        return await are_up([route for route, _ in self._engines])
+
+    async def _health(self, _: Request) -> Response:
+        """Answers 200 if each model has a running replica or may have none, else 503."""
+        return Response(status_code=200 if await self._are_up() else 503)
+
+    async def _models(self, request: Request) -> Response:
+        """Lists the models of all engines."""
+        scope = {**request.scope, "path": "/v1/models", "raw_path": b"/v1/models"}
+        lists = await asyncio.gather(*(_models_of(engine, request_of(scope, b"")) for engine in self._engines))
+        return JSONResponse({"object": "list", "data": [card for cards in lists for card in cards]})
+
+
+async def _models_of(engine: tuple[EngineRoute, Any], request: dict[str, Any]) -> list[Any]:
+    """Returns the models that an engine lists. For a model without replicas, returns its names and starts none."""
+    from ray.exceptions import RayError
+    from ray.serve.exceptions import RayServeException
+
+    route, handle = engine
+    try:
+        answers = await handle.broadcast("answer", request).results_async(timeout_s=_LIST_S)
+        return list(json.loads(answers[0])["data"])
+    except (IndexError, KeyError, ValueError, TimeoutError, RayError, RayServeException):
+        # By the owner, `raylm evaluate` knows that it can ask not to be recorded.
+        return [{"id": name, "object": "model", "owned_by": "vllm"} for name in route.names]
+
+
+async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes, send: Send) -> None:
+    """Sends the engine's response. If the replica dies before the response begins, tries another one."""
+    from ray.exceptions import RayActorError, RayError
+    from ray.serve.exceptions import RayServeException
+
+    route, handle = engine
+    path = route_of(scope)
+    request = request_of({**scope, "path": path, "raw_path": path.encode()}, body)
+    has_begun = False
+
+    async def send_message(message: Message) -> None:
+        nonlocal has_begun
+        has_begun = has_begun or message["type"] == "http.response.start"
+        await send(message)
+
+    for is_last in (False, True):
+        try:
+            await relay(handle.options(stream=True), request, send_message)
+            return
+        except (RayError, RayServeException) as error:
+            logger.warning("a request to %s failed: %s", route.deployment, type(error).__name__)
+            if has_begun:
+                raise  # closes the connection in the middle of the response
+            if is_last or not isinstance(error, RayActorError):
+                message = error_body("The engine has died.", "ServiceUnavailable", 503)
+                await send_json(send, 503, message, [(b"retry-after", b"1")])
+                return
+
+
+async def _while_connected(work: Any, receive: Receive) -> None:
+    """Awaits the work, or cancels it if the client disconnects. The request body must have been received."""
+    task, gone = asyncio.ensure_future(work), asyncio.ensure_future(receive())
+    try:
+        await asyncio.wait((task, gone), return_when=asyncio.FIRST_COMPLETED)
+        # After a complete response, the server reports a disconnect immediately. The work then ends by itself.
+        await asyncio.wait((task,), timeout=_GRACE_S)
+        if task.done():
+            task.result()
+    finally:
+        gone.cancel()
+        task.cancel()
+        await asyncio.gather(task, gone, return_exceptions=True)
+
+
+def _parse(body: bytes) -> Mapping[str, Any]:
+    """Returns the JSON object in the body, or an empty one if there is none. The engine refuses invalid JSON."""
+    try:
+        content = json.loads(body)
+    except (ValueError, RecursionError):
+        return {}
+    return content if isinstance(content, dict) else {}
+
+
+def _form_value(body: bytes) -> str | None:
+    """Returns `model` from a form with a file, which audio routes accept."""
+    match = _FORM_MODEL.search(body)
+    return match[1].decode(errors="replace") if match else None
+
+
+def _query_value(scope: Message) -> str | None:
+    return next(iter(parse_qs(scope.get("query_string", b"").decode("latin-1")).get("model", [])), None)

@@ -1,0 +1,145 @@
+"""Loads adapters by name, in the current version of their files.
+
+Each version is copied to a private folder and loaded from there with its own engine id. So weights and cached prompt
+blocks always belong to one version, although the engine may unload an adapter and read it again, and its files may
+change in the meantime. The cost is the copy.
+
+Replicas do not communicate. Each checks the files when a request names the adapter, at most once in
+`AdapterRoot.fresh_s` seconds.
+"""
+
+import asyncio
+import logging
+import shutil
+import tempfile
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from raylm.errors import DataError, ModelError, ServingError
+from raylm.models.lora.files import WEIGHTS_FILE, Shape
+from raylm.serving.lora.store import AdapterRoot
+from raylm.utils.filesystem import reason
+from raylm.utils.ttl_cache import Cached
+
+logger = logging.getLogger(__name__)
+
+KEEP_S = 3600.0
+"""Seconds after which the copy of a replaced version is deleted. Requests that began before may still need it."""
+
+
+class UnknownAdapterError(ServingError):
+    """No adapter has this name."""
+
+
+class AdapterPool:
+    """The adapters of one replica.
+
+    engine: an AsyncLLM. folder: private folder for the copies. linear, max_rank: see `check_servable`. verify:
+    called with the name and the LoRARequest of a loaded adapter; raises ModelError to refuse it.
+    """
+
+    def __init__(
+        self,
+        root: AdapterRoot,
+        engine: Any,
+        folder: Path,
+        *,
+        linear: dict[str, Shape] | None,
+        max_rank: int,
+        verify: Callable[[str, Any], Awaitable[None]] | None = None,
+    ) -> None:
+        self._verify = verify
+        self._root, self._engine, self._folder = root, engine, folder
+        self._check = partial(root.check, linear=linear, max_rank=max_rank)
+        self.names = Cached(self._list, root.fresh_s)
+        """Returns the names of all adapters, sorted. Raises ServingError if the root does not answer."""
+        self._latest: dict[str, Cached[Any]] = {}
+        self._loaded: dict[str, Any] = {}
+        """Name -> vLLM's LoRARequest, with a unique name (NAME@VERSION), id and path."""
+        self._next_id = 0
+
+    async def get(self, name: str) -> Any:
+        """Returns the LoRARequest of an adapter, after loading the current version of its files if necessary.
+
+        If a newer version is refused or cannot be read, the loaded version stays in use. Raises UnknownAdapterError,
+        ModelError if the adapter is refused, and ServingError if the root does not answer.
+        """
+        if name not in self._loaded and name not in await self.names():
+            raise UnknownAdapterError(f"adapter {name}", "does not exist.")
+        latest = self._latest.setdefault(name, Cached(partial(self._refresh, name), self._root.fresh_s))
+        return await latest()
+
+    async def _list(self) -> list[str]:
+        try:
+            return await asyncio.to_thread(self._root.names)
+        except (OSError, DataError) as error:
+            raise ServingError("the root of the adapters", f"does not answer: {reason(error)}.", "Try again.") from None
+
+    async def _refresh(self, name: str) -> Any:
+        """Returns the adapter in the current version of its files, or the loaded version if that fails."""
+        loaded = self._loaded.get(name)
+        try:
+            version = await asyncio.to_thread(self._root.version, name)
+            if version is None:
+                self._loaded.pop(name, None)
+                raise UnknownAdapterError(f"adapter {name}", "does not exist.")
+            if loaded and loaded.lora_name == f"{name}@{version}" and Path(loaded.lora_path, WEIGHTS_FILE).exists():
+                return loaded
+            self._loaded[name] = await self._load(name, version)
+        except UnknownAdapterError:
+            raise
+        except (ModelError, ServingError, OSError, DataError) as error:
+            if isinstance(error, OSError | DataError):
+                error = ServingError(f"adapter {name}", f"cannot be read: {reason(error)}.", "Try again.")
+            if loaded is None:
+                raise error from None
+            logger.warning("%s Still serving version %s.", error, loaded.lora_name)
+            return loaded
+        if loaded:
+            asyncio.get_running_loop().call_later(KEEP_S, shutil.rmtree, loaded.lora_path, True)
+        return self._loaded[name]
+
+    async def _load(self, name: str, version: str) -> Any:
+        """Copies a version and loads it. Raises ModelError, OSError, and ServingError if its files are being
+        written."""
+        self._folder.mkdir(exist_ok=True)
+        folder = Path(tempfile.mkdtemp(prefix=f"{name}@", dir=self._folder))
+        try:
+            try:
+                rank = await asyncio.to_thread(self._check, name)
+                await asyncio.to_thread(self._root.copy, name, folder)
+            finally:
+                if await asyncio.to_thread(self._root.version, name) != version:
+                    raise ServingError(f"adapter {name}", "its files are being written.", "Try again.")
+            request = await self._add(name, version, folder)
+        except BaseException:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+        logger.info("adapter %s: version %s, rank %d", name, version, rank)
+        return request
+
+    async def _add(self, name: str, version: str, folder: Path) -> Any:
+        """Loads a copy into the engine and returns its LoRARequest. Raises ModelError with vLLM's reason."""
+        from vllm.lora.request import LoRARequest
+        from vllm.v1.engine.exceptions import EngineDeadError
+
+        self._next_id += 1
+        request = LoRARequest(f"{name}@{version}", self._next_id, str(folder))
+        try:
+            await self._engine.add_lora(request)
+            if self._verify:
+                await self._verify(name, request)
+        except EngineDeadError:
+            raise
+        except Exception as error:  # vLLM reports the worker's error as a plain Exception with its text
+            with suppress(Exception):  # it may be partly loaded
+                await self._engine.remove_lora(request.lora_int_id)
+            if isinstance(error, ModelError):
+                raise
+            problem = f"vLLM refuses it: {reason(error).removeprefix('Call to add_lora method failed: ')[:300]}"
+            remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
+            raise ModelError(f"adapter {name}", problem, remedy) from None
+        return request

@@ -1,0 +1,173 @@
+"""API keys: read on the driver, and compared in the replica or gateway.
+
+Only their SHA-256 digests are sent through Ray, so no log, run file, command line or cluster state contains a key.
+vLLM's own check protects only /v1 and leaves /metrics, /tokenize and others open. admission.py protects every route
+except /health.
+"""
+
+import hashlib
+import hmac
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, Self
+
+from pydantic import Field, ValidationError, model_validator
+
+from raylm.config.base import Section
+from raylm.config.limits import Positive
+from raylm.errors import ServingError
+
+KEY_VARIABLE = "VLLM_API_KEY"
+ONLY_KEY = "default"
+NO_KEY = "none"
+"""Value of `api_key_file` for a server without keys."""
+_REMEDY = "Write a list of entries such as `{name: alice, key: …}` or `{name: bob, sha256: …}`."
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class ApiKey:
+    """Name, digest and limits of an API key. Does not contain the key, so it can be sent to replicas."""
+
+    name: str
+    digest: bytes
+    requests_per_minute: int | None = None
+    tokens_per_minute: int | None = None
+    record: bool = False
+    """Whether a server with `record` records the answers to this key."""
+
+    def __repr__(self) -> str:
+        """Returns a text that changes with the key, but shows neither the key nor its digest."""
+        mark = hashlib.sha256(self.digest).hexdigest()[:8]
+        return f"ApiKey({self.name!r}, {mark}, {self.requests_per_minute}, {self.tokens_per_minute}, {self.record})"
+
+
+def read_api_key(file: str | None) -> str | None:
+    """Returns the key for a client: the first line of `file`, else VLLM_API_KEY as in vLLM, else None.
+
+    Raises ServingError if the file cannot be read, its first line is empty, or it is a YAML list of keys.
+    """
+    if file in (None, NO_KEY):
+        return None if file else os.environ.get(KEY_VARIABLE) or None
+    if _is_yaml(file):
+        raise ServingError(f"api_key_file {file}", "is a server's list of keys.", "Use a text file with a single key.")
+    lines = _read_text(file).splitlines()
+    key = lines[0].strip() if lines else ""
+    if not key:
+        raise ServingError(f"api_key_file {file}", "has no key in its first line.", "Write the key there.")
+    return key
+
+
+def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
+    """Returns the keys that a server accepts: those of a YAML list, or the single one of `read_api_key`, or none.
+
+    Raises ServingError. Its message names the file and the entry, but contains no key.
+    """
+    if file is None or not _is_yaml(file):
+        only = read_api_key(file)
+        return (ApiKey(ONLY_KEY, digest(only), record=True),) if only else ()
+    keys: list[ApiKey] = []
+    for number, entry in enumerate(_read_list(file), start=1):
+        name = entry.get("name") if isinstance(entry, dict) else None
+        where = f"entry {number} ({name})" if isinstance(name, str) and name.isprintable() else f"entry {number}"
+        try:
+            key = _Entry.model_validate(entry).api_key()
+        except ValidationError as error:
+            raise ServingError(f"api_key_file {file}", f"{where} {_describe(error)}.", _REMEDY) from None
+        for other, known in enumerate(keys, start=1):
+            if key.name == known.name or key.digest == known.digest:
+                what = "name" if key.name == known.name else "key"
+                problem = f"{where} has the {what} of entry {other} ({known.name})."
+                raise ServingError(f"api_key_file {file}", problem, _REMEDY)
+        keys.append(key)
+    return tuple(keys)
+
+
+def digest(key: str) -> bytes:
+    """Returns the SHA-256 digest of a key."""
+    return hashlib.sha256(key.encode()).digest()
+
+
+def find_key(keys: Sequence[ApiKey], authorization: bytes) -> ApiKey | None:
+    """Returns the key that matches the bearer token of an `authorization` header, or None.
+
+    All keys are compared, so that the time does not depend on the result.
+    """
+    scheme, _, token = authorization.partition(b" ")
+    if scheme.lower() != b"bearer":
+        return None
+    sent = hashlib.sha256(token.strip()).digest()
+    match = None
+    for key in keys:
+        if hmac.compare_digest(key.digest, sent):
+            match = key
+    return match
+
+
+class _Entry(Section):
+    """One entry of the YAML list."""
+
+    name: str = Field(min_length=1, max_length=64, pattern=r"^[\w.@:+-]+$")
+    key: Annotated[str, Field(min_length=1)] | None = None
+    sha256: Annotated[str, Field(pattern=r"^[0-9a-fA-F]{64}$")] | None = None
+    requests_per_minute: Positive | None = None
+    tokens_per_minute: Positive | None = None
+    record: bool = False
+
+    @model_validator(mode="after")
+    def the_key_or_its_digest(self) -> Self:
+        if (self.key is None) == (self.sha256 is None):
+            raise ValueError("needs `key` or `sha256`, and not both")
+        if self.key is not None and self.key.split() != [self.key]:
+            raise ValueError("key is empty or has white space")
+        return self
+
+    def api_key(self) -> ApiKey:
+        """Returns the name, digest and limits of the entry."""
+        value = bytes.fromhex(self.sha256) if self.sha256 else digest(self.key or "")
+        return ApiKey(self.name, value, self.requests_per_minute, self.tokens_per_minute, self.record)
+
+
+def _describe(error: ValidationError) -> str:
+    """Describes the first error, without values and names of unknown fields, because these may be keys."""
+    fault = error.errors(include_url=False, include_input=False)[0]
+    if fault["type"] == "value_error":
+        return str(fault["ctx"]["error"])
+    if fault["type"] == "extra_forbidden":
+        return f"has an unknown field. Choose one of {', '.join(_Entry.model_fields)}"
+    message = f"{fault['msg'][0].lower()}{fault['msg'][1:]}"
+    return f"{fault['loc'][0]}: {message}" if fault["loc"] else f"is not a mapping: {message}"
+
+
+def _read_list(file: str) -> list[Any]:
+    import yaml
+
+    from raylm.config.load import UniqueKeyLoader
+
+    try:
+        entries = yaml.load(_read_text(file), Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)
+    except yaml.YAMLError as error:
+        mark = getattr(error, "problem_mark", None)
+        line = f" in line {mark.line + 1}" if mark else ""
+        # YAML's own message quotes the text, which may be a key.
+        raise ServingError(f"api_key_file {file}", f"is not valid YAML{line}.", _REMEDY) from None
+    if not isinstance(entries, list) or not entries:
+        raise ServingError(f"api_key_file {file}", "is not a list of keys.", _REMEDY)
+    return entries
+
+
+def _read_text(file: str) -> str:
+    try:
+        return Path(file).read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeDecodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "it is not text"
+        raise ServingError(
+            f"api_key_file {file}",
+            f"cannot be read: {reason}.",
+            "Use a text file whose first line is the key, or a YAML list of keys.",
+        ) from None
+
+
+def _is_yaml(file: str) -> bool:
+    return Path(file).suffix.lower() in (".yaml", ".yml")

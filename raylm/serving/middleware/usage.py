@@ -1,0 +1,119 @@
+"""Counts the tokens of each HTTP request, salts its prefix cache, and aborts its engine requests if it is cancelled.
+
+vLLM's output processor keeps one state per engine request, with the length of the prompt and the tokens generated so
+far. Reading these states is cheap and counts all processed tokens, whether the response is streamed, complete or
+aborted. The states are internals of vLLM 0.32.
+"""
+
+import asyncio
+import hashlib
+import json
+from contextvars import ContextVar
+from typing import Any
+
+from raylm.serving.middleware.asgi import KEY_NAME, USAGE, App, Message, Receive, Send
+
+
+class RequestUsage:
+    """The engine requests of one HTTP request, and the tokens reported so far."""
+
+    def __init__(self, send: Send, base: str, key: str | None) -> None:
+        self.states: list[Any] = []
+        self.key = key
+        """Name of the API key; None if the server has no keys."""
+        self.is_cancelled = False
+        self.first_report: asyncio.Future[None] | None = None
+        self._send, self._base = send, base
+        self._reported = (0, 0)
+
+    async def report(self) -> None:
+        """Sends the number of tokens since the last report. The prompt counts once, even with several answers (n)."""
+        prompt = sum(state.prompt_len for state in self.states if state.request_index == 0)
+        # Embeddings have no detokenizer.
+        completion = sum(state.detokenizer.num_output_tokens() for state in self.states if state.detokenizer)
+        before, self._reported = self._reported, (prompt, completion)
+        if before != self._reported:
+            tokens = {"prompt_tokens": prompt - before[0], "completion_tokens": completion - before[1]}
+            await self._send({"type": USAGE, "model": self.model, **tokens})
+
+    @property
+    def model(self) -> str:
+        """Name of the model or adapter that answers. There must be a state."""
+        adapter = (self.states[0].lora_name or "").rpartition("@")[0]  # NAME@VERSION (serving/lora/pool.py)
+        return f"{self._base}:{adapter}" if adapter else self._base
+
+
+_CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", default=None)
+
+
+def engine_states() -> list[Any]:
+    """Returns the states of the engine requests of the current HTTP request, also of those that have ended."""
+    current = _CURRENT.get()
+    return current.states if current else []
+
+
+def watch(engine: Any, *, share_prefix_cache: bool = False) -> None:
+    """Records from now on which HTTP request has created each engine request. engine: an AsyncLLM.
+
+    Unless share_prefix_cache is set, the `cache_salt` of a request is combined with the name of its API key. Every
+    route passes here before the engine, so no client can reach the cached prefixes of another key.
+    """
+    processor = engine.output_processor
+    add_request = processor.add_request
+
+    def add_and_record(request: Any, *args: Any, **options: Any) -> None:
+        current = _CURRENT.get()
+        if current is not None and current.is_cancelled:
+            raise asyncio.CancelledError  # a handler of vLLM that still runs after its request
+        if current is not None and current.key is not None and not share_prefix_cache:
+            request.cache_salt = hashlib.sha256(json.dumps([current.key, request.cache_salt]).encode()).hexdigest()
+        is_known = request.request_id in processor.request_states  # more input of a request that streams its input
+        add_request(request, *args, **options)
+        if current is not None and not is_known:
+            current.states.append(processor.request_states[request.request_id])
+            if len(current.states) == 1:  # counts the prompt even if the client disconnects before the response
+                current.first_report = asyncio.ensure_future(current.report())
+
+    processor.add_request = add_and_record
+
+
+class Metered:
+    """ASGI middleware around vLLM's app that reports token counts before each part of a response.
+
+    The message `{"type": "raylm.usage", "model": name, "prompt_tokens": n, "completion_tokens": m}` is for admission
+    control (admission.py), which does not forward it to the client. If a request is cancelled, its engine requests are
+    aborted, because vLLM's non-streaming routes would let the engine finish the answer.
+
+    model: the served name, without an adapter.
+    """
+
+    def __init__(self, app: App, engine: Any, model: str) -> None:
+        self._app = app
+        self._engine = engine
+        self._model = model
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await self._app(scope, receive, send)
+            return
+        current = RequestUsage(send, self._model, scope.get(KEY_NAME))
+        token = _CURRENT.set(current)
+
+        async def report_and_send(message: Message) -> None:
+            if message["type"] == "http.response.body":
+                await current.report()
+            await send(message)
+
+        try:
+            await self._app(scope, receive, report_and_send)
+        except BaseException:
+            current.is_cancelled = True
+            running = self._engine.output_processor.request_states
+            unfinished = [state for state in current.states if state.request_id in running]
+            # vLLM removes the parent request of several answers (n) only if it is aborted by its own id.
+            if ids := dict.fromkeys((state.parent_req or state).request_id for state in unfinished):
+                await self._engine.abort(list(ids), internal=True)
+            raise
+        finally:
+            _CURRENT.reset(token)
+            await current.report()

@@ -1,0 +1,1 @@
+"""Records chat completions and the feedback on them."""

@@ -1,0 +1,99 @@
+"""The plans that were deployed, without secrets, stored on the cluster for as long as it runs.
+
+They are in Ray's internal key-value store on the head node, where Serve stores its own state too, so any client of the
+cluster can roll back. They do not say what runs (running_plan.py). Ray 2.60 has no public API for this store;
+only this module uses it.
+"""
+
+import json
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from raylm.config.load import load_config
+from raylm.config.serving import ModelArgs, ServeConfig
+from raylm.errors import ServingError
+from raylm.serving.middleware.admission import guard_settings
+from raylm.serving.plan import ServePlan
+
+MAX_REVISIONS = 10
+_KEY, _NAMESPACE = b"plans", b"raylm"
+
+
+@dataclass(frozen=True, slots=True)
+class Revision:
+    """One version of the application."""
+
+    number: int
+    at: str
+    """Time in UTC, for example 2026-01-31T12:00:00Z."""
+    settings: dict[str, Any]
+    """A ServePlan as JSON."""
+    has_key: bool
+    """Whether clients need an API key."""
+
+    def describes(self, plan: ServePlan) -> bool:
+        """Returns whether a plan has the same replicas and limits, and needs a key if this one does."""
+        versions = [model["version"] for model in self.settings["models"]]
+        return (
+            versions == [model.version for model in plan.models]
+            and self.settings["config"]["limits"] == plan.guard.limits.model_dump(mode="json")
+            and self.has_key == bool(plan.guard.keys)
+        )
+
+    def load_config(self, changes: Mapping[str, Any]) -> ServeConfig:
+        """Returns the stored configuration with changes, by dotted key. Settings of a model change in every model.
+
+        Raises ServingError if the application required a key and none is available, because it must not run without
+        one. Raises ConfigError if another version of raylm has stored a setting that this one does not have.
+        """
+        of_models = {key: value for key, value in changes.items() if key.partition(".")[0] in ModelArgs.model_fields}
+        others = {key: value for key, value in changes.items() if key not in of_models}
+        stored = self.settings["config"]
+        entries = []
+        for entry in stored["models"]:
+            unfiltered = {"record_filter": None} if changes.get("record", "") in (None, "none") else {}
+            entries.append(load_config(ModelArgs, {**entry, **unfiltered}, of_models))
+        config = load_config(ServeConfig, {**stored, "models": entries, "drop_names": []}, others)
+        if self.has_key and config.api_key_file is None and not guard_settings(config).keys:
+            problem = "needs the API key in VLLM_API_KEY, which is not set."
+            raise ServingError(f"revision {self.number}", problem, "Set it.")
+        return config
+
+
+def revisions() -> list[Revision]:
+    """Returns the stored revisions, oldest first."""
+    from ray.experimental.internal_kv import _internal_kv_get
+
+    stored = _internal_kv_get(_KEY, namespace=_NAMESPACE)
+    return [Revision(**row) for row in json.loads(stored)] if stored else []
+
+
+def including(running: ServePlan | None) -> list[Revision]:
+    """Returns the stored revisions, and after them the running plan if it is not the last one. This is so if another
+    program has deployed it, or if `raylm deploy` was killed."""
+    stored = revisions()
+    if running is None or (stored and stored[-1].describes(running)):
+        return stored
+    return with_plan(stored, running)
+
+
+def with_plan(stored: list[Revision], plan: ServePlan) -> list[Revision]:
+    """Returns the revisions with a plan as the newest one."""
+    at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    number = stored[-1].number + 1 if stored else 1
+    return [*stored, Revision(number, at, plan.model_dump(mode="json"), bool(plan.guard.keys))]
+
+
+def append(plan: ServePlan) -> None:
+    """Stores a plan as the newest revision."""
+    store(with_plan(revisions(), plan))
+
+
+def store(stored: list[Revision]) -> None:
+    """Replaces the stored revisions."""
+    from ray.experimental.internal_kv import _internal_kv_put
+
+    rows = [asdict(revision) for revision in stored[-MAX_REVISIONS:]]
+    _internal_kv_put(_KEY, json.dumps(rows).encode(), overwrite=True, namespace=_NAMESPACE)

@@ -1,0 +1,135 @@
+"""Asks the running application for its plan, whichever program has started it.
+
+Each deployment gets the plan as an argument of its constructor (application.py). Serve keeps the arguments while the
+version is the same, so a deployment's plan is current only for its own part: one model, or keys, limits and the list of
+models. Serve's `user_config` is not used, because a replica gets no requests while that changes.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from raylm.errors import ServingError, first_line
+from raylm.serving.application import GATEWAY, DeploymentOptions
+from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
+from raylm.serving.plan import DIRECT, ServePlan
+from raylm.serving.status import APP_NAME, find_application
+
+_ANSWER_S = 30.0
+_REPLICA_OPTIONS = ("ray_actor_options", "placement_group_bundles", "placement_group_strategy", "max_replicas_per_node")
+
+
+def read_running_plans() -> list[ServePlan]:
+    """Returns the plan that answers requests and, during an upgrade, the one that is starting. Empty if nothing runs.
+
+    Raises ServingError if it cannot find out what runs, or if another application has the route.
+    """
+    application = find_application()
+    if application is None:
+        _check_route_is_free()
+        return []
+    deployments = application.deployments
+
+    def read_answering(name: str) -> ServePlan:
+        target = _read_target(name)
+        if not _has_older_replicas(deployments[name]):
+            return target
+        return next((plan for plan in _ask_replicas(name) if plan != target), target)
+
+    try:
+        plans = [_assemble(deployments, read_answering)]
+        if application.status == "DEPLOYING":
+            plans.append(_assemble(deployments, _read_target))
+        ingress = _read_info(GATEWAY if GATEWAY in deployments else DIRECT)
+    except Exception as error:  # other code has made the arguments, so unpickling can raise anything
+        problem = (
+            f"cannot find out what the application {APP_NAME!r} runs ({type(error).__name__}: {first_line(error)}). "
+            "It is still being built, or another version of raylm or another program has started it."
+        )
+        raise ServingError("cluster", problem, "Try again, or delete it first: raylm deploy --delete") from None
+    return [_with_key_of_deployment(plan, ingress) for plan in plans]
+
+
+def read_running_options(running: ServePlan) -> DeploymentOptions:
+    """Returns the options with which the deployments of the running plan keep their replicas. Omits deployments
+    in the middle of an upgrade.
+
+    The plan does not determine them: `serve deploy` gives deployments its own version, and the settings of its file.
+    """
+    application = find_application()
+    deployments = application.deployments if application else {}
+    names = {GATEWAY, *(model.deployment for model in running.models)} & deployments.keys()
+    return {name: _options_of(_read_info(name)) for name in names if not _has_older_replicas(deployments[name])}
+
+
+def _has_older_replicas(deployment: Any) -> bool:
+    """Returns whether replicas may answer that are not those of Serve's target. deployment: its status."""
+    return deployment.status in ("UPDATING", "DEPLOY_FAILED") and bool(deployment.replica_states.get("RUNNING"))
+
+
+def _options_of(info: Any) -> dict[str, Any]:
+    """Returns the options in Serve's DeploymentInfo whose change would start or stop replicas."""
+    scaling = info.deployment_config.autoscaling_config
+    return {
+        "version": info.version,
+        "autoscaling_config": scaling,
+        "num_replicas": None if scaling else info.deployment_config.num_replicas,
+        **{name: getattr(info.replica_config, name) for name in _REPLICA_OPTIONS},
+    }
+
+
+def _with_key_of_deployment(plan: ServePlan, info: Any) -> ServePlan:
+    """Adds a key that a Serve configuration has put into the environment of the deployment that clients reach."""
+    runtime_env = info.replica_config.ray_actor_options.get("runtime_env") or {}
+    key = runtime_env.get("env_vars", {}).get(KEY_VARIABLE)
+    if not key:
+        return plan
+    return plan.model_copy(update={"guard": plan.guard.or_key(ApiKey(ONLY_KEY, digest(key), record=True))})
+
+
+def _assemble(deployments: Mapping[str, Any], read: Callable[[str], ServePlan]) -> ServePlan:
+    """Returns the plan of an application. read: returns the plan of the deployment with this name."""
+    if GATEWAY not in deployments:
+        return read(DIRECT)
+    plan = read(GATEWAY)
+    names = [model.deployment for model in plan.models if model.deployment in deployments]
+    models = [model for name in names for model in read(name).models if model.deployment == name]
+    if tuple(models) == plan.models:
+        return plan
+    config = plan.config.model_copy(update={"models": [model.args for model in models]})
+    return plan.model_copy(update={"config": config, "models": tuple(models)})
+
+
+def _read_target(deployment: str) -> ServePlan:
+    """Returns the plan with which Serve starts replicas. Needs no replica: a model may be scaled to zero, or dead."""
+    plan: ServePlan = _read_info(deployment).replica_config.init_kwargs["plan"]
+    return plan
+
+
+def _read_info(deployment: str) -> Any:
+    """Returns Serve's DeploymentInfo."""
+    info, _ = _client().get_deployment_info(deployment, APP_NAME)
+    return info
+
+
+def _ask_replicas(deployment: str) -> list[ServePlan]:
+    """Returns the plans of the running replicas. During and after a failed upgrade, they differ from the target."""
+    from ray import serve
+
+    handle = serve.get_deployment_handle(deployment, APP_NAME)
+    return list(handle.broadcast("read_plan").results(timeout_s=_ANSWER_S))
+
+
+def _check_route_is_free() -> None:
+    client = _client()
+    for name, details in client.get_serve_details()["applications"].items() if client else ():
+        if details["route_prefix"] == "/":
+            remedy = f"Delete it, or give it the name {APP_NAME} in its Serve configuration."
+            raise ServingError("cluster", f"runs the application {name!r} at the route /.", remedy)
+
+
+def _client() -> Any:
+    """Returns Serve's client, or None if Serve does not run. Ray 2.60 has no public API for a deployment's
+    arguments."""
+    from ray.serve._private.api import _get_global_client
+
+    return _get_global_client(raise_if_no_controller_running=False)

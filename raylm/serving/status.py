@@ -1,0 +1,80 @@
+"""The running Serve application: its state, and whether it answers."""
+
+import logging
+import re
+import time
+from typing import Any
+
+from raylm.errors import ServingError, last_line
+from raylm.serving.plan import ServePlan
+from raylm.utils.formatting import join_names
+
+logger = logging.getLogger(__name__)
+
+APP_NAME = "raylm"
+_POLL_S = 0.5  # polling Serve uses CPU time that the starting engine needs
+_ANSWER_S = 2.0
+
+
+def find_application() -> Any:
+    """Returns Serve's status of our application, or None if it does not exist."""
+    from ray import serve
+
+    return serve.status().applications.get(APP_NAME)
+
+
+def loading_phase(plan: ServePlan) -> str:
+    """Returns the phase in the progress line while the engines of a plan start."""
+    return f"loading {join_names([model.args.model for model in plan.models])} and starting vLLM"
+
+
+def run_application(app: Any, plan: ServePlan, url: str) -> None:
+    """Starts or replaces the application, and returns when it answers at `url`.
+
+    Logs Serve's messages while it waits, for example that too few CPUs are free. Raises ServingError with the engine's
+    reason as soon as Serve reports a failure, or after `start_timeout_s`.
+    """
+    from ray import serve
+
+    serve.run_many([serve.RunTarget(app, name=APP_NAME, route_prefix="/")], wait_for_applications_running=False)
+    where = plan.models[0].args.model if len(plan.models) == 1 else "models"
+    message, deadline = "", time.monotonic() + plan.config.start_timeout_s
+    while time.monotonic() < deadline:
+        if application := find_application():
+            parts = [application.message, *(deployment.message for deployment in application.deployments.values())]
+            message, previous = "\n".join(filter(None, parts)), message
+            if application.status == "DEPLOY_FAILED":
+                raise ServingError(where, engine_reason(message))
+            if application.status == "RUNNING" and is_ready(url):
+                return
+            if message and message != previous and "to initialize" not in message:  # engines take over 30 s to start
+                logger.info("%s", message)
+        time.sleep(_POLL_S)
+    raise ServingError(where, f"did not answer within {plan.config.start_timeout_s:g} s. {message}".strip())
+
+
+def engine_reason(message: str) -> str:
+    """Returns our own error from Serve's report of a failed deployment, or else the report's last line."""
+    reasons = re.findall(r"ServingError: (?:.*?: )?(the engine did not start: .+|engine: .+)", message)
+    return reasons[-1].strip() if reasons else last_line(message) or "the deployment failed."
+
+
+def is_ready(url: str) -> bool:
+    """Returns whether the server's health route answers 200.
+
+    Any certificate is accepted, because the request contains no secret.
+    """
+    import httpx
+
+    try:
+        answer = httpx.get(f"{url}/health", verify=False, trust_env=False, timeout=_ANSWER_S)
+    except httpx.HTTPError:
+        return False
+    return answer.status_code == 200
+
+
+def hide_serve_log() -> None:
+    """Hides Serve's own progress messages on stderr."""
+    import ray.serve  # noqa: F401  (importing it sets the log level)
+
+    logging.getLogger("ray.serve").setLevel(logging.WARNING)

@@ -1,0 +1,77 @@
+"""Sample answers for the report: what the model says to rows of `data.eval` before and after the training."""
+
+import itertools
+import json
+import logging
+from collections.abc import Callable, Iterable, Iterator
+
+import numpy as np
+
+from raylm.data.batching.batch import Batch
+from raylm.data.schema import IGNORE_INDEX
+from raylm.data.templates.reasoning import CompletionReader
+from raylm.data.templates.resolve import reasoning_markers
+from raylm.errors import first_line
+from raylm.models.greedy import sample_answers, split_answer
+from raylm.objectives.load import tokenizer_source
+from raylm.runs.control import REQUESTED
+from raylm.training.callbacks.base import Callback, Run
+from raylm.training.callbacks.ema import averaged_weights
+from raylm.utils.device import autocast
+
+logger = logging.getLogger(__name__)
+
+_ROWS = 5
+
+
+class SampleAnswers(Callback):
+    """Writes answers to the first rows of `data.eval` before the first step and after the last one.
+
+    Only rank 0 answers, so it needs all weights.
+    """
+
+    def __init__(self, batches: Callable[[], Iterable[Batch]]) -> None:
+        """batches: returns the evaluation batches of this rank."""
+        self._batches = batches
+
+    def start(self, run: Run) -> None:
+        """See Callback."""
+        if run.planned_step == 0:
+            run.job.run.answers.unlink(missing_ok=True)
+            self._answer(run)
+
+    def save(self, run: Run) -> None:
+        """See Callback."""
+        if run.is_over and run.stopped != REQUESTED:
+            self._answer(run)
+
+    def _answer(self, run: Run) -> None:
+        run.beat("answers rows of data.eval")
+        module = run.strategy.module
+        tokenizer = tokenizer_source(run.config.model).load()
+        reader = CompletionReader(tokenizer, reasoning_markers([], tokenizer, run.config.model.path))
+        rows = itertools.islice(_rows(self._batches()), _ROWS)
+        module.eval()
+        try:
+            with averaged_weights(run.strategy, run.config), autocast(run.precision, run.strategy.device):
+                answers = sample_answers(module.model, tokenizer, rows, reader.show)
+        except Exception as error:  # a few classes of models cannot generate; samples must not end a training
+            logger.warning("the report has no sample answers: %s: %s", type(error).__name__, first_line(error))
+            return
+        finally:
+            module.train()
+        with run.job.run.answers.open("a", encoding="utf-8") as file:
+            file.writelines(f"{json.dumps({'step': run.step, **answer}, ensure_ascii=False)}\n" for answer in answers)
+
+
+def _rows(batches: Iterable[Batch]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yields the prompt and the answer of each conversation without images."""
+    for batch in batches:
+        ends = batch.seq_lengths.cumsum(0).tolist()
+        sequences = list(zip([0, *ends], ends, strict=False))
+        for start, stop in sequences[:: 2 if len(batch.digests) else 1]:  # of a pair, only the first answer
+            ids = batch.input_ids[0, start:stop].numpy()
+            carries_loss = np.append(False, batch.labels[start : stop - 1].numpy() != IGNORE_INDEX)
+            parts = split_answer(ids, carries_loss)
+            if parts and not batch.images:
+                yield parts

@@ -1,0 +1,106 @@
+"""Averages of the weights over steps. Evaluation and export use them in place of the weights.
+
+They are part of the optimizer state of each parameter, so they are sharded, saved and restored with it.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from raylm.config.train import TrainConfig
+from raylm.optim.build import averaging_beta
+from raylm.runs.checkpoints.state import EMA, Named, State
+from raylm.training.callbacks.base import Callback, Run, StepResult
+from raylm.training.strategies.base import Strategy
+
+ITERATE = "z"
+"""Name of the second iterate in the state of a schedule-free optimizer."""
+
+
+class MovingAverage(Callback):
+    """Exponential moving average of the weights (arXiv:1412.6980, 7.2).
+
+    After step n, average = d x average + (1 - d) x weights, where d = min(decay, (1 + n) / (10 + n)). The initial
+    average is the weights before the first step. With a constant d, short runs would return nearly these weights. The
+    formula is that of tf.train.ExponentialMovingAverage.
+    """
+
+    def __init__(self, decay: float) -> None:
+        self._decay = decay
+
+    @torch.no_grad()
+    def start(self, run: Run) -> None:
+        """See Callback."""
+        # Not stored in the optimizer state yet, because optimizers initialize their state only if it is empty.
+        self._first = {parameter: parameter.detach().clone() for _, parameter in run.strategy.module.trainable()}
+
+    @torch.no_grad()
+    def after_step(self, run: Run, result: StepResult) -> None:
+        """See Callback."""
+        if result.grad_norm == float("inf"):  # a skipped step
+            return
+        decay = min(self._decay, (1 + result.step) / (10 + result.step))
+        for _, parameter in run.strategy.module.trainable():
+            slots = run.strategy.optimizer.state[parameter]
+            slots.setdefault(EMA, self._first.get(parameter)).lerp_(parameter.detach(), 1.0 - decay)
+        self._first = {}
+
+
+@contextmanager
+def averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[None]:
+    """Replaces the weights by their averages within the block, if the run averages weights. All ranks must call it.
+
+    Moving averages are swapped with the weights, which needs no memory. Averages of a schedule-free optimizer are
+    computed, and the weights are stored in host memory, because computing them back would round them.
+    """
+    swapped, kept = [], []
+    beta = averaging_beta(config.optimizer)
+    with torch.no_grad():
+        for _, parameter in strategy.module.trainable():
+            slots = strategy.optimizer.state.get(parameter, {})
+            average = _average_of(parameter, slots, beta)
+            if EMA in slots:
+                swapped.append((parameter, slots[EMA]))
+                _swap(parameter, slots[EMA])
+            elif average is not None:
+                kept.append((parameter, parameter.detach().to("cpu", copy=True)))
+                parameter.copy_(average)
+    try:
+        yield
+    finally:
+        with torch.no_grad():
+            for parameter, weights in swapped:
+                _swap(parameter, weights)
+            for parameter, weights in kept:
+                parameter.copy_(weights)
+
+
+@torch.no_grad()
+def restore_averages(trainable: Named, state: State, config: TrainConfig) -> None:
+    """Replaces restored weights by the averages in the checkpoint, if the run averages weights."""
+    for name, parameter in trainable:
+        parameter.copy_(trained_weight(state, name, config))
+
+
+def trained_weight(state: State, name: str, config: TrainConfig) -> Tensor:
+    """Reads a weight from a checkpoint, or its average if the run averages weights."""
+    weights, beta = state[f"model/{name}"], averaging_beta(config.optimizer)
+    slots = {slot: state[key] for slot in (EMA, ITERATE) if (key := f"optimizer/{name}/{slot}") in state}
+    average = _average_of(weights, slots, beta)
+    return weights if average is None else average
+
+
+def _swap(one: Tensor, other: Tensor) -> None:
+    values = one.detach().clone()
+    one.copy_(other)
+    other.copy_(values)
+
+
+def _average_of(weights: Tensor, slots: Mapping[str, Tensor], beta: float | None) -> Tensor | None:
+    """Returns the average of a parameter, or None. beta: setting of a schedule-free optimizer (arXiv:2405.15682), which
+    trains y = beta x + (1 - beta) z and stores z. The average is x."""
+    if beta is not None and ITERATE in slots:
+        return weights.detach().lerp(slots[ITERATE], 1.0 - 1.0 / beta)
+    return slots.get(EMA)

@@ -1,0 +1,82 @@
+"""Estimates the diagonal of the Gauss-Newton matrix for Sophia.
+
+Source: Gauss-Newton-Bartlett, arXiv:2305.14342, Algorithm 2. Labels are sampled from the distribution of the model. The
+estimate is the squared gradient of the mean loss, multiplied by the number of labels.
+"""
+
+import hashlib
+import math
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from raylm.data.batching.batch import Batch
+from raylm.models.structure import OutputLayer, output_layer
+from raylm.objectives.cross_entropy import compute_logits, labeled_positions, next_token_loss, product_dtype
+from raylm.training.callbacks.base import Callback, Run, step_seed
+from raylm.training.step import add_gradients
+
+
+class Curvature(Callback):
+    """Updates the estimate every `hessian_interval_steps` steps, with the micro-batches of the next step."""
+
+    def before_step(self, run: Run) -> None:
+        """See Callback."""
+        if run.step % run.strategy.optimizer.defaults["hessian_interval_steps"] == 0:
+            torch.manual_seed(step_seed(run) + run.strategy.rank)
+            estimate_hessian(run, seed=step_seed(run) % 2**63)
+
+
+def estimate_hessian(run: Run, *, seed: int) -> None:
+    """Updates the estimate of the optimizer with the next global batch, unless the gradients are not finite. All ranks
+    must call it.
+
+    seed: for sampling labels, which depend on the seed and the rows, but not on the ranks.
+    """
+    strategy = run.strategy
+    num_labels = int(strategy.sum_numbers([sum(batch.loss_tokens for batch in run.micro_batches)]))
+    options: Any = {"precision": run.precision, "beat": run.beat, "scaler": run.scaler}
+    with strategy.module.computing(partial(_loss_of_samples, seed)):
+        add_gradients(strategy, run.micro_batches, units=num_labels, **options)
+    if not math.isfinite(float(strategy.grad_norm())):  # DeepSpeed skips such a step itself
+        strategy.optimizer.zero_grad()
+    for group in strategy.optimizer.param_groups:
+        group["num_sampled_labels"] = num_labels
+    strategy.optimizer_step()
+    for group in strategy.optimizer.param_groups:
+        group["num_sampled_labels"] = 0
+
+
+def _loss_of_samples(seed: int, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+    """Returns the next-token loss for labels that are sampled from the model."""
+    head = output_layer(causal)
+    return torch.stack([next_token_loss(hidden, head, draw_labels(hidden, head, batch.labels, _uniforms(batch, seed)))])
+
+
+@torch.no_grad()
+def draw_labels(
+    hidden: Tensor, head: OutputLayer, labels: Tensor, uniforms: Tensor, chunk_tokens: int = 1024
+) -> Tensor:
+    """Replaces labels by samples from the model's distribution. Positions without a label do not change.
+
+    uniforms: (tokens,) fp32, a random number between 0 and 1 for each position. See next_token_loss.
+    """
+    drawn, dtype = labels.clone(), product_dtype(hidden)
+    head = head._replace(weight=head.weight.to(dtype))
+    for positions in labeled_positions(labels).split(chunk_tokens):
+        cumulated = compute_logits(hidden[positions].to(dtype), head).softmax(-1).cumsum(-1)
+        tokens = torch.searchsorted(cumulated, uniforms[positions, None] * cumulated[:, -1:], right=True)
+        drawn[positions] = tokens.squeeze(1).clamp_(max=cumulated.shape[1] - 1)
+    return drawn
+
+
+def _uniforms(batch: Batch, seed: int) -> Tensor:
+    """Returns random numbers between 0 and 1, (tokens,) fp32. They depend on the tokens of each sequence, and not on
+    packing or ranks."""
+    parts = []
+    for ids in batch.input_ids[0].cpu().split(batch.seq_lengths.tolist()):
+        digest = hashlib.blake2b(ids.numpy().tobytes(), digest_size=7, key=seed.to_bytes(8, "big")).digest()
+        parts.append(torch.rand(len(ids), generator=torch.Generator().manual_seed(int.from_bytes(digest, "big"))))
+    return torch.cat(parts).to(batch.input_ids.device)

@@ -1,0 +1,70 @@
+"""Measures the accuracy on tasks during training (section `evaluation`)."""
+
+import re
+
+import torch
+
+from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, nearest
+from raylm.evaluation.harness import read_task
+from raylm.evaluation.loglikelihood import Scorer
+from raylm.evaluation.tasks import Question, load_tasks
+from raylm.training.callbacks.base import Run
+from raylm.training.callbacks.evaluation import Evaluation
+
+
+class TaskScores(Evaluation):
+    """Logs `eval/TASK/accuracy` in the same steps as `eval/loss`."""
+
+    def __init__(self) -> None:
+        super().__init__(self._score)
+
+    def check(self, config: TrainConfig) -> None:
+        """Raises RaylmError for unknown tasks, missing files, and tasks in which the model writes an answer."""
+        tasks, metric = _read_tasks(config), config.checkpoint.metric
+        for name, (task, _) in tasks.items():
+            if task.choices is None:
+                problem = f"the model has to write answers for {name}, which is not possible during training."
+                raise ConfigError("evaluation.tasks", problem, "Use `raylm evaluate` after the training.")
+        known = [f"eval/{name}/accuracy" for name in tasks]
+        if re.fullmatch("eval/.+/accuracy", metric) and metric not in known:
+            raise ConfigError("checkpoint.metric", f"{metric} is not measured.", nearest(metric, known))
+
+    def start(self, run: Run) -> None:
+        """Loads the questions. Each rank answers a part of them if it has all weights, otherwise all of them."""
+        self._tasks, strategy, data = _read_tasks(run.config), run.strategy, run.config.data
+        settings = EvaluateConfig(
+            model=run.config.model.path,
+            tasks=tuple(self._tasks),
+            template=data.template,
+            template_kwargs=data.template_options,
+        )
+        self._scorer = Scorer(settings, [])
+        needs_chat = any(task.chat for task, _ in self._tasks.values())
+        self._scorer.load_tokenizer(run.config.model, needs_chat)
+        forward = strategy.module if strategy.has_full_weights else strategy.loss
+        self._scorer.use(strategy.module, forward, run.precision, strategy.device)
+        super().start(run)
+
+    def _score(self, run: Run) -> dict[str, float]:
+        strategy = run.strategy
+        parts = slice(strategy.rank, None, strategy.world_size) if strategy.has_full_weights else slice(None)
+        strategy.module.eval()
+        accuracies = {}
+        for name, (task, questions) in self._tasks.items():
+            run.beat(f"answers the questions of {name}")
+            lines = [line for line in self._scorer.score_questions(task, questions[parts]) if "error" not in line]
+            counts = torch.tensor([sum(line["correct"] for line in lines), len(lines)], device=strategy.device)
+            correct, total = strategy.sum_over_ranks(counts).tolist()
+            accuracies[f"eval/{name}/accuracy"] = correct / max(1, total)
+        strategy.module.train()
+        return accuracies
+
+
+def _read_tasks(config: TrainConfig) -> dict[str, tuple[TaskSection, list[Question]]]:
+    section = config.evaluation
+    assert section is not None
+    tasks = load_tasks(section.tasks, folder=section.task_data).items()
+    found = {name: read_task(name, task, section.task_data, section.limit) for name, task in tasks}
+    return {name: (task, questions) for name, (task, _, questions) in found.items()}

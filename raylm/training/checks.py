@@ -1,0 +1,80 @@
+"""Checks a run before it starts.
+
+`check_run` makes all checks that need neither Ray nor weights. It starts with `resolve`, which imports no heavy
+package, so most errors are raised within a second. `check_processor` runs after Ray has assigned CPUs or GPUs.
+"""
+
+from dataclasses import replace
+
+from raylm.config.deepspeed import deepspeed_config
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, DataError, nearest
+from raylm.runs.run_dir import check_run_dir
+from raylm.training.resolve import ResolvedRun, resolve
+from raylm.utils.cluster import check_address
+
+
+def check_run(config: TrainConfig) -> ResolvedRun:
+    """Resolves a configuration, and makes all checks that need neither Ray nor weights. Raises RaylmError."""
+    check_address(config.cluster.address)
+    check_run_dir(config)
+    return check_before_start(resolve(config))
+
+
+def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
+    """Makes the checks of `check_run` that need the configuration and the tokenizer of the model. Returns the run with
+    the result of importing its environment."""
+    config = resolved.config
+    from raylm.data.templates.resolve import chat_template
+    from raylm.data.tokenization.pipeline import row_tokenizer
+    from raylm.models.export.save import check_files
+    from raylm.optim.build import check_optimizer
+    from raylm.training.export import tokenizer_and_end
+    from raylm.training.method_checks import check_compiler
+    from raylm.training.model_checks import check_embedding, check_models, check_tokenizers
+
+    check_optimizer(config.optimizer)
+    section = config.model
+    model_config = check_models(config)
+    if config.training.compile:
+        check_compiler()
+    if config.training.strategy == "deepspeed":
+        deepspeed_config(config, hidden_size=model_config.get_text_config().hidden_size)
+    has_tools = False
+    if config.rollout:
+        from raylm.rollouts.rewards import check_rewards
+
+        program = check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
+        has_tools = bool(program.tools)
+        resolved = replace(resolved, program_ignores_columns=program.ignores_columns)
+    source = resolved.tokenizer
+    tokenizer = source.load()
+    if has_tools:
+        from raylm.rollouts.agents.server import template_and_parser
+
+        if template_and_parser(tokenizer, config.data)[1] is None:
+            problem = "has tools, but the chat template does not show them, or writes calls in an unknown format."
+            raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
+    for dataset_files in (resolved.train_files, resolved.eval_files):
+        row_tokenizer(dataset_files, config.data, source, tokenizer)
+    if config.data.template_kwargs:
+        template = chat_template(config.data.template, tokenizer, section.path)
+        for name in config.data.template_kwargs.keys() - template.variables:
+            remedy = nearest(name, sorted(template.variables)) if template.variables else "Remove it."
+            raise DataError("data.template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
+    check_tokenizers(config, model_config, tokenizer, resolved.train_files)
+    tokenizer, _ = tokenizer_and_end(config, tokenizer)
+    check_embedding(config, tokenizer, model_config, section.path)
+    if config.export.enabled:
+        check_files(section.path, model_config.save_pretrained, tokenizer.save_pretrained)
+    return resolved
+
+
+def check_processor(config: TrainConfig, *, on_gpu: bool) -> None:
+    """Raises RaylmError if the processors of the workers do not support a setting."""
+    from raylm.models.attention.packed import check_attention
+    from raylm.utils.device import check_fp16
+
+    check_attention(config.model.attention, on_gpu=on_gpu)
+    if config.training.precision == "fp16":
+        check_fp16(on_gpu=on_gpu)

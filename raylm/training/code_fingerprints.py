@@ -1,0 +1,42 @@
+"""The settings of a run that name the user's code or a reward model, and their identities
+(raylm/runs/fingerprint.py)."""
+
+import shlex
+from pathlib import Path
+
+from raylm.config.train import TrainConfig
+from raylm.runs.fingerprint import Code, digest_rewards, identify
+from raylm.utils.code_files import find_code_files
+from raylm.utils.urls import hide_arguments
+
+
+def digest_code(config: TrainConfig) -> dict[str, str]:
+    """Returns a digest for each setting that names code or a reward model. It does not depend on the folder of the
+    files, so they may move."""
+    digests = {setting: identify(Code(names)) for setting, names in _names_by_setting(config).items()}
+    if config.rollout and config.rollout.rewards:
+        digests["rollout.rewards"] = digest_rewards(config.rollout.rewards)
+    return digests
+
+
+def list_code_files(config: TrainConfig) -> list[Path]:
+    """Returns the files that the settings of a run name by their path. Ray sends modules with a job's folder."""
+    names = [name for names in _names_by_setting(config).values() for name in names]
+    return [file for name in names if Path(name).is_absolute() for file in find_code_files(name)]
+
+
+def _names_by_setting(config: TrainConfig) -> dict[str, list[str]]:
+    """Returns the functions, classes and addresses in each setting that has some, or the words of a command."""
+    names = {
+        "training.callbacks": list(config.training.callbacks),
+        "objective.function": [config.objective.function or ""],
+    }
+    if rollout := config.rollout:
+        environment = rollout.environment or ()
+        names["rollout.rewards"] = [source.path for source in rollout.rewards if source.is_function]
+        names["rollout.environment"] = [environment] if isinstance(environment, str) else list(environment)
+        names["rollout.environment"].append(rollout.action_field or "")
+        names["rollout.agent"] = [rollout.agent or ""]
+        if rollout.is_command:
+            names["rollout.agent"] = shlex.split(hide_arguments(shlex.join(rollout.command)))
+    return {setting: values for setting, values in names.items() if any(values)}

@@ -1,0 +1,105 @@
+"""The identity of a run: the settings and the data that determine its steps.
+
+Each attempt and each checkpoint contains it, so that a run resumes only with the same one (`check_identity` in
+runs/checkpoints/layout.py).
+"""
+
+import hashlib
+from collections.abc import Mapping
+from datetime import date, datetime
+from pathlib import Path
+from typing import Any
+
+from raylm.config.objective import ANSWERS
+from raylm.config.train import TrainConfig
+from raylm.data.sources.feedback import is_recorded
+from raylm.data.sources.records import time_text
+from raylm.data.tokenization.table import TokenTable
+from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, check_identity, read_meta
+from raylm.runs.fingerprint import File, Model, identify, identify_templates
+from raylm.utils.urls import hide_secrets
+
+_DATE = "data.date (in templates)"
+"""Checkpoints of version 0.1.0 have no date."""
+_UNTIL = "data.train (until)"
+_SETTINGS: Any = {
+    "model": {"path", "rope"},
+    "run": {"seed"},
+    "data": {"max_seq_len", "packing", "shuffle", "template", "loss_on", "window_tokens"},
+    "training": {"method", "global_batch_size", "ema_decay"},
+    "rollout": {
+        "rewards": {"__all__": {"path", "weight", "num_gpus"}},  # the content of a reward model counts as code
+        **dict.fromkeys(("samples", "max_tokens", "temperature", "environment", "max_turns", "steps_per_round"), True),
+    },
+    **dict.fromkeys(("optimizer", "schedule", "loss"), True),
+}
+
+
+def identity_of(config: TrainConfig, table: TokenTable, *, loss_tokens: int) -> dict[str, Any]:
+    """Returns the settings and the digest of the data that determine the results of steps. A resumed run may change
+    only those in MAY_CHANGE (runs/checkpoints/layout.py). table: the training rows. loss_tokens: number of their
+    labels."""
+    rows = hashlib.sha256(table.lengths.tobytes() + str(loss_tokens).encode())
+    if config.objective.row.rows != ANSWERS:  # pairs with swapped sides have the same lengths
+        rows.update(table.digests.tobytes())
+    tokens = hashlib.sha256(table.digests.tobytes())
+    return {**settings_identity(config), ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}
+
+
+def settings_identity(config: TrainConfig) -> dict[str, Any]:
+    """Returns the part of the identity that is known before the data."""
+    objective = {
+        "name": config.objective.name,
+        **{key: value for key, value in config.objective.settings.items() if key != "teacher"},
+        "adapter of the reference model": reference_adapter(config),
+    }
+    templates = [config.data.template, *(source.template for source in config.data.train)]
+    until = [time_text(source.until) for source in config.data.train if source.until]
+    teacher = config.objective.teacher
+    needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
+    return {
+        **hide_secrets(config.model_dump(mode="json", include=_SETTINGS)),
+        CONTENT: identify(Model(config.model.path, config.model.revision, "sample" if needs_base else "none")),
+        **({} if config.data.train else {SESSION: True}),
+        _DATE: config.data.date.isoformat(),
+        **({_UNTIL: max(until)} if until else {}),
+        "data.template (its content)": identify_templates(templates),
+        "data.train (weights)": [source.weight for source in config.data.train],
+        "training.freeze": list(config.training.freeze) or None,
+        "objective": objective if config.objective.name != "sft" else None,
+        **({} if config.objective.is_online else {"rollout": None}),  # which then only measures
+        "objective.function": config.objective.function,
+        "objective.teacher": teacher and identify(Model(teacher, config.objective.teacher_revision, "sample")),
+        "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
+        "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
+    }
+
+
+def reference_adapter(config: TrainConfig) -> str | None:
+    """Returns a digest of `lora.adapter` if it is part of the reference model, else None."""
+    adapter = config.lora_or_default.adapter if config.method.adapter else None
+    if not adapter or not config.objective.row.needs_reference:
+        return None
+    return identify(File(f"{adapter}/adapter_model.safetensors"))[:16]
+
+
+def keep_time(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -> TrainConfig:
+    """Returns the configuration with the date of the run's first start, and the time until which recorded answers are
+    used, unless the user has set them. known: identity of the run; empty for a new one, which uses those until
+    `now`."""
+    until = datetime.fromisoformat(known[_UNTIL]) if _UNTIL in known else now
+    changes: dict[str, Any] = {}
+    for name in ("train", "eval"):
+        sources = getattr(config.data, name)
+        changes[name] = tuple(
+            source.model_copy(update={"until": until}) if not source.until and is_recorded(source) else source
+            for source in sources
+        )
+    if _DATE in known and "date" not in config.data.model_fields_set:
+        changes["date"] = date.fromisoformat(known[_DATE])
+    return config.model_copy(update={"data": config.data.model_copy(update=changes)})
+
+
+def check_checkpoint(checkpoint: Path, config: TrainConfig) -> None:
+    """Raises CheckpointError if a checkpoint was made with other settings or another base model."""
+    check_identity(checkpoint, read_meta(checkpoint), settings_identity(config))

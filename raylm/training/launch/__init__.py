@@ -1,0 +1,1 @@
+"""Starts workers on Ray Train and handles their failures."""

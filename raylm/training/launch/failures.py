@@ -1,0 +1,73 @@
+"""Errors of training workers: explains them, and decides whether a restart of the workers can help.
+
+Ray Train ends all workers as soon as one of them raises an error, and restarts them up to `cluster.max_failures` times.
+A restart helps after a lost process, device or connection. Any other error would occur again, so it ends the run.
+"""
+
+import errno
+import re
+from collections.abc import Iterable
+
+from raylm.errors import ClusterError, RaylmError, RunDirError, first_line
+from raylm.runs.metrics import read_events
+from raylm.training.job import WorkerJob
+from raylm.training.launch.out_of_memory import explain_memory
+
+_FULL_DISK = ("No space left on device", "Disk quota exceeded")
+_LASTING = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.EROFS}
+"""Codes of OSErrors that would occur again after a restart."""
+_PEER_OR_DEVICE = re.compile(
+    r"gloo|connection|socket|network|timeout|timed out|broken pipe|peer|remote (?:process|error)|system error"
+    r"|ECC error|unspecified launch failure|device.* (?:lost|unavailable)",
+    re.I,
+)
+"""Words in a RuntimeError of torch after a lost process, connection or device. Other errors would occur again, such as
+wrong shapes, tensors on different devices, or a GPU for which there are no kernels."""
+
+
+def explain(error: Exception, job: WorkerJob, *, where: str) -> Exception:
+    """Returns a RaylmError if the user can fix the error, otherwise the error itself.
+
+    where: the process that raised it, such as `rank 1 on node-2`.
+    """
+    if isinstance(error, RaylmError):
+        return error
+    events = read_events(job.run.path)
+    memory = explain_memory(error, job.config, phase=events[-1]["phase"] if events else "starting", where=where)
+    if memory is not None:
+        return memory
+    if any(sign in str(error) for sign in _FULL_DISK):
+        return RunDirError(where, f"{error}.", "Free space, then continue with training.resume=auto.")
+    missing = re.search(r"No module named '.+?'", str(error))  # Ray wraps this error if raylm itself is missing
+    if missing or isinstance(error, ImportError):
+        return ClusterError(where, f"{missing[0] if missing else error}.", "Install the same packages on all nodes.")
+    return error
+
+
+def describe_loss(error: Exception) -> str:
+    """Returns why a worker was lost, in one line. error: as Ray Train reports it."""
+    text = str(error)
+    if re.search(r"low on memory|out.of.memory", text, re.I):
+        return "its node was low on memory"
+    if peer := re.search(r"gloo.* \[([^]]+)\]:\d+", text):
+        return f"the connection to {peer[1]} was lost"
+    reason = re.search(r"^.*\b(died|dead|unavailable)\b.*$", text, re.M)  # between details of the worker
+    return reason[0].strip() if reason else first_line(error)
+
+
+def lasting_error(errors: Iterable[Exception]) -> Exception | None:
+    """Returns the error that ends the run, or None if a restart can help. errors: those that workers raised at the same
+    time."""
+    lasting = [error for error in errors if not _is_temporary(error)]
+    return min(lasting, key=lambda error: not isinstance(error, RaylmError), default=None)
+
+
+def _is_temporary(error: Exception) -> bool:
+    """Returns whether a restart can help: after a lost process, device or connection."""
+    if isinstance(error, RaylmError):
+        return False
+    if isinstance(error, OSError):
+        return error.errno not in _LASTING
+    if isinstance(error, RuntimeError) and _PEER_OR_DEVICE.search(str(error)):
+        return True
+    return type(error).__module__.partition(".")[0] == "ray"

@@ -1,0 +1,279 @@
+"""Nodes of the Ray cluster: where the workers fit, whether they see the run directory, and their network interface."""
+
+import logging
+import math
+import os
+import socket
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from importlib import metadata
+
+from raylm.config.engine import gpus_of_engine
+from raylm.config.train import TrainConfig
+from raylm.data.sources.files import expand
+from raylm.data.sources.readers import READERS
+from raylm.errors import ClusterError, RaylmError, first_line
+from raylm.runs.checkpoints.mirror import check_writable
+from raylm.runs.run_dir import RunDir
+from raylm.training.code_fingerprints import list_code_files
+from raylm.utils.cluster import call_on_nodes, other_nodes, uses_local_ray
+from raylm.utils.filesystem import ARROW_SCHEMES, scheme_of
+from raylm.utils.formatting import counted, join_names
+
+logger = logging.getLogger(__name__)
+
+NODE_GROUP = "ray.io/node-group"
+"""Label that KubeRay and `ray up` give to nodes. Clusters with this label may have an autoscaler."""
+_WORKER_SHARE = 0.55
+"""GPUs of a worker that shares its GPU with an engine."""
+_CONNECT_S = 20
+_PORTS: list[socket.socket] = []
+"""Sockets of `open_port`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resources:
+    """Resources of the workers. num_workers: a number, or the minimum and maximum of an elastic run."""
+
+    num_workers: int | tuple[int, int]
+    cpus_per_worker: int
+    use_gpu: bool
+    gpus_per_worker: float = 1.0
+    """GPUs of each worker if use_gpu is set. A fraction lets several runs share a GPU."""
+    engine_gpu_share: float = 1.0
+    """Fraction of a GPU for each engine of online training. Below 1, it shares the GPU with a worker."""
+    threads: int | None = None
+    """CPU threads of each worker. Default: the CPUs of the node divided by its workers."""
+
+    @property
+    def per_worker(self) -> dict[str, float]:
+        """Resources of a worker, by Ray's names."""
+        return {"CPU": self.cpus_per_worker, **({"GPU": self.gpus_per_worker} if self.use_gpu else {})}
+
+
+def find_resources(config: TrainConfig, run: RunDir) -> Resources:
+    """Plans the resources of the workers on the connected cluster. Raises ClusterError if they do not fit, or if their
+    nodes do not see the run directory."""
+    import ray
+
+    nodes = [node for node in ray.nodes() if node["Alive"]]
+    can_grow = any(node["Labels"].get(NODE_GROUP) for node in nodes)
+    resources = plan_resources(config, [node["Resources"] for node in nodes], can_grow=can_grow)
+    if uses_local_ray() and config.cluster.cpus_per_worker is None:
+        # Its threads still use all cores. A worker that reserved them would make a second session wait forever.
+        resources = replace(resources, cpus_per_worker=1)
+    if can_grow and config.cluster.use_gpu == "auto" and not resources.use_gpu:
+        logger.warning(
+            "the cluster has too few GPUs now, so the model is trained on CPUs; to wait for GPU nodes, set "
+            "cluster.use_gpu=true"
+        )
+    gpus = resources.gpus_per_worker if resources.use_gpu else 0
+    if gpus and config.rollout:
+        owner = "GPUs of their own" if gpus == 1 else f"{resources.engine_gpu_share:g} of a worker's GPU each"
+        logger.info("%s get %s", counted(config.rollout.num_engines, "engine"), owner)
+    hosts = {
+        node["NodeID"]: node["NodeManagerHostname"]
+        for node in other_nodes()
+        if worker_slots(node["Resources"], resources.cpus_per_worker, gpus)
+    }
+    check_nodes(config, hosts)
+    # Nodes that join later are checked by their workers.
+    if not run.address and (names := find_missing([str(run.session)], hosts, os.W_OK)):
+        raise not_shared(run, names[str(run.session)])
+    if missing := find_missing(inputs_of_workers(config), hosts):
+        file, found = next(iter(missing.items()))
+        remedy = "Copy it to a folder that all nodes share."
+        raise ClusterError(file, f"does not exist on {join_names(found)}, or cannot be read there.", remedy)
+    return resources
+
+
+def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
+    """Raises ClusterError if nodes have other versions than this process, or cannot use the object storage of a run."""
+    mirror, sources = config.checkpoint.mirror or "", (*config.data.train, *config.data.eval)
+    addresses = [source.path for source in sources if scheme_of(source.path) in ARROW_SCHEMES]
+    variables = [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]
+
+    def versions() -> set[str]:  # a nested function, because Ray sends its code, also to nodes without raylm
+        packages = ((package.name, package.version.partition("+")[0]) for package in metadata.distributions())
+        return {f"{name} {version}" for name, version in packages if name in ("raylm", "torch", "ray")}
+
+    def storage_problem() -> str:
+        try:
+            if scheme_of(mirror):
+                check_writable(mirror)
+            for address in addresses:
+                expand(address, tuple(READERS), "data.train")
+        except RaylmError as error:
+            missing = join_names([name for name in variables if name not in os.environ]) or "none"
+            return f"{error.where}: {error.problem} Variables that only the driver has: {missing}."
+        return ""
+
+    here, nodes = versions(), call_on_nodes(hosts, versions).items()
+    if others := [f"{hosts[node]} has {join_names(sorted(found))}" for node, found in nodes if found - here]:
+        raise ClusterError("; ".join(others), f"the driver has {join_names(sorted(here))}.", "Use the same versions.")
+    for node, problem in call_on_nodes(hosts if scheme_of(mirror) or addresses else (), storage_problem).items():
+        if problem:
+            raise ClusterError(hosts[node], problem, "Set the credentials where Ray is started on each node.")
+
+
+def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.R_OK) -> dict[str, list[str]]:
+    """Returns the files that some nodes cannot read, with the names of these nodes. hosts: name of each node by id.
+    mode: os.W_OK if they must be able to write them."""
+    missing = call_on_nodes(hosts, lambda: [file for file in files if not os.access(file, mode)])
+    names = {file: sorted(hosts[node] for node, absent in missing.items() if file in absent) for file in files}
+    return {file: found for file, found in names.items() if found}
+
+
+def inputs_of_workers(config: TrainConfig) -> list[str]:
+    """Returns the local files and folders that a training reads on all nodes. Small datasets are read by the driver."""
+    from raylm.data.tokenization.pipeline import SMALL_BYTES
+
+    sources = [source.path for source in (*config.data.train, *config.data.eval)]
+    sources = [path for path in sources if not os.path.isfile(path) or os.path.getsize(path) > SMALL_BYTES]
+    rewards = [source.path for source in config.rollout.rewards] if config.rollout else []
+    rounds = config.rollout.replay if config.rollout else None
+    models = [config.model.path, config.lora_or_default.adapter, config.objective.teacher, *rewards]
+    names = [*models, config.training.resume, rounds, *sources, *map(str, list_code_files(config))]
+    paths = [os.path.abspath(os.path.expanduser(name)) for name in names if name]
+    return [path for path in paths if os.path.exists(path)]  # others are addresses, hub ids or patterns
+
+
+def plan_resources(config: TrainConfig, nodes: Sequence[Mapping[str, float]], *, can_grow: bool = False) -> Resources:
+    """Returns the resources of the workers. One CPU of the cluster stays free for the data.
+
+    nodes: resources of each node by name. can_grow: whether an autoscaler may start further nodes; then missing
+    resources are no error, because the run waits for them. Raises ClusterError if the nodes have no space for the
+    minimum number of workers.
+    """
+    section = config.cluster
+    minimum, maximum = section.min_workers, section.max_workers
+    cpus, gpus = (int(sum(node.get(name, 0) for node in nodes)) for name in ("CPU", "GPU"))
+    use_gpu = gpus >= minimum if section.use_gpu == "auto" else section.use_gpu
+    if use_gpu and gpus < minimum and not can_grow:
+        raise ClusterError(
+            "cluster.num_workers",
+            f"{counted(minimum, 'worker')} with a GPU each: {counted(minimum, 'GPU')} needed, the cluster has {gpus}.",
+            "Reduce the number of workers, or set cluster.use_gpu=false.",
+        )
+    worker_gpus, engine_share = _share_gpus(config, gpus, maximum) if use_gpu and config.rollout else (1.0, 1.0)
+    per_worker = section.cpus_per_worker or (1 if use_gpu else _equal_share(nodes, maximum))
+    num_workers = (minimum, maximum) if section.is_elastic else maximum
+    resources = Resources(num_workers, per_worker, use_gpu, gpus_per_worker=worker_gpus, engine_gpu_share=engine_share)
+    needed = minimum * per_worker + 1
+    slots = sum(worker_slots(node, per_worker, worker_gpus if use_gpu else 0) for node in nodes)
+    if not can_grow and (needed > cpus or slots < minimum):
+        raise ClusterError(
+            "cluster.num_workers",
+            f"{counted(minimum, 'worker')} of {counted(per_worker, 'CPU')} and one CPU for the data need {needed} "
+            f"CPUs, the cluster has {_describe_cpus(nodes)}.",
+            "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
+        )
+    return resources
+
+
+def _share_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, float]:
+    """Returns the GPUs of a worker, and the share of a GPU for each engine that answers during the training.
+
+    Whole ones if there are enough. Otherwise each worker shares its GPU with an engine. A worker then has more than
+    half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Raises ClusterError.
+    """
+    assert config.rollout is not None
+    ranks, engines = gpus_of_engine(config.rollout.engine), config.rollout.num_engines
+    rewards = sum(source.num_gpus for source in config.rollout.rewards)
+    if gpus >= workers + engines * ranks + math.ceil(rewards):
+        return 1.0, 1.0
+    if gpus == workers == engines == ranks == 1 and rewards < 1:
+        return (1 - rewards) / 2, (1 - rewards) / 2
+    if ranks == 1 and engines <= workers and gpus >= workers + math.ceil(rewards):
+        return _WORKER_SHARE, round(1 - _WORKER_SHARE, 2)
+    needed = [counted(workers, "worker"), f"{counted(engines, 'engine')} with {counted(ranks, 'GPU')} each"]
+    needed += [f"reward models with {rewards:g}"] if rewards else []
+    raise ClusterError(
+        "cluster.num_workers",
+        f"{join_names(needed)} do not fit on {counted(gpus, 'GPU')}.",
+        "Use fewer workers, or engines with one GPU each, which can share that of a worker.",
+    )
+
+
+def worker_slots(node: Mapping[str, float], cpus: int, gpus: float) -> int:
+    """Returns the number of workers that a node can run."""
+    by_cpus = int(node.get("CPU", 0)) // cpus
+    if not gpus:
+        return by_cpus
+    by_gpus = int(node.get("GPU", 0) / gpus + 1e-9) if gpus >= 1 else int(node.get("GPU", 0)) * int(1 / gpus + 1e-9)
+    return min(by_cpus, by_gpus)
+
+
+def _equal_share(nodes: Sequence[Mapping[str, float]], workers: int) -> int:
+    """Returns the largest number of CPUs per worker with which all workers fit on the nodes."""
+    sizes = [int(node.get("CPU", 0)) for node in nodes]
+    fits = (
+        cpus
+        for cpus in range(max(sizes, default=1), 0, -1)
+        if workers * cpus < sum(sizes) and sum(size // cpus for size in sizes) >= workers
+    )
+    return next(fits, 1)
+
+
+def _describe_cpus(nodes: Sequence[Mapping[str, float]]) -> str:
+    """Describes the CPUs of a cluster, such as `8` or `8 on 2 nodes with 4 and 4`."""
+    sizes = sorted((int(node.get("CPU", 0)) for node in nodes), reverse=True)
+    return str(sum(sizes)) + (f" on nodes with {join_names(list(map(str, sizes)))}" if len(sizes) > 1 else "")
+
+
+def not_shared(run: RunDir, hosts: Sequence[str]) -> ClusterError:
+    """Returns the error for nodes that do not see the run directory."""
+    return ClusterError(
+        "run.dir",
+        f"{run.path} is not the same folder on {join_names(hosts)}, or is read-only there.",
+        "Set run.dir or run.storage_path to a folder that all nodes share, or run.storage_path to an address such as "
+        "s3://bucket/runs.",
+    )
+
+
+def count_cpus() -> int:
+    """Returns the number of CPUs that this node may use. Ray knows if a container has fewer than its machine."""
+    import ray
+
+    here, cores = ray.get_runtime_context().get_node_id(), os.cpu_count() or 1
+    sizes = [int(node["Resources"].get("CPU", 0)) for node in ray.nodes() if node["NodeID"] == here]
+    return min([cores, *filter(None, sizes)])
+
+
+def choose_interface() -> None:
+    """Makes gloo and NCCL use the network interface with Ray's address of this node, unless the user has chosen one.
+
+    By default, gloo uses the address of the host name, which is 127.0.1.1 on Debian and Ubuntu.
+    """
+    import psutil
+    import ray
+
+    address = ray.util.get_node_ip_address()
+    for name, addresses in psutil.net_if_addrs().items():
+        if any(one.address.partition("%")[0] == address for one in addresses):
+            os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
+            os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={name}")  # without `=`, eth1 would include eth10
+
+
+def open_port() -> tuple[str, int]:
+    """Listens on a random port of this node until the process ends, as gloo and NCCL do. Returns its address."""
+    import ray
+
+    address = ray.util.get_node_ip_address()
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    _PORTS.append(socket.create_server((address, 0), family=family, backlog=4096))
+    return address, _PORTS[-1].getsockname()[1]
+
+
+def check_connections(addresses: Iterable[tuple[str, int]]) -> None:
+    """Connects to the ports of all workers. Raises ClusterError for the first one that this node cannot reach. Without
+    this check, the workers would wait for each other for half an hour."""
+    for address in addresses:
+        try:
+            socket.create_connection(address, timeout=_CONNECT_S).close()
+        except OSError as error:
+            raise ClusterError(
+                f"{socket.gethostname()} -> {address[0]}",
+                f"the workers cannot connect to each other: port {address[1]}: {first_line(error)}.",
+                "Allow all TCP ports between the nodes. `python -m cluster.check` checks them (docs/cluster.md).",
+            ) from None

@@ -1,0 +1,93 @@
+"""Explains errors about GPU or host memory: what was needed, what was free, and which settings need less."""
+
+import re
+
+from raylm.config.train import TrainConfig
+from raylm.errors import TrainingError
+
+_GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
+_HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")
+"""Messages of torch, C++, the operating system and Ray. Ray ends workers before the memory of a node is full."""
+_OF_IDENTITY = ("data.", "training.method")
+"""Prefixes of the settings below that a resumed run cannot change."""
+
+
+def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: str) -> TrainingError | None:
+    """Returns an error that explains what to do, or None if `error` is not about memory.
+
+    phase: the latest phase in events.jsonl, such as `training`. where: the process, such as `rank 1 on node-2`.
+    """
+    text = str(error)
+    host = _HOST.search(text)
+    if host or isinstance(error, MemoryError):
+        kind, amounts = "host", _host_amounts(host[0] if host else "")
+    elif _GPU.search(text):
+        kind, amounts = "GPU", _gpu_amounts(text)
+    else:
+        return None
+    if phase == "exporting":
+        remedy = "The checkpoint is complete: run `raylm export` on a machine with more memory."
+    else:
+        settings = memory_saving_settings(config, phase=phase, on_gpu=kind == "GPU")
+        remedy = _describe_settings(settings) if settings else f"Use more {kind} memory."
+        remedy += " `raylm plan` estimates the memory of a configuration."
+    return TrainingError(where, f"out of {kind} memory while {phase}: {amounts}.", remedy)
+
+
+def _describe_settings(settings: list[str]) -> str:
+    """Names the settings with which the run can continue first, then those that change its steps."""
+    of_new_run = [setting for setting in settings if setting.startswith(_OF_IDENTITY)]
+    of_same_run = [setting for setting in settings if setting not in of_new_run]
+    parts = [f"{', '.join(of_same_run)} (continue with training.resume=auto)"] if of_same_run else []
+    parts += [f"in a new run, {', '.join(of_new_run)}"] if of_new_run else []
+    return f"Settings that need less: {'; '.join(parts)}."
+
+
+def memory_saving_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> list[str]:
+    """Returns settings that would reduce the memory of a phase before the export."""
+    training, fsdp, zero = config.training, config.fsdp_or_default, config.deepspeed_or_default
+    computing, holding = phase in ("training", "evaluating"), phase != "loading the model"
+    on_fsdp = holding and config.strategy == "fsdp"
+    uses_zero = training.strategy == "deepspeed"
+    on_zero = holding and uses_zero and zero.config is None  # a JSON file has its own settings
+    could_be_lora = training.method == "full" and not training.freeze
+    could_be_qlora = (could_be_lora or training.method == "lora") and not training.compile
+    candidates = {
+        "training.micro_batch_size=1": computing and training.micro_batch_size > 1,
+        "training.gradient_checkpointing=true": phase == "training" and int(training.gradient_checkpointing) != 1,
+        f"data.max_seq_len below {config.data.max_seq_len}": computing,
+        "training.strategy=fsdp": holding and config.strategy == "ddp" and not uses_zero,
+        "fsdp.reshard_after_forward=true": on_fsdp and not fsdp.reshard_after_forward,
+        "fsdp.cpu_offload=true": on_fsdp and on_gpu and not fsdp.cpu_offload,
+        "fsdp.cpu_offload=false": on_fsdp and not on_gpu and fsdp.cpu_offload,
+        "deepspeed.stage=3": on_zero and zero.stage < 3,
+        "deepspeed.offload_optimizer=true": on_zero and on_gpu and zero.stage > 0 and not zero.offload_optimizer,
+        "deepspeed.offload_param=true": on_zero and on_gpu and zero.stage == 3 and not zero.offload_param,
+        "deepspeed.offload_optimizer=false": on_zero and not on_gpu and zero.offload_optimizer,
+        "deepspeed.offload_param=false": on_zero and not on_gpu and zero.offload_param,
+        "checkpoint.asynchronous=false": holding and not on_gpu and config.checkpoint.asynchronous,
+        "training.method=lora": holding and could_be_lora,
+        "training.method=qlora": could_be_qlora and config.strategy != "deepspeed",
+    }
+    return [setting for setting, helps in candidates.items() if helps]
+
+
+def _gpu_amounts(text: str) -> str:
+    """Extracts the amounts from the message of torch's CUDA allocator. Other libraries do not report them."""
+    needed = re.search(r"Tried to allocate ([\d.]+ \w+)", text)
+    free = re.search(r"total capacity of ([\d.]+ \w+) of which ([\d.]+ \w+) is free", text)
+    if needed and free:
+        return f"{needed[1]} more needed, {free[2]} of {free[1]} free"
+    return text.splitlines()[0].rstrip(".")
+
+
+def _host_amounts(line: str) -> str:
+    """Returns the amounts from the message of torch's CPU allocator and from the node of this process."""
+    import psutil
+
+    needed = re.search(r"you tried to allocate (\d+) bytes", line)
+    memory = psutil.virtual_memory()
+    if "running low" in line:  # Ray's message names the node and its memory; this process may run on another node
+        return line.strip().rstrip(".")
+    amount = f"{int(needed[1]) / 2**30:.2f} GiB more needed, " if needed else ""
+    return f"{amount}{memory.available / 2**30:.2f} GiB of {memory.total / 2**30:.2f} GiB free"

@@ -1,0 +1,462 @@
+"""Runs training/worker/main.py on Ray Train. No other file in this package imports Ray Train."""
+
+import contextlib
+import itertools
+import os
+import socket
+import time
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raylm.config.train import TrainConfig
+from raylm.errors import ClusterError, RaylmError, TrainingError, first_line
+from raylm.runs.checkpoints.layout import list_checkpoints, newest_checkpoint, remove_checkpoint
+from raylm.runs.checkpoints.mirror import fetch, is_copy, newest_in_mirror
+from raylm.runs.metrics import EventsWriter
+from raylm.runs.run_dir import RunDir
+from raylm.runs.worker_log import log_to_events
+from raylm.training.job import Outcome, SessionCalls, WorkerData, WorkerJob
+from raylm.training.launch.failures import describe_loss, explain, lasting_error
+from raylm.training.launch.file_sync import send_files_to, send_small_files, start_receiver
+from raylm.training.launch.nodes import (
+    Resources,
+    check_connections,
+    choose_interface,
+    count_cpus,
+    not_shared,
+    open_port,
+)
+from raylm.utils.cluster import WORKER_ENVIRONMENT, start_actor, uses_local_ray
+from raylm.utils.filesystem import join_address, name_in
+from raylm.utils.formatting import counted
+from raylm.utils.locks import lock_file
+
+if TYPE_CHECKING:
+    from raylm.data.batching.reader import MicroBatch
+
+_FETCH_TIMEOUT_S = 3600.0
+_IDLE_S = 20.0
+_SHORT_WAIT_S = 10.0
+"""Wait for resources after which the run reports it."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrainData:
+    """The data of all workers.
+
+    rows: reference to the training rows and their order, a RunPlan or WindowedData. evaluation: reference to
+    `PreparedData.evaluation` and `PreparedData.prompts`.
+    """
+
+    rows: Any
+    evaluation: Any
+    resources: Resources = field(default_factory=lambda: Resources(1, 1, False))
+    driver: Any = None
+    """Actor that receives the files of nodes without a shared folder (training/launch/file_sync.py)."""
+    session: "tuple[Any, TrainConfig] | None" = None
+    """The actor that brings the calls of `raylm.Session` (training/worker/session.py), and the configuration of its
+    engines."""
+
+
+def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver: bool = False) -> Outcome:
+    """Runs a job on Ray Train. If a worker is lost, all workers restart from the newest complete checkpoint.
+
+    may_use_driver: whether a single worker without a GPU may run in this process, if raylm has started Ray for it. Ray
+    Train's own processes would take half of the time until the first step. Only the command line sets it: a worker
+    seeds the random generators of its process, and ends the process if a step hangs. Raises the error that ended the
+    workers, or TrainingError.
+    """
+    from ray.train import FailureConfig, RunConfig, ScalingConfig
+
+    config = job.config
+    if job.run.address:
+        data = replace(data, driver=start_receiver(job.run))
+    runs_here = may_use_driver and uses_local_ray() and not resources.use_gpu and config.strategy == "single"
+    trainer = _trainer_class()(
+        _train_function,
+        train_loop_config={"job": job, "data": replace(data, resources=resources), "in_driver": runs_here},
+        scaling_config=ScalingConfig(num_workers=0)  # Ray's local mode
+        if runs_here
+        else ScalingConfig(
+            num_workers=resources.num_workers,
+            use_gpu=resources.use_gpu,
+            resources_per_worker=resources.per_worker,
+            elastic_resize_monitor_interval_s=config.cluster.resize_interval_s,
+        ),
+        torch_config=_torch_config(_backend(config, resources)),
+        run_config=RunConfig(
+            name=f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
+            storage_path=str(job.run.ray),
+            worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
+            failure_config=FailureConfig(max_failures=config.cluster.max_failures),
+            callbacks=[_stop_on_lasting_errors(job), _limit_wait(job, resources)],
+        ),
+    )
+    try:
+        outcome = trainer.fit().return_value  # of rank 0; None if a worker has failed
+        if outcome is None:
+            raise TrainingError(
+                str(job.run.path),
+                "Ray Train ended the workers before they finished.",
+                "Continue with training.resume=auto.",
+            )
+        return outcome
+    except Exception as error:
+        cause = _cause(error, job)
+        with contextlib.suppress(OSError):  # the disk may be full
+            job.run.failure.write_text(
+                str(cause) if isinstance(cause, RaylmError) else f"{type(cause).__name__}: {cause}"
+            )
+        raise cause from None
+
+
+def _stop_on_lasting_errors(job: WorkerJob) -> Any:
+    """Returns a callback for Ray Train's controller that ends the run if an error would occur again after a restart."""
+    from ray.train import UserCallback
+
+    class StopOnLastingErrors(UserCallback):
+        def after_exception(self, run_context: Any, worker_exceptions: dict[int, Exception]) -> None:
+            """Ray Train does not restart workers after an error that a callback raises (ControllerError)."""
+            errors = [explain(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
+            error = lasting_error(errors)
+            if error is not None:
+                raise error
+            warning = f"The workers were lost and start again: {describe_loss(errors[0])}"
+            EventsWriter(job.run.path).write("restarting the workers", warning=warning)
+
+    return StopOnLastingErrors()
+
+
+def _limit_wait(job: WorkerJob, resources: Resources) -> Any:
+    """Returns a callback for Ray Train's controller that reports which resources the run waits for, and ends it after
+    `cluster.start_timeout_s`. By default, Ray Train waits forever."""
+    from ray.train.v2._internal.execution.callback import ControllerCallback
+
+    section = job.config.cluster
+    timeout_s = section.start_timeout_s
+    size = " and ".join(counted(amount, name) for name, amount in resources.per_worker.items())
+    needed = f"{counted(section.min_workers, 'worker')} with {size} each"
+
+    class LimitWait(ControllerCallback):
+        since: float | None = None
+        is_reported = False
+
+        def after_controller_state_update(self, previous_state: Any, current_state: Any) -> None:
+            """Called several times a minute while Ray Train tries to start workers."""
+            name = type(current_state).__name__
+            if name not in ("InitializingState", "SchedulingState", "ReschedulingState", "RestartingState"):
+                self.since, self.is_reported = None, False
+                return
+            self.since = self.since or time.monotonic()
+            waited_s = time.monotonic() - self.since
+            if waited_s > timeout_s:
+                raise ClusterError(
+                    "cluster.num_workers",
+                    f"the cluster had no free resources for {needed} within {timeout_s:.0f} s.",
+                    "See `ray status`. Use fewer or smaller workers, or a larger cluster.start_timeout_s.",
+                )
+            if waited_s > _SHORT_WAIT_S and not self.is_reported:
+                self.is_reported = True
+                EventsWriter(job.run.path).write(f"waiting for {needed}")
+
+    return LimitWait()
+
+
+def _torch_config(backend: str) -> Any:
+    """Returns Ray Train's configuration of the process group. On a cluster, each worker first selects the network
+    interface, and checks that it can reach the others."""
+    from ray.train.torch import TorchConfig
+
+    if uses_local_ray():
+        return TorchConfig(backend=backend)
+    torch_backend: Any = TorchConfig().backend_cls
+
+    class Backend(torch_backend):
+        def on_start(self, worker_group: Any, backend_config: Any) -> None:
+            worker_group.execute(choose_interface)
+            worker_group.execute(check_connections, worker_group.execute(open_port))
+            super().on_start(worker_group, backend_config)
+
+    class Config(TorchConfig):
+        @property
+        def backend_cls(self) -> Any:
+            return Backend
+
+    return Config(backend=backend)
+
+
+def _trainer_class() -> Any:
+    """Returns Ray Train's trainer without its handler of ctrl-c, and without two actors that raylm does not need. On
+    two cores, these actors add 4 s to each run.
+
+    DatasetsCallback starts an actor that splits datasets; rank 0 does this in `_start`. PlacementGroupCleanerCallback
+    starts one that asks Ray's state API for dead controllers. A local Ray has no state API, so `free_group` is used.
+    """
+    from ray.train.torch import TorchTrainer
+
+    unneeded = ["DatasetsCallback", *(["PlacementGroupCleanerCallback"] if uses_local_ray() else [])]
+
+    class Trainer(TorchTrainer):
+        def _create_default_callbacks(self) -> list[Any]:
+            return [one for one in super()._create_default_callbacks() if type(one).__name__ not in unneeded]
+
+        def _register_sigint_handler(self, controller: Any) -> None:
+            """Installs no handler. Ray's handler aborts without a checkpoint; `stop_on_signals` writes one."""
+
+    return Trainer
+
+
+def free_group(run: RunDir) -> None:
+    """Removes the placement group of a run on a local Ray whose process was lost. Does nothing if it is already
+    removed."""
+    from ray._raylet import PlacementGroupID
+    from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
+
+    if run.placement_group.is_file():
+        group = PlacementGroup(PlacementGroupID.from_hex(run.placement_group.read_text()))
+        if placement_group_table(group).get("state") not in (None, "REMOVED"):
+            remove_placement_group(group)
+        run.placement_group.unlink()
+
+
+def start_point(job: WorkerJob) -> Path | None:
+    """Returns the newest checkpoint of the run, else the one that the run resumes from, else None."""
+    if not job.run.address:
+        return newest_checkpoint(job.run.checkpoints) or job.start_from
+    mirrored = newest_in_mirror(job.config.checkpoint.mirror or "")
+    return job.run.checkpoints / name_in(mirrored) if mirrored else job.start_from
+
+
+def update_checkpoints(job: WorkerJob, start_from: Path | None) -> None:
+    """Without a shared folder: copies the checkpoint to start from to this node, unless it is here. Deletes those that
+    object storage does not have, because they belong to an older run in the same folder."""
+    mirror = job.config.checkpoint.mirror or ""
+    with lock_file(job.run.ranks / "lock", wait_s=_FETCH_TIMEOUT_S):  # the ranks of a node share its folder
+        for path in list_checkpoints(job.run.checkpoints):
+            if not is_copy(path, join_address(mirror, path.name)):
+                remove_checkpoint(path)
+        if start_from is not None:
+            is_own = start_from.parent == job.run.checkpoints
+            source = join_address(mirror, start_from.name) if is_own else job.config.training.resume or ""
+            if not is_copy(start_from, source):
+                fetch(source, start_from.parent)
+
+
+def _backend(config: TrainConfig, resources: Resources) -> str:
+    """Returns the backend of the process group. FSDP with CPU offloading also needs gloo, for the norm of gradients in
+    host memory."""
+    if not resources.use_gpu:
+        return "gloo"
+    return "cpu:gloo,cuda:nccl" if config.strategy == "fsdp" and config.fsdp_or_default.cpu_offload else "nccl"
+
+
+def _train_function(settings: dict[str, Any]) -> Outcome:
+    """Runs in each Ray Train worker. Passes plain values to run_worker, which does not import Ray."""
+    import ray.train
+    import torch
+
+    job: WorkerJob = settings["job"]
+    data: TrainData = settings["data"]
+    context = ray.train.get_context()
+    rank, world_size = context.get_world_rank(), context.get_world_size()
+    if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
+        job.run.placement_group.write_text(group.id.hex())  # for `free_group`
+    with (
+        _explained_errors(job, f"rank {rank} on {socket.gethostname()}"),
+        _files_of_node(job, data.driver),
+        log_to_events(job.run.path, rank=rank, is_driver=settings["in_driver"]),
+    ):
+        # Imported here, because the driver and Ray Train's controller import this file and need no model code.
+        from raylm.training.worker.main import run_worker
+        from raylm.utils.device import check_gpu, keep_freed_memory
+
+        if data.resources.use_gpu:
+            check_gpu()
+            device = ray.train.torch.get_device()
+        else:
+            device = torch.device("cpu")
+            keep_freed_memory()
+        share = max(1, count_cpus() // context.get_local_world_size())
+        torch.set_num_threads(data.resources.threads or share)
+        start_from, windows, send = _start(job, data, rank=rank, world_size=world_size)
+        job = replace(job, start_from=start_from)
+        return run_worker(
+            job,
+            replace(_worker_data(job, data, windows, rank=rank, world_size=world_size), send=send),
+            device,
+            rank=rank,
+            world_size=world_size,
+            node_goes_away=_node_goes_away,
+        )
+
+
+def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, world_size: int) -> WorkerData:
+    """Returns a rank's share of the data. windows: see `_start`."""
+    import ray
+
+    if data.session:
+        return WorkerData(session=_session_calls(data, *data.session, rank=rank, run_dir=job.run.path))
+    from raylm.data.batching.prefetch import BatchReader
+    from raylm.data.batching.reader import missing_batches, planned_batches
+
+    config, (evaluation, prompts) = job.config, ray.get(data.evaluation)
+
+    def make_rounds() -> Any:
+        """Starts the engines. Called when the model is on its device, because vLLM measures the free memory."""
+        from raylm.rollouts.collector import RoundMaker
+        from raylm.rollouts.engine import start_engines
+
+        assert config.rollout is not None
+        table, plan = ray.get(data.rows)
+        needs_engines = prompts is not None or not config.rollout.replay
+        use_gpu, share = data.resources.use_gpu, data.resources.engine_gpu_share
+        engines = start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=job.run.path) if needs_engines else ()
+        return RoundMaker(config, job.run.rounds, table, plan, engines, prompts, attempt=job.attempt_number)
+
+    rollouts = make_rounds if config.rollout and rank == 0 else None
+    if config.objective.is_online:
+        return WorkerData(rollouts=rollouts)
+    reader, size = BatchReader(config.model), config.training.micro_batch_size
+    start_step = job.count_planned_steps(job.start_from)
+
+    def read(batches: "Iterable[MicroBatch]") -> Iterator[Any]:
+        return reader.read(itertools.islice(batches, rank, None, world_size))
+
+    def train() -> Iterator[Any]:
+        if windows:
+            from raylm.data.batching.streaming import windowed_batches
+
+            return read(windowed_batches(windows, size, num_steps=job.num_planned_steps, start_step=start_step))
+        table, plan = ray.get(data.rows)
+        return read(planned_batches(table, plan, size, start_step=start_step))
+
+    def evaluate() -> Iterator[Any]:
+        table, plan = evaluation
+        return read(planned_batches(table, plan, size))
+
+    def reference(known: Any) -> Iterator[Any]:
+        table, plan = ray.get(data.rows)
+        yield from read(missing_batches(table, plan, known, row_tokens=config.row_tokens))
+        if evaluation:
+            yield from (batch for batch in evaluate() if not set(batch.digests.tolist()) <= set(known.tolist()))
+
+    return WorkerData(train, evaluate if evaluation else None, reference, rollouts)
+
+
+def _session_calls(data: TrainData, channel: Any, config: TrainConfig, *, rank: int, run_dir: Path) -> SessionCalls:
+    """Returns the connection of a worker to a session. config: with section `rollout`."""
+    import ray
+
+    def receive(beat: Callable[[str], None]) -> Any:
+        pending = channel.receive.remote(rank)
+        while not ray.wait([pending], timeout=_IDLE_S)[0]:
+            beat("waits for a call")  # a session may pause for hours
+        return ray.get(pending)
+
+    def start() -> Any:
+        from raylm.rollouts.engine import Engines, start_engines
+
+        use_gpu, share = data.resources.use_gpu, data.resources.engine_gpu_share
+        return Engines(start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=run_dir))
+
+    return SessionCalls(
+        receive, lambda result: ray.get(channel.reply.remote(rank, result)), start if not rank else None
+    )
+
+
+def _files_of_node(job: WorkerJob, driver: Any) -> AbstractContextManager[None]:
+    """Checks that this node sees the run directory. With results in object storage, sends its own files to the driver
+    instead. Raises ClusterError."""
+    import ray.train
+
+    if job.run.session.is_file():
+        return contextlib.nullcontext()
+    if driver is None:
+        raise not_shared(job.run, [socket.gethostname()])
+    is_first = ray.train.get_context().get_local_rank() == 0
+    return send_small_files(job.run, driver) if is_first else contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def _explained_errors(job: WorkerJob, where: str) -> Iterator[None]:
+    """Adds the cause and the place to an error, and raises it.
+
+    Ray Train then ends all workers immediately, even if they wait for this one in a collective.
+    """
+    try:
+        yield
+    except Exception as error:
+        explained = explain(error, job, where=where)
+        if explained is error:
+            error.add_note(f"Raised by {where}:\n{traceback.format_exc()}")  # the driver does not get the traceback
+        raise explained from None
+
+
+def _start(
+    job: WorkerJob, data: TrainData, *, rank: int, world_size: int
+) -> tuple[Path | None, Any, Callable[[Path], None] | None]:
+    """Returns the checkpoint to start from, the actor that reads `data.window_tokens`, and `WorkerData.send`.
+
+    Rank 0 selects the checkpoint for all ranks, because cached directory listings can differ between nodes.
+    """
+    import ray
+    from ray.train.collective import broadcast_from_rank_zero
+
+    selected, send, windows = None, None, None
+    if rank == 0:
+        start_from = start_point(job)
+        if job.run.address:
+            update_checkpoints(job, start_from)
+        if job.config.data.window_tokens:
+            from raylm.data.batching.streaming import WindowReader
+
+            _, windowed = ray.get(data.rows)
+            windows = start_actor(windowed.node, WindowReader, windowed)
+            windows.prepare.remote(job.count_planned_steps(start_from))
+        if world_size == 1:
+            return start_from, windows, None
+        receiver = start_receiver(job.run) if job.run.address else None
+        # A reference, because Ray Train broadcasts only up to 1 kB.
+        selected = start_from, ray.put((windows, receiver, ray.get_runtime_context().get_node_id()))
+    start_from, others = broadcast_from_rank_zero(selected)
+    windows, receiver, first_node = ray.get(others)
+    if receiver and ray.get_runtime_context().get_node_id() != first_node:
+        update_checkpoints(job, start_from)
+        send = send_files_to(receiver, job.run)
+    return start_from, windows, send
+
+
+def _node_goes_away() -> bool:
+    """Returns whether a node of the run will be preempted.
+
+    The public function `ray.train.get_preemption_info` would add a barrier of all workers to every step.
+    """
+    from ray.train.v2._internal.execution.context import get_train_context
+    from ray.train.v2._internal.execution.train_fn_utils import get_train_fn_utils
+
+    if not get_train_fn_utils().is_distributed():  # Ray's local mode
+        return False
+    return get_train_context().preemption_context.preemption_info is not None
+
+
+def _cause(error: Exception, job: WorkerJob) -> Exception:
+    """Returns the error that ended a run. Ray Train wraps it in its own error."""
+    failures = getattr(error, "worker_failures", None)
+    if not failures:
+        failure = getattr(error, "controller_failure", error)
+        # A RayTaskError: a worker could not start, for example because raylm is not installed there.
+        return explain(getattr(failure, "cause", failure), job, where="a worker")
+    signs = ("ActorDied", "WorkerDied", "WorkerHealthCheck")
+    lost = [failure for failure in failures.values() if any(sign in type(failure).__name__ for sign in signs)]
+    if not lost:
+        return next(iter(failures.values()))
+    reason = job.run.stuck.read_text() if job.run.stuck.is_file() else first_line(lost[0])
+    return TrainingError(
+        "training",
+        f"workers were lost more often than cluster.max_failures allows: {reason}",
+        "Continue with training.resume=auto.",
+    )

@@ -1,0 +1,69 @@
+"""Checks before a run whether the model and this machine support the training method."""
+
+import logging
+from typing import Any
+
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, ModelError
+from raylm.models.load import quantization_method, structure_of
+from raylm.models.lora.apply import check_lora, check_new_rows
+from raylm.models.nf4 import check_bitsandbytes, check_quantizable
+from raylm.models.prepare import prepare_model
+from raylm.optim.build import build_optimizer
+
+logger = logging.getLogger(__name__)
+
+
+def check_quantized_base(config: TrainConfig, stored: dict[str, Any]) -> None:
+    """Raises ModelError if a run cannot use a model with quantized files. stored: its `quantization_config`."""
+    path, needs_merging = config.model.path, config.rollout or config.evaluation
+    if not stored.get("load_in_4bit") or not config.method.quantized or needs_merging:
+        remedy = "Use the original model. 4-bit weights of bitsandbytes need training.method=qlora, without tasks."
+        raise ModelError(
+            path, f"is quantized ({quantization_method(stored)}), which this run does not support.", remedy
+        )
+    merge = "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL --output FOLDER"
+    logger.warning("%s is quantized, so the run exports only an adapter. To get a merged model: %s", path, merge)
+
+
+def check_method(config: TrainConfig, model_config: Any) -> None:
+    """Raises RaylmError if a model does not support the method of a run, or names in its settings match no module or
+    parameter. Reads no weights."""
+    from raylm.training.callbacks.lisa import check_lisa
+
+    section, method, training, scores = config.model, config.method, config.training, config.objective.row.scores
+    if method.quantized:
+        check_bitsandbytes()
+    if stored := getattr(model_config, "quantization_config", None):
+        check_quantized_base(config, stored)
+    if training.method == "lisa":
+        check_lisa(config.lisa_or_default, model_config)
+    if training.method == "new_rows":
+        check_new_rows(model_config, section.path)
+    has_patterns = training.freeze or config.optimizer.learning_rates
+    if not (scores or method.adapter or has_patterns):
+        return
+    model = structure_of(section, model_config, scores=scores)
+    if method.adapter:
+        check_lora(model, config.lora_or_default, vision_tower=training.vision_tower)
+        if method.quantized:
+            check_quantizable(model)
+    if has_patterns or (method.adapter and config.lora_or_default.adapter):
+        model = prepare_model(model, config)
+    if has_patterns:
+        build_optimizer([(name, p) for name, p in model.named_parameters() if p.requires_grad], config.optimizer)
+
+
+def check_compiler() -> None:
+    """Raises ConfigError if there is no C++ compiler, which torch.compile needs on CPUs."""
+    from torch._inductor.cpp_builder import get_cpp_compiler
+    from torch._inductor.exc import InvalidCxxCompiler
+
+    try:
+        get_cpp_compiler()
+    except InvalidCxxCompiler:
+        raise ConfigError(
+            "training.compile",
+            "no C++ compiler was found on this machine.",
+            "Install g++, or set training.compile=false.",
+        ) from None

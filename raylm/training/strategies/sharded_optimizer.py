@@ -1,0 +1,203 @@
+"""Optimizers for sharded weights. The shards of FSDP2 and ZeRO are both ranges of consecutive elements.
+
+RangeOptimizer is for elementwise optimizers: each rank updates its ranges. OwnedOptimizer is for optimizers that need
+full weights: one rank owns the optimizer state of a parameter. A step gathers the weight and the gradient on this rank,
+updates the weight, and sends the new values back. If the owner kept a copy of the full weight, the traffic would be a
+third less, but every restore and every average would have to update both copies.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from raylm.runs.checkpoints.state import EMA, Piece, State, assign_owners, optimizer_slots, read_range, shape_of
+from raylm.training.strategies.base import BuildOptimizer, select_trained
+
+BUCKET_ELEMENTS = 16_000_000
+"""Maximum number of elements that a rank gathers at a time. A larger parameter is gathered alone."""
+
+STEP_OPTIONS = ("lr", "num_sampled_labels")
+"""Options of optimizers that change between steps: the learning rate, and Sophia's."""
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """This rank's range of a parameter: views of the weight and of the gradient, (elements,)."""
+
+    weights: Tensor
+    gradients: Tensor
+
+
+class RangeOptimizer:
+    """An elementwise optimizer for the ranges of this rank.
+
+    All ranks must call its methods with the same names of parameters, except `pieces` and `load`.
+    """
+
+    def __init__(
+        self,
+        shapes: Mapping[str, torch.Size],
+        build_optimizer: BuildOptimizer,
+        *,
+        state_device: torch.device,
+        device: torch.device,
+    ) -> None:
+        """shapes: shapes of the full parameters, in the order of the model. state_device: device of the optimizer state
+        and the updates. device: device for collectives."""
+        self._rank, self._world_size = dist.get_rank(), dist.get_world_size()
+        self._shapes, self._state_device, self._device = shapes, state_device, device
+        # These parameters have the names and shapes of the full weights, which determine their groups, but no memory.
+        self._empty = torch.zeros(1, device=state_device)
+        self._parameters = {name: nn.Parameter(self._empty.expand(shape)) for name, shape in shapes.items()}
+        self._optimizer: Any = build_optimizer(list(self._parameters.items()))
+        self._ranges: Mapping[str, tuple[int, int]] = {}
+
+    def set_ranges(self, ranges: Mapping[str, tuple[int, int]]) -> None:
+        """Sets the ranges of this rank. ranges: name of each parameter -> index of the first element, and number of
+        elements, which can be 0."""
+        self._ranges = ranges
+
+    def step(self, parts: Mapping[str, Part], groups: Sequence[Mapping[str, Any]]) -> None:
+        """Updates the weights of these parts, except frozen ones. groups: parameter groups with the options of this
+        step."""
+        for own, group in zip(self._optimizer.param_groups, groups, strict=True):
+            own |= {option: group[option] for option in STEP_OPTIONS if option in group}
+        self._run({name: part for name, part in parts.items() if self._parameters[name].requires_grad})
+
+    def train_only(self, names: frozenset[str]) -> None:
+        """See Strategy.train_only."""
+        select_trained(self._optimizer, self._parameters.items(), names)
+
+    def pieces(self) -> dict[str, Piece]:
+        """Returns the pieces of optimizer state on this rank (runs/checkpoints/state.py)."""
+        pieces = {}
+        for name, parameter in self._parameters.items():
+            for key, value in self._optimizer.state.get(parameter, {}).items():
+                piece = self._piece(name, value if isinstance(value, Tensor) else torch.tensor(value))
+                if piece:
+                    pieces[f"optimizer/{name}/{key}"] = piece
+        return pieces
+
+    def load(self, state: Mapping[str, Tensor]) -> None:
+        """Restores this rank's part of the optimizer state. state: full tensors. Ignores averages of the weights."""
+        for name, slots in optimizer_slots(state).items():
+            if self._has_state(name):
+                self._optimizer.state[self._parameters[name]] = {
+                    slot: self._read(state, name, key).to(self._state_device, copy=True)
+                    for slot, key in slots.items()
+                    if slot != EMA
+                }
+
+    def _has_state(self, name: str) -> bool:
+        return self._ranges[name][1] > 0
+
+    def _read(self, state: State, name: str, key: str) -> Tensor:
+        return read_range(state, key, *self._ranges[name]) if shape_of(state, key) else state[key]
+
+    def _piece(self, name: str, value: Tensor) -> Piece | None:
+        start, _ = self._ranges[name]
+        if value.ndim:
+            return Piece(value, start, tuple(self._shapes[name]))
+        return Piece(value, 0, ()) if start == 0 else None  # a step count, which is the same on all ranks
+
+    def _run(self, parts: Mapping[str, Part]) -> None:
+        own = {name: part for name, part in parts.items() if part.weights.numel()}
+        for name, part in own.items():
+            self._parameters[name].data, self._parameters[name].grad = part.weights, part.gradients
+        self._optimizer.step()
+        self._release(own)
+
+    def _release(self, names: Iterable[str]) -> None:
+        for name in names:
+            parameter = self._parameters[name]
+            parameter.grad, parameter.data = None, self._empty.expand(self._shapes[name])
+
+
+class OwnedOptimizer(RangeOptimizer):
+    """An optimizer that needs full weights. It updates the parameters that this rank owns."""
+
+    def __init__(self, shapes: Mapping[str, torch.Size], build_optimizer: BuildOptimizer, **devices: Any) -> None:
+        """See RangeOptimizer."""
+        super().__init__(shapes, build_optimizer, **devices)
+        self._owners = assign_owners({name: shape.numel() for name, shape in shapes.items()}, self._world_size)
+        self._all_ranges: list[Any] = []
+
+    def set_ranges(self, ranges: Mapping[str, tuple[int, int]]) -> None:
+        """See RangeOptimizer. All ranks must call it."""
+        self._all_ranges = [None] * self._world_size
+        dist.all_gather_object(self._all_ranges, dict(ranges))
+        for name in ranges:
+            total = sum(part[name][1] for part in self._all_ranges)
+            assert total == self._shapes[name].numel(), f"{name}: the ranks have {total} elements"
+
+    def _has_state(self, name: str) -> bool:
+        return self._owners[name] == self._rank
+
+    def _read(self, state: State, name: str, key: str) -> Tensor:
+        return state[key]
+
+    def _piece(self, name: str, value: Tensor) -> Piece | None:
+        return Piece(value, 0, tuple(value.shape))
+
+    def _run(self, parts: Mapping[str, Part]) -> None:
+        for bucket in self._buckets(parts):
+            self._gather(bucket, parts)
+            self._optimizer.step()
+            self._scatter(bucket, parts)
+
+    def _buckets(self, parts: Mapping[str, Part]) -> list[list[str]]:
+        buckets: list[list[str]] = [[]]
+        loads = [0] * self._world_size
+        for name in (name for name in self._shapes if name in parts):
+            owner, size = self._owners[name], self._shapes[name].numel()
+            if loads[owner] and loads[owner] + size > BUCKET_ELEMENTS:
+                buckets.append([])
+                loads = [0] * self._world_size
+            buckets[-1].append(name)
+            loads[owner] += size
+        return buckets if buckets[0] else []
+
+    def _owned_by(self, rank: int, bucket: Sequence[str]) -> list[str]:
+        return [name for name in bucket if self._owners[name] == rank]
+
+    def _gather(self, bucket: Sequence[str], parts: Mapping[str, Part]) -> None:
+        """Gathers the full weights and gradients of the parameters in a bucket that this rank owns."""
+        mine = self._owned_by(self._rank, bucket)
+        # Two tensors, so that both are aligned. Products of unaligned tensors are rounded differently.
+        full = {
+            name: [torch.empty(self._shapes[name].numel(), device=self._state_device) for _ in range(2)]
+            for name in mine
+        }
+        sent = [
+            [flat for name in self._owned_by(rank, bucket) for flat in (parts[name].weights, parts[name].gradients)]
+            for rank in range(self._world_size)
+        ]
+        received = [[flat.narrow(0, *part[name]) for name in mine for flat in full[name]] for part in self._all_ranges]
+        self._exchange(sent, received)
+        for name, (weights, gradients) in full.items():
+            self._parameters[name].data = weights.view(self._shapes[name])
+            self._parameters[name].grad = gradients.view(self._shapes[name])
+
+    def _scatter(self, bucket: Sequence[str], parts: Mapping[str, Part]) -> None:
+        """Sends the new weights to the ranks that have the parts."""
+        mine = self._owned_by(self._rank, bucket)
+        new = {name: self._parameters[name].detach().view(-1) for name in mine}
+        sent = [[new[name].narrow(0, *ranges[name]) for name in mine] for ranges in self._all_ranges]
+        received = [[parts[name].weights for name in self._owned_by(rank, bucket)] for rank in range(self._world_size)]
+        self._exchange(sent, received)
+        self._release(mine)
+
+    def _exchange(self, sent: Sequence[Sequence[Tensor]], received: Sequence[Sequence[Tensor]]) -> None:
+        """Sends a list of tensors to each rank, and fills a list of tensors with those from each rank."""
+        outgoing, incoming = ([sum(flat.numel() for flat in flats) for flats in side] for side in (sent, received))
+        buffer = torch.empty(sum(incoming), device=self._device)
+        joined = torch.cat([buffer[:0], *(flat.to(self._device) for flats in sent for flat in flats)])
+        dist.all_to_all_single(buffer, joined, incoming, outgoing)
+        targets = [flat for flats in received for flat in flats]
+        sizes = [flat.numel() for flat in targets]
+        for target, values in zip(targets, buffer.to(self._state_device).split(sizes), strict=True):
+            target.copy_(values)

@@ -1,0 +1,121 @@
+"""The training loop, in plain PyTorch without Ray. Callbacks do everything except the steps themselves."""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+
+from raylm.data.batching.batch import Batch
+from raylm.errors import UnscoredError
+from raylm.optim.schedules import learning_rate_factor
+from raylm.training.callbacks.base import Callback, Run, StepResult, step_seed
+from raylm.training.step import _LOWER_RATE, train_step
+
+
+def run_loop(
+    run: Run,
+    steps: Iterable[Sequence[Batch]],
+    callbacks: Sequence[Callback],
+    take_step: Callable[..., tuple[list[float], float, int, int]] | None = None,
+) -> None:
+    """Trains from `run.step` to the last step, or until a callback stops the run.
+
+    steps: this rank's micro-batches of each global batch, in order. take_step: by default `train_step`. Raises
+    TrainingError if the loss or the gradient is not finite; the weights are then not updated.
+    """
+    strategy, config = run.strategy, run.config
+    iterator: Iterator[Sequence[Batch]] = iter(steps)
+    with ExitStack() as started_callbacks:
+        for callback in callbacks:
+            _call(callback.start, run)
+            started_callbacks.callback(_call, callback.close, run)
+        if run.is_over and run.strategy.sum_numbers([run.save_requested]).item():  # a repeated last evaluation
+            for callback in callbacks:
+                _call(callback.save, run)
+        base_rates = [group["lr"] for group in strategy.optimizer.param_groups]
+        strategy.module.train()
+        first_step = run.step
+        saved_step = run.step
+        while not run.is_over:
+            started = time.perf_counter()
+            run.beat(f"waits for the data of step {run.step + 1}")
+            run.micro_batches = next(iterator)
+            data_seconds = time.perf_counter() - started
+            with _saving_if_rewards_fail(run, callbacks, saved_step):
+                for callback in callbacks:
+                    _call(callback.before_step, run)
+            factor = learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
+            for group, rate in zip(strategy.optimizer.param_groups, base_rates, strict=True):
+                group["lr"] = rate * factor
+            # Dropout depends only on (seed, step, rank), so checkpoints need no generator state.
+            torch.manual_seed(step_seed(run) + strategy.rank)
+            means, grad_norm, tokens, loss_tokens = (take_step or train_step)(
+                strategy,
+                run.micro_batches,
+                max_grad_norm=config.optimizer.max_grad_norm,
+                precision=run.precision,
+                step=run.step + 1,
+                beat=run.beat,
+                scaler=run.scaler,
+                record=run.record,
+                remedy=_describe_remedy(run) if run.step == first_step else _LOWER_RATE,
+            )
+            run.step, run.metrics = run.step + 1, {}
+            seconds, rate = time.perf_counter() - started, strategy.optimizer.param_groups[0]["lr"]
+            metrics = dict(zip(strategy.module.objective.metrics, means[1:], strict=False))  # own losses have none
+            result = StepResult(
+                run.step, means[0], grad_norm, rate, tokens, loss_tokens, seconds, data_seconds, metrics=metrics
+            )
+            with _saving_if_rewards_fail(run, callbacks, saved_step):
+                for callback in callbacks:
+                    _call(callback.after_step, run, result)
+            if _agree_to_save(run):
+                saved_step = run.step
+                for callback in callbacks:
+                    _call(callback.save, run)
+
+
+@contextmanager
+def _saving_if_rewards_fail(run: Run, callbacks: Sequence[Callback], saved_step: int) -> Iterator[None]:
+    """Saves the steps after `saved_step` if too many answers of a round or an evaluation have no reward. Without the
+    checkpoint, the repaired code would make all their rounds again."""
+    try:
+        yield
+    except UnscoredError:
+        if run.step > saved_step:
+            for callback in callbacks:
+                _call(callback.save, run)
+        raise
+
+
+def _describe_remedy(run: Run) -> str:
+    """Returns what to do if the first step of a start is not finite. No learning rate has had an effect on it."""
+    if run.job.start_from is None:
+        return "The base model gives these values: try training.precision=fp32, with training.resume=auto."
+    problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
+    if run.job.start_from.parent != run.job.run.checkpoints or run.config.checkpoint.mirror:
+        return f"{problem} start in a new run.dir, with an older checkpoint in training.resume or without one."
+    return (
+        f"{problem} delete this checkpoint to continue from an older one, or start from the base model with "
+        "run.overwrite=true training.resume=null."
+    )
+
+
+def _call(method: Callable[..., None], *arguments: Any) -> None:
+    """Calls a method of a callback. If it raises an error, adds the name of the method to the error."""
+    try:
+        method(*arguments)
+    except Exception as error:
+        error.add_note(f"Raised by the callback {method.__qualname__}.")
+        raise
+
+
+def _agree_to_save(run: Run) -> bool:
+    """Shares requests to save or stop among all ranks. Returns whether to write a checkpoint."""
+    save, stop = run.strategy.sum_numbers([run.save_requested, bool(run.requested_stop)]).tolist()
+    run.save_requested = False
+    if stop and run.step < run.job.num_steps:
+        run.stopped = run.requested_stop or "a callback on another rank has stopped it"
+    return bool(save) or run.is_over

@@ -1,0 +1,218 @@
+"""Runs one training worker: loads the model, trains, and exports. Does not import Ray; training/launch/ray_train.py
+calls it."""
+
+import itertools
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from raylm.config.deepspeed import deepspeed_config
+from raylm.config.train import TrainConfig
+from raylm.data.batching.batch import Batch, empty_batch
+from raylm.data.batching.prefetch import BatchReader
+from raylm.errors import UnscoredError
+from raylm.models.load import head_dim
+from raylm.objectives.build import make_module
+from raylm.objectives.load import load_checked
+from raylm.objectives.module import LossModule
+from raylm.objectives.roles import policy_of
+from raylm.optim.build import build_optimizer
+from raylm.optim.grad_scaler import LossScaler
+from raylm.optim.registry import optimizer_row
+from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.checkpoints.mirror import copy_results
+from raylm.runs.control import REQUESTED
+from raylm.runs.environment import write_host
+from raylm.runs.metrics import EventsWriter
+from raylm.training.callbacks.base import Callback, Run
+from raylm.training.callbacks.checkpoints import Checkpoints
+from raylm.training.callbacks.ema import MovingAverage
+from raylm.training.callbacks.evaluation import Evaluation, evaluate
+from raylm.training.callbacks.heartbeat import Heartbeat
+from raylm.training.callbacks.load import load_callback
+from raylm.training.callbacks.metrics import Metrics
+from raylm.training.callbacks.row_log import TrainedRows
+from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
+from raylm.training.job import Outcome, WorkerData, WorkerJob
+from raylm.training.strategies.base import Strategy
+from raylm.training.strategies.registry import strategy_class
+from raylm.training.worker.loop import run_loop
+from raylm.utils.device import resolve_precision
+from raylm.utils.files import write_whole
+from raylm.utils.filesystem import join_address
+
+logger = logging.getLogger(__name__)
+
+
+def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool]) -> Iterator[Callback]:
+    """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
+    config, training, module = run.config, run.config.training, run.strategy.module
+    read, names = data.evaluation, config.data.eval_names
+    measures: list[Callable[[Run], dict[str, float]]] = [lambda run: evaluate(run, read(), names)] if read else []
+    if config.rollout:  # first, so that a step whose rewards fail has changed nothing
+        from raylm.training.callbacks.rollouts import RatedAnswers, Rollouts
+
+        is_online = config.objective.is_online
+        yield (answers := Rollouts(config.rollout, data.rollouts) if is_online else RatedAnswers(data.rollouts))
+        measures += [answers.evaluate] if config.data.has_evaluation and not run.job.replay else []
+    if training.method == "lisa":
+        from raylm.training.callbacks.lisa import Lisa
+
+        yield Lisa(config.lisa_or_default, module.model, module.trainable(), seed=config.run.seed)
+    if config.objective.row.needs_reference and not data.session:
+        from raylm.training.callbacks.reference import Reference
+
+        yield Reference(data.reference, run.job.reference_caches)
+    if config.objective.teacher:
+        from raylm.training.callbacks.teacher import Teacher
+
+        yield Teacher()
+    if config.objective.compares_online or (config.objective.row.needs_reference and data.session):
+        from raylm.training.callbacks.online_reference import InitialPolicy
+
+        yield InitialPolicy()
+    yield Checkpoints(data.send)  # from here on, the weights are those of the checkpoint
+    yield TrainedRows()
+    yield Heartbeat()
+    yield StopRequests(node_goes_away)
+    if optimizer_row(config.optimizer.name).estimates_curvature:
+        from raylm.training.callbacks.hessian import Curvature
+
+        yield Curvature()
+    if config.objective.name == "kto":
+        from raylm.training.callbacks.kto import KtoBaseline
+
+        yield KtoBaseline()
+    if training.ema_decay:
+        yield MovingAverage(training.ema_decay)
+    yield Metrics()
+    if measures:
+        yield Evaluation(*measures)
+    can_answer = run.strategy.has_full_weights and not config.objective.row.scores and not training.compile
+    if read and run.strategy.rank == 0 and can_answer:
+        from raylm.training.callbacks.completions import SampleAnswers
+
+        yield SampleAnswers(read)
+    yield from map(load_callback, training.callbacks)
+    if config.evaluation and not run.job.replay:
+        from raylm.training.callbacks.tasks import TaskScores
+
+        yield TaskScores()
+    yield from (callback.load() for callback in run.job.callbacks)
+    if not run.job.replay:
+        yield EarlyStopping()  # after all metrics of the step
+
+
+def run_worker(
+    job: WorkerJob,
+    data: WorkerData,
+    device: torch.device,
+    *,
+    rank: int,
+    world_size: int,
+    node_goes_away: Callable[[], bool] = lambda: False,
+) -> Outcome:
+    """Trains on this rank. Rank 0 also exports the model.
+
+    node_goes_away: returns whether a node of this run will be preempted, so that a checkpoint is needed. Called on rank
+    0.
+    """
+    config = job.config
+    events = EventsWriter(job.run.path) if rank == 0 else None
+    write_host(job.run.path)
+    if events:
+        events.write("loading the model")
+        job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
+    loss_scaling = config.strategy != "deepspeed"
+    precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
+
+    def place(model: Any) -> Strategy:
+        module = make_module(model, config, device, precision)
+        if events:
+            _report_parameters(module, events)
+        return strategy_class(config.strategy)(
+            module,
+            lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=head_dim(module.model.config)),
+            device,
+            *strategy_settings(config, module.model, precision, world_size),
+        )
+
+    strategy = load_checked(policy_of(config), device, precision, place)
+    if (ranks := config.training.sequence_parallel_size) > 1:
+        strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=ranks)
+    start_step = read_meta(job.start_from).step if job.start_from else 0
+    run = Run(job, strategy, precision, LossScaler() if precision == "fp16" else None, start_step)
+    run.events_file = events
+    steps: Iterable[Sequence[Batch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
+    if not config.objective.is_online:
+        steps = steps_of(
+            data.train(),
+            micro_batches_per_step=config.micro_batches_per_step,
+            start_step=run.planned_step,
+            rank=rank,
+            world_size=world_size,
+        )
+    callbacks = list(callbacks_of(run, data, node_goes_away))
+    if data.session:
+        from raylm.training.worker.session import run_session
+
+        run_session(run, callbacks, data.session)
+        return Outcome(run.step, None, None)
+    try:
+        run_loop(run, steps, callbacks)
+    except UnscoredError:
+        # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
+        strategy.sum_numbers([0]).tolist()
+        raise
+    exported_step = None
+    if events and run.stopped:
+        write_whole(job.run.stopped, run.stopped)
+    if events and config.export.enabled and run.stopped != REQUESTED and not job.replay:
+        from raylm.training.export import export_at_end  # imports the chat templates, which takes long
+
+        events.write("exporting")
+        exported = export_at_end(job, strategy)
+        exported_step = exported.step if exported.export_dir else None
+        for folder in filter(None, (exported.adapter_dir, exported.export_dir)):
+            if job.run.address:
+                copy_results(Path(folder), join_address(job.run.address, Path(folder).name))
+    return Outcome(run.step, run.stopped, exported_step)
+
+
+def _report_parameters(module: LossModule, events: EventsWriter) -> None:
+    total = sum(parameter.numel() for parameter in module.parameters())
+    trained = sum(parameter.numel() for _, parameter in module.trainable())
+    events.write("placing the model", parameters=total, trainable_parameters=trained)
+    logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
+
+
+def steps_of(
+    stream: Iterable[Batch], *, micro_batches_per_step: int, start_step: int, rank: int = 0, world_size: int = 1
+) -> Iterator[Sequence[Batch]]:
+    """Groups the micro-batches of a rank into steps.
+
+    Micro-batches are distributed to the ranks in turn, from the start step on. If a rank gets fewer than others in a
+    step, it also runs one without labels, because all ranks must make the same number of forward and backward passes.
+    """
+    iterator = iter(stream)
+    passes = -(-micro_batches_per_step // world_size)
+    for step in itertools.count(start_step):
+        first = (step - start_step) * micro_batches_per_step
+        own = len(range(first + (rank - first) % world_size, first + micro_batches_per_step, world_size))
+        found = list(itertools.islice(iterator, own))
+        if not found and own:
+            return
+        assert [batch.step for batch in found] == [step] * own, f"step {step}: {[batch.step for batch in found]}"
+        yield [*found, *(empty_batch() for _ in range(passes - own))]
+
+
+def strategy_settings(config: TrainConfig, model: Any, precision: str, world_size: int) -> tuple[Any, ...]:
+    """Returns the arguments that only some strategies have: their settings, and the precision of a step."""
+    if config.strategy == "deepspeed":
+        hidden_size = model.config.get_text_config().hidden_size
+        settings = deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
+        return settings, precision, BatchReader(config.model).blank_image
+    return (config.fsdp_or_default, precision) if config.strategy == "fsdp" else ()

@@ -1,0 +1,160 @@
+"""Runs the trials of a session on Ray Tune. A searcher provides their plans, and a callback records their reports."""
+
+import os
+import time
+from collections.abc import Mapping
+from types import SimpleNamespace
+from typing import Any
+
+from ray import tune
+from ray.tune.schedulers import AsyncHyperBandScheduler, FIFOScheduler, TrialScheduler
+from ray.tune.search import Searcher
+
+from raylm.config.sweep import SchedulerSection
+from raylm.errors import last_line
+from raylm.runs.run_dir import RunDir
+from raylm.training.launch.ray_train import free_group
+from raylm.tuning.controller import Session
+from raylm.tuning.journal import Report, SweepState
+from raylm.tuning.trainable import SweepTrial
+from raylm.utils.cluster import environment_variables
+
+HEAD = "node:__internal_head__"
+"""Resource of the head node of every Ray cluster, with an amount of 1. The processes of trials run there, because they
+only start workers and read files."""
+_TUNE_ENVIRONMENT = {
+    "RAY_AIR_NEW_OUTPUT": "0",  # otherwise it prints in spite of verbose=0
+    "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1",
+    "TUNE_DISABLE_SIGINT_HANDLER": "1",  # run.py handles signals
+    "TUNE_PRINT_ALL_TRIAL_ERRORS": "0",
+    "TUNE_GLOBAL_CHECKPOINT_S": "3600",  # nothing is restored from Tune's own snapshots
+    "TUNE_DISABLE_STRICT_METRIC_CHECKING": "1",
+}
+
+
+def run_on_tune(session: Session, data: Mapping[str, Any], *, concurrency: int) -> None:
+    """Runs trials until the session has no more. data: prepared datasets by `data_key`."""
+    resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
+    with environment_variables(_TUNE_ENVIRONMENT):
+        tuner = tune.Tuner(
+            tune.with_resources(tune.with_parameters(SweepTrial, data=dict(data)), resources),
+            tune_config=tune.TuneConfig(
+                search_alg=_Plans(session),
+                scheduler=make_scheduler(session.config.scheduler, session.config.mode, session.state),
+                num_samples=-1,
+                max_concurrent_trials=concurrency,
+                reuse_actors=True,
+                trial_name_creator=_trial_name,
+                trial_dirname_creator=_trial_name,
+            ),
+            run_config=tune.RunConfig(
+                name=f"tune-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
+                storage_path=str(session.sweep_dir / "ray"),
+                stop=_SessionStopper(session),
+                callbacks=[_JournalCallback(session)],
+                failure_config=tune.FailureConfig(max_failures=0),
+                checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),  # the run directory has them
+                verbose=0,
+            ),
+        )
+        try:
+            tuner.fit()
+        except tune.TuneError:
+            if session.journal.error is not None:  # Tune reports it as a traceback
+                raise session.journal.error from None
+            raise
+    for trial in session.state.trials.values():
+        if trial.state == "running":  # stopped by the budget or a signal, and possibly killed
+            free_group(RunDir(session.trial_dir(trial.number)))
+
+
+def make_scheduler(section: SchedulerSection, mode: str, state: SweepState) -> TrialScheduler:
+    """Returns Ray Tune's scheduler, which also knows the trials that ended in earlier sessions."""
+    if section.name == "none":
+        return FIFOScheduler()
+    scheduler = AsyncHyperBandScheduler(
+        time_attr="progress",
+        metric="value",
+        mode=mode,
+        max_t=100,
+        grace_period=section.grace_percent,
+        reduction_factor=section.reduction_factor,
+        stop_last_trials=False,
+    )
+    idle = SimpleNamespace(get_live_trials=list, search_alg=None)
+    for former in [trial for trial in state.trials.values() if trial.has_ended]:
+        trial = _FormerTrial(former.number)
+        scheduler.on_trial_add(idle, trial)
+        for report in former.reports:
+            result = {"progress": report.progress, "value": report.value}
+            if scheduler.on_trial_result(idle, trial, result) == TrialScheduler.STOP:
+                break
+    return scheduler
+
+
+class _FormerTrial:
+    """Represents a trial of a former session. Schedulers only use it as a key."""
+
+    def __init__(self, number: int) -> None:
+        self.trial_id = f"former-{number}"
+
+
+def _trial_name(trial: Any) -> str:
+    return f"{trial.config['trial'].number:04d}-{trial.trial_id}"
+
+
+class _Plans(Searcher):
+    """Provides the plans of trials, which contain their settings."""
+
+    def __init__(self, session: Session) -> None:
+        super().__init__()
+        self._session = session
+
+    def suggest(self, trial_id: str) -> Any:
+        plan = self._session.next_trial()
+        return Searcher.FINISHED if plan is None else {"trial": plan}
+
+    def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
+        """Does nothing, because the callback has recorded the end."""
+
+    def save(self, checkpoint_path: str) -> None:
+        """Does nothing, because the journal is the state."""
+
+    def restore(self, checkpoint_path: str) -> None:
+        """Does nothing, because the journal is the state."""
+
+
+class _JournalCallback(tune.Callback):
+    """Records reports and ends of trials."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def on_trial_result(self, iteration: int, trials: list[Any], trial: Any, result: dict[str, Any], **_: Any) -> None:
+        if result.get("report"):
+            self._session.record_report(trial.config["trial"].number, Report(**result["report"]))
+
+    def on_trial_complete(self, iteration: int, trials: list[Any], trial: Any, **_: Any) -> None:
+        failure = trial.last_result.get("failure", "")
+        state = "failed" if failure else "finished" if trial.last_result.get("ended") else "stopped"
+        self._session.record_end(
+            trial.config["trial"].number, state, failure, is_lost=trial.last_result.get("is_lost", False)
+        )
+
+    def on_trial_error(self, iteration: int, trials: list[Any], trial: Any, **_: Any) -> None:
+        number = trial.config["trial"].number
+        free_group(RunDir(self._session.trial_dir(number)))
+        self._session.record_end(number, "failed", last_line(trial.get_error() or "its process was lost"), is_lost=True)
+
+
+class _SessionStopper(tune.Stopper):
+    """Stops all trials when the budget is used up or a signal stopped the sweep."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
+        return False
+
+    def stop_all(self) -> bool:
+        return self._session.is_over()

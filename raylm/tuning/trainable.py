@@ -1,0 +1,161 @@
+"""A trial as a Ray Tune trainable: an ordinary training on Ray Train. A report is a checkpoint with its metric.
+
+The training waits after each step that is reported (`hold`), and continues when Ray Tune asks for the next report. So
+the scheduler always decides about the current step, even if steps are very short. docs/architecture.md has a drawing.
+
+The trainable is a class, because Tune gives a function no time to stop its workers. Their GPUs would still be in use
+when the next trial starts.
+"""
+
+import math
+import os
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from ray.tune import Trainable
+
+from raylm.data.batching.sampler import RunPlan
+from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
+from raylm.runs.checkpoints.layout import checkpoint_name, find_checkpoint, read_meta
+from raylm.runs.control import STOP_FILE, hold
+from raylm.training.run import run_workers, write_end
+from raylm.training.start import start_run
+from raylm.tuning.controller import TrialPlan
+from raylm.tuning.journal import Report
+from raylm.tuning.trial_configs import data_key
+
+POLL_S = 0.05
+STOP_TIMEOUT_S = 600.0
+"""Time limit for a training to stop, which it does after its current step. Ray kills a trial's process after the same
+time."""
+
+
+class RunningTrial:
+    """A running trial. Creating the object starts the training."""
+
+    def __init__(self, plan: TrialPlan, data: Mapping[str, Any]) -> None:
+        """data: prepared datasets by `data_key`."""
+        self._plan = plan
+        self._config = plan.resolved.config
+        self._reported = plan.reported
+        self._context = ExitStack()
+        prepared = data.get(data_key(self._config))
+        # If another process still trains this trial, its driver was killed, and it will end soon.
+        start = start_run(plan.resolved, prepared=prepared, resources=plan.resources, wait_s=STOP_TIMEOUT_S)
+        self._started = self._context.enter_context(start)
+        self._run = self._started.job.run
+        self._num_steps = self._started.job.num_steps
+        planned = self._started.data
+        assert planned is not None
+        assert isinstance(planned.order, RunPlan), "trials are not read in windows"
+        self._step_tokens = planned.order.tokens_per_step(planned.prepared.store.lengths)
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)
+        self._thread.start()
+
+    def next_report(self) -> tuple[Report | None, bool]:
+        """Lets the training continue to its next report. Returns it, and whether the training has ended. The report is
+        None if the training ended without a new one. Raises the error with which it ended."""
+        interval, next_step = self._plan.interval, 0
+        if interval:
+            next_step = (self._reported // interval + 1) * interval
+            hold(self._run.path, next_step)
+        checkpoint = self._run.checkpoints / checkpoint_name(next_step)
+        while self._thread.is_alive():
+            # The report of the last step comes after the end, so that no scheduler stops a finished trial.
+            if next_step < self._num_steps and checkpoint.is_dir():
+                report = self._report(checkpoint)
+                return (report, False) if report else self.next_report()
+            time.sleep(POLL_S)
+        if self._error is not None:
+            raise self._error
+        return self._report(find_checkpoint(self._run.checkpoints, "last")), True
+
+    def _report(self, checkpoint: Path) -> Report | None:
+        """Returns the report in a checkpoint. None if it was reported before, or has no metric, as before a
+        preemption."""
+        meta, former = read_meta(checkpoint), self._reported
+        self._reported = meta.step
+        if meta.score is None or meta.step <= former:
+            return None
+        value = -meta.score if self._config.checkpoint.mode == "max" else meta.score
+        if not math.isfinite(value):
+            raise TrainingError(f"step {meta.step}", f"{self._plan.metric} is {value}.")
+        return Report(meta.step, value, self._num_steps, round(meta.step * self._step_tokens))
+
+    def stop(self) -> None:
+        """Stops the training after its current step. Raises TrainingError if it does not stop in time."""
+        (self._run.path / STOP_FILE).touch()
+        self._thread.join(STOP_TIMEOUT_S)
+        if self._thread.is_alive():
+            raise TrainingError(str(self._run.path), f"the training did not stop within {STOP_TIMEOUT_S:g} s.")
+
+    def _train(self) -> None:
+        os.environ.setdefault("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "0.5")  # trials can be short
+        try:
+            write_end(self._run, run_workers(self._started))
+        except BaseException as error:  # next_report raises it
+            self._error = error
+        finally:
+            self._context.close()
+
+
+class SweepTrial(Trainable):
+    """Each step returns one report of the training. The first step starts it."""
+
+    def setup(self, config: dict[str, Any], data: Mapping[str, Any] | None = None) -> None:
+        """config: `trial` is the plan. data: see RunningTrial."""
+        self._data = data or {}
+        self._reset(config["trial"])
+
+    def _reset(self, plan: TrialPlan) -> None:
+        self._plan = plan
+        self._running: RunningTrial | None = None
+        self._last: dict[str, Any] = {"progress": 0.0, "value": math.nan}
+
+    def step(self) -> dict[str, Any]:
+        """Waits for the next report. `ended`: the training has ended by itself (Tune also sets `done` if it stops a
+        trial); `failure`: why it failed; `is_lost`: not because of its settings."""
+        try:
+            if self._running is None:
+                sweep_dir = Path(self._plan.resolved.config.run.dir).parents[1]
+                if not sweep_dir.is_dir():
+                    problem = "is not visible on the head node of the cluster."
+                    raise ClusterError(str(sweep_dir), problem, "Set dir to shared storage.")
+                self._running = RunningTrial(self._plan, self._data)
+            report, has_ended = self._running.next_report()
+        except Exception as error:
+            is_lost = not isinstance(error, RaylmError) or isinstance(
+                error, ClusterError | RunDirError | CheckpointError
+            )
+            return {**self._last, "done": True, "failure": _reason(error), "is_lost": is_lost}
+        if report:
+            self._last = {"step": report.step, "progress": report.progress, "value": report.value}
+        elif "step" not in self._last and not self._plan.reported:
+            return {**self._last, "done": True, "failure": f"it ended before it reported {self._plan.metric}"}
+        return {**self._last, "report": report and asdict(report), "ended": has_ended, "done": has_ended}
+
+    def reset_config(self, new_config: dict[str, Any]) -> bool:
+        """Prepares the process for another trial."""
+        self.cleanup()
+        self._reset(new_config["trial"])
+        return True
+
+    def cleanup(self) -> None:
+        """Stops the training and waits until it has released its resources."""
+        if self._running is not None:
+            running, self._running = self._running, None
+            running.stop()
+
+
+def _reason(error: BaseException) -> str:
+    """Returns why a training failed, in one line."""
+    if isinstance(error, RaylmError):
+        return str(error)
+    cause = getattr(error, "cause", None) or error
+    return f"{type(cause).__name__}: {last_line(cause)}".rstrip(": ")

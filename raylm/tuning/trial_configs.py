@@ -1,0 +1,288 @@
+"""Training configurations of a sweep's trials, and their checks before Ray starts."""
+
+import hashlib
+import json
+import logging
+import random
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import UTC, date, datetime
+from pathlib import Path
+from typing import Any
+
+from raylm.config.base import flat_settings, read_scalars
+from raylm.config.load import check_key, load_config, read_yaml
+from raylm.config.migration import refuse_other_tool
+from raylm.config.search_space import flat_overrides
+from raylm.config.sweep import SweepConfig
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, RaylmError, nearest
+from raylm.optim.checks import check_optimizer_use
+from raylm.optim.registry import OPTIMIZERS
+from raylm.training.checks import check_before_start
+from raylm.training.resolve import ResolvedRun, resolve
+from raylm.tuning.journal import read_journal
+from raylm.tuning.resources import local_cpus
+from raylm.tuning.space import OPTIMIZER_KEY, Settings, describe, draw, grid
+from raylm.utils.cluster import is_local
+from raylm.utils.filesystem import join_address
+
+logger = logging.getLogger(__name__)
+
+MANAGED_SETTINGS = ("run.dir", "run.storage_path", "run.overwrite", "training.resume", "export.enabled")
+"""Settings that the sweep sets for each trial."""
+NUM_SAMPLES = 256
+"""Number of random points that are checked before the first trial, unless the search is a grid."""
+TRIALS_FOLDER = "trials"
+
+
+def data_key(config: TrainConfig) -> str:
+    """Returns a key that is equal for trainings with the same tokenized rows and evaluation blocks."""
+    data = config.data.model_dump(mode="json", exclude={"shuffle", "cache"})
+    seed = config.run.seed if config.data.sample < 1 or config.data.eval_share else None
+    parts = [data, config.model.path, config.model.revision, config.training.micro_batch_size, seed]
+    parts += [config.objective.row.rows]
+    parts += [config.rollout.max_tokens] if config.rollout else []  # which limits prompts
+    return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def inline_base(config: SweepConfig) -> SweepConfig:
+    """Returns the configuration with the content of the base file, which may change later, and with the date of all
+    trials. Raises ConfigError."""
+    base = read_scalars(read_yaml(Path(config.base)), {Any}) if isinstance(config.base, str) else config.base
+    refuse_other_tool(base, config.base if isinstance(config.base, str) else "base")
+    return config.model_copy(update={"base": {"data.date": date.today().isoformat(), **base}})
+
+
+class Candidates:
+    """Builds and checks the training configurations of a sweep."""
+
+    def __init__(self, config: SweepConfig, sweep_dir: Path) -> None:
+        """Raises ConfigError if a key, a condition or the metric is wrong, or the base is not valid."""
+        self._base_name = f"base {config.base}" if isinstance(config.base, str) else "base"
+        self.config, self.sweep_dir = inline_base(config), sweep_dir
+        self._base: dict[str, Any] = flat_overrides(self.config.base)  # type: ignore[assignment]
+        self._passed: set[str] = set()
+        earlier = read_journal(sweep_dir)
+        self.until = earlier.until if earlier.trials and earlier.until else time.time()
+        """See SweepState."""
+        self._check_keys()
+        first = self._first()
+        self.base_settings = {k: v for k, v in flat_settings(first).items() if k not in self.config.space}
+        """Flat settings of the base and `set`. They apply if the space gives a setting no value."""
+        with suppress(ConfigError):  # the base may be valid only with the space
+            self.base_settings = flat_settings(load_config(TrainConfig, self._base, self.config.set))
+        self.metric = self.config.metric or ("eval/loss" if first.data.has_evaluation else "train/loss")
+        """Metric by which trials are compared."""
+        _check_metric(self.metric, first)
+
+    def _check_keys(self) -> None:
+        config = self.config
+        for where, keys in ((self._base_name, self._base), ("set", config.set), ("space", config.space)):
+            for key in keys:
+                check_key(TrainConfig, key, where)
+                if key in MANAGED_SETTINGS and where in ("set", "space"):
+                    raise ConfigError(f"{where}.{key}", "is set by the sweep.", "Remove it.")
+        for key in config.space.keys() & config.set.keys():
+            raise ConfigError(f"set.{key}", "is also in the space.", "Remove one of them.")
+        reasons = {"training.resume": "start from scratch", "data.window_tokens": "share tokenized rows"}
+        for key, reason in reasons.items():
+            if self._base.get(key) is not None:
+                problem = f"is not supported in a sweep, whose trials {reason}."
+                raise ConfigError(f"{self._base_name}: {key}", problem, "Remove it.")
+        for key, alternatives in config.space.items():
+            for name, wanted in [pair for dimension in alternatives for pair in dimension.when.items()]:
+                where = f"space.{key}: when"
+                for value in wanted if isinstance(wanted, list | tuple) else [wanted]:
+                    check_key(TrainConfig, name, where, value)
+                    if name == OPTIMIZER_KEY and value not in OPTIMIZERS:
+                        raise ConfigError(where, f"{name} is never {value!r}.", nearest(str(value), OPTIMIZERS))
+
+    def _first(self) -> TrainConfig:
+        """Returns the configuration of a point of the space. Its conditions refer to the unchecked base, which may need
+        the space."""
+        base = {OPTIMIZER_KEY: "adamw", **self._base, **self.config.set}
+        return self.merge(draw(self.config.space, base, random.Random(self.config.seed), edges=True))
+
+    def merge(self, settings: Mapping[str, Any]) -> TrainConfig:
+        """Returns the base with `set` and these settings, before the sweep adds its own. Raises ConfigError that names
+        the source of the problem: the base, `set`, or the settings of a trial."""
+        try:
+            return load_config(TrainConfig, self._base, {**self.config.set, **settings})
+        except ConfigError as error:
+            where = f"trial with {describe(settings)}"
+            for source, overrides in (("set", self.config.set), (self._base_name, {})):
+                try:
+                    load_config(TrainConfig, self._base, overrides)
+                except ConfigError as other:
+                    where = source if other.problem == error.problem else where
+            raise ConfigError(where, error.problem, error.remedy) from None
+
+    def build(self, number: int, settings: Mapping[str, Any]) -> TrainConfig:
+        """Returns the complete configuration of a trial. Raises ConfigError."""
+        merged, resources = self.merge(settings), self.config.resources
+        interval = self.report_interval(merged)
+        if merged.cluster.is_elastic and resources.num_workers is None:
+            raise ConfigError(
+                "cluster.num_workers", "is elastic, but a trial has a fixed number of workers.", "Set a single number."
+            )
+        workers = resources.num_workers or merged.cluster.max_workers
+        if resources.gpus_per_worker and resources.gpus_per_worker < 1 and workers > 1:
+            raise ConfigError(
+                "resources.gpus_per_worker",
+                f"{resources.gpus_per_worker:g} excludes cluster.num_workers={workers}: workers of one trial cannot "
+                "share a GPU.",
+                "Set gpus_per_worker=1.",
+            )
+        managed = {
+            "run.dir": str(self.trial_dir(number)),
+            "run.storage_path": None,
+            "run.overwrite": False,
+            "export.enabled": False,
+            # One mirror per trial, because a mirror holds the checkpoints of one run only.
+            "checkpoint.mirror": merged.checkpoint.mirror and join_address(merged.checkpoint.mirror, f"{number:04d}"),
+            **({"checkpoint.saves_per_epoch": None, "checkpoint.interval_minutes": None} if interval else {}),
+            "checkpoint.interval_steps": interval or merged.checkpoint.interval_steps,
+            "checkpoint.keep_best": True,
+            "checkpoint.metric": self.metric,
+            "checkpoint.mode": self.config.mode,
+            "metrics.run_name": f"{self.sweep_dir.name}-{number:04d}",
+            "metrics.group": merged.metrics.group or self.sweep_dir.name,
+            "cluster.num_workers": workers,
+            "cluster.cpus_per_worker": resources.cpus_per_worker or merged.cluster.cpus_per_worker or 1,
+        }
+        if self.metric.startswith("train/"):
+            managed["metrics.log_interval_steps"] = 1
+        if resources.gpus_per_worker is not None:
+            managed["cluster.use_gpu"] = resources.gpus_per_worker > 0
+        try:
+            return load_config(TrainConfig, self._base, {**self.config.set, **settings, **managed})
+        except ConfigError as error:  # `merge` has checked the other settings
+            raise ConfigError(f"trial with {describe(settings)}, resources", error.problem, error.remedy) from None
+
+    def trial_dir(self, number: int) -> Path:
+        """Returns the run directory of a trial."""
+        return self.sweep_dir / TRIALS_FOLDER / f"{number:04d}"
+
+    def report_interval(self, config: TrainConfig) -> int | None:
+        """Returns the steps between reports. Each of these steps has the metric and a checkpoint. None means a single
+        report, at the end."""
+        evaluates = self.metric.startswith("eval/")
+        interval = config.training.eval_interval_steps if evaluates else config.checkpoint.interval_steps
+        scheduler = self.config.scheduler.name
+        if scheduler != "none" and interval is None:
+            key = "training.eval_interval_steps" if evaluates else "checkpoint.interval_steps"
+            raise ConfigError(
+                f"scheduler {scheduler}",
+                "needs reports during a trial, but trials report only at their end.",
+                f"Set {key}.",
+            )
+        return interval
+
+    def grid(self) -> list[Settings]:
+        """Returns all points of a grid search, in order."""
+        return grid(self.config.space, self.base_settings)
+
+    def check(self) -> list[TrainConfig]:
+        """Makes all checks that are possible before Ray starts. Raises RaylmError.
+
+        Each point of a grid, or else a sample that consists of choices and ends of ranges, must be a valid
+        configuration with an optimizer that supports it. Some of them, which together contain each value, also pass the
+        checks that `raylm train` makes. Returns the configurations of the points.
+        """
+        if self.config.search.name == "grid":
+            points = self.grid()
+        else:
+            rng = random.Random(self.config.seed)
+            drawn = [draw(self.config.space, self.base_settings, rng, edges=True) for _ in range(NUM_SAMPLES)]
+            points = list({repr(point): point for point in drawn}.values())
+        for key in self.config.space:
+            if not any(key in point for point in points):
+                logger.warning("space.%s is not used, because its `when` conditions are not met", key)
+        if not any(points):
+            raise ConfigError(
+                "space", "no `when` condition is ever met: all trials would equal the base.", "Correct the conditions."
+            )
+        built = [self.build(number, point) for number, point in enumerate(points)]
+        if is_local(built[0].cluster.address):
+            local_cpus(built, self.config.concurrency)
+        pairs = list(zip(built, points, strict=True))
+        samples = [pairs[index] for index in _cover_values(points)]
+        for config, settings in samples:  # the fast checks first
+            with _name_trial_in_errors(settings):
+                self.resolve(config)
+        for config, settings in pairs:
+            _check_optimizer(config, settings)
+        for config, settings in samples:
+            self.check_trial(config, settings)
+        return built
+
+    def resolve(self, config: TrainConfig) -> ResolvedRun:
+        """Resolves the configuration of a trial. All trials use the same recorded answers. Raises RaylmError."""
+        return resolve(config, now=datetime.fromtimestamp(self.until, UTC))
+
+    def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> ResolvedRun:
+        """Resolves a trial, and makes the checks that `raylm train` makes before it starts Ray: the slow ones once for
+        trials that differ only in settings that they ignore. Raises RaylmError that names the trial's settings."""
+        _check_optimizer(config, settings)
+        kind = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
+        with _name_trial_in_errors(settings):
+            resolved = self.resolve(config)
+            if kind not in self._passed:
+                check_before_start(resolved)
+        self._passed.add(kind)
+        return resolved
+
+
+_IGNORED_SETTINGS: Any = {
+    **dict.fromkeys(("run", "optimizer", "schedule", "loss", "checkpoint", "export", "metrics", "cluster"), True),
+    "lora": {"rank", "alpha", "dropout"},
+    "training": {"resume"},
+}
+"""Settings that the slow checks do not depend on. The optimizer is checked for every trial."""
+
+
+def _check_metric(metric: str, config: TrainConfig) -> None:
+    """Raises ConfigError for a metric that the trials do not report."""
+    from raylm.runs.metrics import METRIC_NAMES, metrics_of
+
+    known = metrics_of(config)
+    if config.evaluation:
+        from raylm.evaluation.tasks import load_tasks
+
+        tasks = load_tasks(config.evaluation.tasks, folder=config.evaluation.task_data)
+        known += [f"eval/{name}/accuracy" for name in tasks]
+    if metric not in known:
+        if metric in METRIC_NAMES and metric.startswith("eval/") and not config.data.has_evaluation:
+            remedy = "Set data.eval or data.eval_share, or choose another metric."
+            raise ConfigError("metric", f"{metric} needs data.eval.", remedy)
+        raise ConfigError("metric", f"{metric!r} is not a metric of a run.", nearest(metric, known))
+
+
+def _check_optimizer(config: TrainConfig, settings: Mapping[str, Any]) -> None:
+    from raylm.optim.build import check_optimizer
+
+    with _name_trial_in_errors(settings):
+        check_optimizer_use(config)
+        check_optimizer(config.optimizer)
+
+
+@contextmanager
+def _name_trial_in_errors(settings: Mapping[str, Any]) -> Iterator[None]:
+    """Adds the settings of a trial to the errors raised in the block."""
+    try:
+        yield
+    except RaylmError as error:
+        where = f"trial with {describe(settings)}"
+        raise type(error)(where, f"{error.where}: {error.problem}", error.remedy) from None
+
+
+def _cover_values(points: Sequence[Settings]) -> Iterator[int]:
+    """Yields the indices of points that together contain each value of each setting."""
+    seen: set[tuple[str, str]] = set()
+    for index, settings in enumerate(points):
+        new = {(key, repr(value)) for key, value in settings.items()} - seen
+        if new or not index:
+            seen |= new
+            yield index

@@ -1,0 +1,1 @@
+"""Helpers that know nothing about models: files, URLs, processes, devices and the Ray cluster."""

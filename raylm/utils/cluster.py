@@ -1,0 +1,331 @@
+"""Connects to a Ray cluster, or starts a local Ray for the duration of a call."""
+
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, NoReturn
+
+from raylm.errors import ClusterError, ClusterTokenError, first_line
+from raylm.utils.formatting import counted
+from raylm.utils.sockets import shorten_for_socket
+
+logger = logging.getLogger(__name__)
+
+_OWN_RAY = "RAYLM_OWN_RAY"
+_USAGE = "RAY_USAGE_STATS_ENABLED"
+LOCAL_ENVIRONMENT = {
+    _OWN_RAY: "1",
+    "RAY_worker_niceness": "0",  # default: 15, so other processes would slow down workers
+    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
+    "RAY_TRAIN_V2_ENABLED": "1",
+    "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",  # would start a process per run to watch for preemption
+    _USAGE: "0",
+}
+WORKER_ENVIRONMENT = {
+    "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
+    "PYTORCH_ALLOC_CONF": "expandable_segments:True",  # packed rows differ in length, which fragments GPU memory
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of transformers
+}
+"""Variables of a process that trains. They take effect only if they are set before PyTorch is imported."""
+_IMPORT_ENVIRONMENT = {
+    # Ray prints this message on stdout if a machine has few cores and runs several trainings.
+    "RAY_DEDUP_LOGS_SKIP_REGEX": "PYTHON worker processes have been started on node",
+}
+"""Variables that Ray reads when it is imported."""
+_TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
+"""Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
+_LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
+"""Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
+
+_GRACE_S = 10
+"""Seconds that this process has to end normally after its local Ray has died. Servers have less
+(serving/processes.py)."""
+
+
+@contextmanager
+def ray_session(address: str | None, *, num_cpus: int, environment: Mapping[str, str] | None = None) -> Iterator[Any]:
+    """Yields the connected `ray` module.
+
+    Uses the open connection if there is one, else the cluster at `address`, RAY_ADDRESS or that of this job. Without a
+    cluster, starts a local Ray with `num_cpus` logical CPUs, which stops at the end of the last block that uses it.
+    environment: variables for a local Ray. Raises ClusterError if the cluster does not answer.
+    """
+    for name, value in _IMPORT_ENVIRONMENT.items():
+        os.environ.setdefault(name, value)
+    import ray
+
+    if not ray.is_initialized():
+        _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus, environment)))
+    with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # without one, the user has connected
+        yield ray
+
+
+class _Connection:
+    """A connection that several blocks use, such as two open sessions. The last one that ends closes it."""
+
+    def __init__(self, context: AbstractContextManager[None]) -> None:
+        self._context = context
+        self._num_users = 0
+        context.__enter__()
+
+    def __enter__(self) -> None:
+        self._num_users += 1
+
+    def __exit__(self, *error: Any) -> None:
+        self._num_users -= 1
+        if not self._num_users:
+            _CONNECTIONS.remove(self)
+            self._context.__exit__(*error)
+
+
+_CONNECTIONS: list[_Connection] = []
+"""The open connections of this process. There are several only after a call of `ray.shutdown()` within a block."""
+
+
+@contextmanager
+def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[str, str] | None) -> Iterator[None]:
+    _quiet_ray()
+    remote = address or os.environ.get("RAY_ADDRESS")
+    if remote:
+        check_address(remote)
+        try:
+            with _keep_sigterm_handler():
+                ray.init(address=remote, log_to_driver=False, logging_level=logging.WARNING)
+        except (ConnectionError, RuntimeError, ValueError, ray.exceptions.AuthenticationError) as error:
+            raise _connection_error(remote, error) from None
+        logger.info("connected to the Ray cluster at %s", remote)
+    else:
+        with environment_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
+            _start_local(ray, num_cpus)
+        cores = os.cpu_count() or 1
+        machine = "" if num_cpus == cores else f" on a machine with {counted(cores, 'core')}"
+        logger.info("started a local Ray with %s%s", counted(num_cpus, "logical CPU"), machine)
+    # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
+    variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
+    is_over, gcs_address = threading.Event(), ray.get_runtime_context().gcs_address
+    if not remote:
+        threading.Thread(target=_exit_after_ray, args=(ray, gcs_address, is_over), daemon=True).start()
+    try:
+        with environment_variables(variables):
+            yield
+    except ray.exceptions.RayError:
+        if not remote and has_died(gcs_address):
+            _terminate()
+        raise
+    finally:
+        is_over.set()
+        ray.shutdown()
+
+
+def _exit_after_ray(ray: Any, gcs_address: str, is_over: threading.Event) -> None:
+    """Ends this process a few seconds after its local Ray has died. Otherwise, each call to Ray would wait for a minute
+    and then abort. Ray dies if systemd sends SIGTERM to all processes of a unit."""
+    gone_s = 0
+    while gone_s < _GRACE_S:
+        if is_over.wait(1) or not ray.is_initialized():  # the caller may call ray.shutdown() within the session
+            return
+        gone_s += has_died(gcs_address)
+    _terminate()
+
+
+def _terminate() -> NoReturn:
+    sys.stderr.write("terminated: the local Ray has ended. Checkpoints and finished parts are kept.\n")
+    os._exit(128 + signal.SIGTERM)
+
+
+def has_died(gcs_address: str) -> bool:
+    """Returns whether Ray's GCS has closed its port, as it does immediately on SIGTERM (Ray 2.60). Its process may
+    still exist."""
+    host, _, port = gcs_address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), timeout=5).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)  # a busy machine causes other errors
+    return False
+
+
+def check_address(address: str | None) -> None:
+    """Raises ClusterError if Ray cannot connect to an address, by default RAY_ADDRESS, from this machine. Ray itself
+    needs a minute to notice that the machine is not a node. Does nothing if Ray is already connected."""
+    import psutil
+
+    ray, address = sys.modules.get("ray"), address or os.environ.get("RAY_ADDRESS")
+    if not address or (ray and ray.is_initialized()):
+        return
+    job = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
+    scheme = address.partition("://")[0]
+    if scheme in ("http", "https"):
+        problem = "is the address of Ray's dashboard, which only accepts jobs."
+        raise ClusterError(f"Ray cluster {address}", problem, f"{job} On a node of the cluster, use HOST:6379.")
+    if scheme == "ray":
+        raise ClusterError(f"Ray cluster {address}", "raylm does not support Ray Client.", job)
+    host, _, port = address.rpartition(":")
+    if not port.isdigit():  # `auto`
+        return
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), timeout=10).close()
+    except OSError as error:
+        raise _connection_error(address, error) from None
+    if not any(process.info["name"] == "raylet" for process in psutil.process_iter(["name"])):
+        raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", job)
+
+
+def call_on_nodes(nodes: Iterable[str], function: Callable[..., Any], *arguments: Any) -> dict[str, Any]:
+    """Calls a function on each of the nodes with the given ids. Returns the results by node id, without those of nodes
+    that were lost or do not answer within a minute."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    remote = ray.remote(num_cpus=0, max_retries=0)(function)
+    calls = {
+        node: remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote(*arguments)
+        for node in nodes
+    }
+    results = {}
+    for node, call in calls.items():
+        with suppress(ray.exceptions.RaySystemError, ray.exceptions.GetTimeoutError):
+            results[node] = ray.get(call, timeout=60)
+    return results
+
+
+def start_actor(node: str, kind: type, *arguments: Any) -> Any:
+    """Starts an actor on the node with this id. It reserves no CPU, and ends with this process."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    there = NodeAffinitySchedulingStrategy(node, soft=False)
+    return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=there).remote(*arguments)
+
+
+def results_of(references: Iterable[Any]) -> list[Any]:
+    """Returns the results of Ray tasks. Raises their own errors, without Ray's wrapper."""
+    import ray
+
+    try:
+        return list(ray.get(list(references)))
+    except ray.exceptions.RayTaskError as error:
+        raise (error.cause if isinstance(error.cause, Exception) else error) from None
+
+
+def other_nodes() -> list[dict[str, Any]]:
+    """Returns Ray's descriptions of the nodes of the cluster, without the node of this process."""
+    import ray
+
+    here = ray.get_runtime_context().get_node_id()
+    return [node for node in ray.nodes() if node["Alive"] and node["NodeID"] != here]
+
+
+def _connection_error(address: str, error: BaseException) -> ClusterError:
+    """Returns the error for a failed connection. Only the cause of Ray's error shows that a token was rejected."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if any(sign in f"{type(cause).__name__}: {cause}" for sign in _TOKEN_ERRORS):
+            return ClusterTokenError(
+                f"Ray cluster {address}",
+                "asks for a token, and this process has none or a wrong one.",
+                "Set RAY_AUTH_MODE=token, and store the cluster's token in RAY_AUTH_TOKEN or ~/.ray/auth_token.",
+            )
+        cause = cause.__cause__ or cause.__context__
+    problem = " ".join(str(error).split()[:30]).rstrip(".")
+    remedy = "Install its versions here." if "Version mismatch" in problem else "Start it, or unset RAY_ADDRESS."
+    return ClusterError(f"Ray cluster {address}", f"does not answer: {problem}.", remedy)
+
+
+def is_local(address: str | None) -> bool:
+    """Returns whether `ray_session` would start a local Ray."""
+    ray = sys.modules.get("ray")  # if it is not imported, it is not connected
+    return not ((ray and ray.is_initialized()) or address or os.environ.get("RAY_ADDRESS"))
+
+
+def uses_local_ray() -> bool:
+    """Returns whether this process uses a local Ray that `ray_session` has started. It has no dashboard."""
+    return os.environ.get(_OWN_RAY) == "1"
+
+
+def _start_local(ray: Any, num_cpus: int) -> None:
+    """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
+    user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
+    temp_dir = os.path.join(shorten_for_socket(user_folder, _LONGEST_SOCKET), "ray")
+    for attempt in (1, 2):
+        try:
+            with _keep_sigterm_handler():
+                ray.init(
+                    address="local",
+                    num_cpus=num_cpus,
+                    include_dashboard=False,
+                    log_to_driver=False,
+                    logging_level=logging.WARNING,
+                    _temp_dir=temp_dir,
+                )
+            return
+        except Exception as error:  # Ray raises a bare Exception here
+            ray.shutdown()
+            if attempt == 2:
+                problem = f"does not start: {first_line(error)}"
+                raise ClusterError("a local Ray", problem, "Free memory, disk or CPU.") from error
+            logger.warning("The local Ray did not start in time, retrying: %s", error)
+
+
+@contextmanager
+def _keep_sigterm_handler() -> Iterator[None]:
+    """Restores the handler of SIGTERM after Ray has connected. If there was none, Ray's Python handler stays, which
+    exits. Starts a local Ray outside this process group, to which `timeout`, Slurm and shells send SIGTERM.
+
+    While it connects, Ray's core installs a handler that prints a stack trace and aborts (Ray 2.60,
+    RayLog::InstallFailureSignalHandler). SIGTERM is blocked until the former handler is restored. It is not blocked
+    during all of `ray.init`, because processes that start there would inherit the block.
+    """
+    import ray._private.services as services
+    import ray._private.worker as worker
+
+    connect, popen, former = worker.connect, services.ConsolePopen, signal.getsignal(signal.SIGTERM)
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def connect_without_sigterm(*arguments: Any, **options: Any) -> Any:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        try:
+            return connect(*arguments, **options)
+        finally:
+            had_handler = former not in (None, signal.SIG_DFL)
+            signal.signal(signal.SIGTERM, former if had_handler else signal.getsignal(signal.SIGTERM))
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    worker.connect, services.ConsolePopen = connect_without_sigterm, partial(popen, process_group=0)
+    try:
+        yield
+    finally:
+        worker.connect, services.ConsolePopen = connect, popen
+
+
+def inside_ray_job() -> bool:
+    """Returns whether this process is the driver of `ray job submit`."""
+    return "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
+
+
+def _quiet_ray() -> None:
+    """Hides log lines of Ray, such as one for each execution of a dataset."""
+    import ray.data  # noqa: F401  (the import sets its log level)
+
+    logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
+    for name in ("ray.data", "ray.train", "ray.tune"):
+        logging.getLogger(name).setLevel(logging.ERROR)
+
+
+@contextmanager
+def environment_variables(values: Mapping[str, str]) -> Iterator[None]:
+    """Sets environment variables within the block, except those that are already set."""
+    added = [name for name in values if name not in os.environ]
+    os.environ.update({name: values[name] for name in added})
+    try:
+        yield
+    finally:
+        for name in added:
+            os.environ.pop(name, None)

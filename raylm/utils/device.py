@@ -1,0 +1,119 @@
+"""Precision, speed of matrix products, and memory of the processor."""
+
+import ctypes
+import functools
+import time
+from contextlib import AbstractContextManager, nullcontext
+
+import torch
+
+from raylm.errors import ClusterError, ConfigError
+from raylm.utils.dtypes import DTYPES, has_native_bf16
+
+_PEAK_S = 0.2
+"""Minimum time for measuring each matrix size."""
+
+
+def check_gpu() -> None:
+    """Raises ClusterError if PyTorch cannot use the GPU that Ray has given to this process."""
+    if torch.cuda.is_available():
+        return
+    problem = f"PyTorch {torch.__version__} cannot use the GPU of this worker."
+    if torch.version.cuda:
+        remedy = f"Its CUDA {torch.version.cuda} needs a newer NVIDIA driver: from version 580 on for CUDA 13."
+    else:
+        remedy = "It is the build for CPUs: run `make setup` on a machine with a GPU, on all nodes."
+    raise ClusterError("cluster.use_gpu", problem, f"{remedy} Or set cluster.use_gpu=false.")
+
+
+def resolve_precision(name: str, device: torch.device, *, loss_scaling: bool = True) -> str:
+    """Resolves `training.precision=auto`: bf16 if the processor supports it natively, else fp16 on GPUs, else fp32.
+
+    loss_scaling: False if the strategy does not support it, which excludes fp16. Raises ConfigError for fp16 on a CPU.
+    """
+    if name == "fp16":
+        check_fp16(on_gpu=device.type == "cuda")
+    if name != "auto":
+        return name
+    if has_native_bf16(device):
+        return "bf16"
+    return "fp16" if device.type == "cuda" and loss_scaling else "fp32"
+
+
+def check_fp16(*, on_gpu: bool) -> None:
+    """Raises ConfigError for fp16 steps on a CPU."""
+    if not on_gpu:
+        raise ConfigError(
+            "training.precision",
+            "fp16 needs a GPU: CPUs multiply it slowly.",
+            "Set training.precision=auto.",
+        )
+
+
+@functools.cache
+@torch.no_grad()
+def matmul_peak_flops(precision: str, device: torch.device) -> float:
+    """Measures the floating-point operations per second of a square matrix product, the peak for MFU.
+
+    Returns the maximum over several sizes and repetitions. On a CPU, the best size depends on the caches and the number
+    of cores, and other processes, such as Ray's at startup, slow down long products.
+    """
+    dtype = DTYPES[precision]
+    best = 0.0
+    for size in (512, 1024) if device.type == "cpu" else (8192,):
+        one, other = (torch.randn(size, size, device=device).to(dtype) for _ in range(2))
+        begun, repeats = time.perf_counter(), 0
+        while repeats < 3 or time.perf_counter() - begun < _PEAK_S:
+            _wait(device)
+            started = time.perf_counter()
+            torch.mm(one, other)
+            _wait(device)
+            seconds = time.perf_counter() - started
+            best = max(best, 2 * size**3 / seconds)
+            repeats += 1
+            if seconds > _PEAK_S and repeats == 2:  # the first one includes initialization
+                return best  # this processor emulates the data type: larger products would take a minute
+    return best
+
+
+def keep_freed_memory() -> None:
+    """Makes glibc keep the memory of freed tensors for the next step, instead of returning it to the operating system.
+
+    A step on a CPU allocates the same activations and gradients each time. Page faults would take about a tenth of its
+    time. No effect if the C library has no mallopt.
+    """
+    arena_max, mmap_max, trim_threshold = -8, -4, -1  # malloc.h
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None:
+        for parameter, value in ((arena_max, 1), (mmap_max, 0), (trim_threshold, -1)):
+            mallopt(parameter, value)
+
+
+def memory_gib(device: torch.device) -> dict[str, float]:
+    """Returns the memory of this process in GiB. On a GPU, also the memory of tensors, its maximum since the last call,
+    and the memory that the allocator has reserved."""
+    import psutil
+
+    metrics = {"host_gib": psutil.Process().memory_info().rss / 2**30}
+    if device.type == "cuda":
+        metrics["device_allocated_gib"] = torch.cuda.memory_allocated(device) / 2**30
+        metrics["device_peak_gib"] = torch.cuda.max_memory_allocated(device) / 2**30
+        metrics["device_reserved_gib"] = torch.cuda.memory_reserved(device) / 2**30
+        torch.cuda.reset_peak_memory_stats(device)
+    return metrics
+
+
+def _wait(device: torch.device) -> None:
+    if device.type == "cuda":
+        torch.cuda.synchronize(device)
+
+
+def autocast(precision: str, device: torch.device, *, keeps_copies: bool = False) -> AbstractContextManager[None]:
+    """Returns the autocast context of a precision. It does nothing for fp32.
+
+    keeps_copies: keep the converted weights until the end of the outermost autocast context. By default, none are kept,
+    because a forward pass uses each weight only once.
+    """
+    if precision == "fp32":
+        return nullcontext()
+    return torch.autocast(device.type, DTYPES[precision], cache_enabled=keeps_copies)

@@ -1,0 +1,221 @@
+"""Access to files at addresses: object storage through Arrow's file systems, the web through fsspec.
+
+Credentials come from the environment, never from an address, because addresses appear in logs and run directories. Keys
+are not percent-decoded. Options of the file system follow `?` (`endpoint_override`, `scheme` and `region` for s3).
+"""
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+from raylm.errors import DataError, first_line
+from raylm.utils.urls import has_hidden_part, hide_secrets
+
+ARROW_SCHEMES = ("s3", "gs", "gcs", "abfs", "abfss", "hdfs")
+WEB_SCHEMES = ("http", "https")
+BUFFER_BYTES = 8 * 2**20
+"""Size of a read buffer. Object storage receives one request per buffer."""
+_ATTEMPTS = 3
+_CONNECT_S = 5
+_ANSWER_S = 10
+_WEB_SILENCE_S = 60
+_GOOGLE_RETRIES_S = 30
+_S3_OPTIONS = ("endpoint_override", "region", "scheme")
+
+
+def scheme_of(path: str) -> str:
+    """Returns the scheme of an address, such as `s3`, `https` or `hf`; empty for a local path."""
+    scheme, separator, _ = path.partition("://")
+    return scheme.lower() if separator else ""
+
+
+def shown(path: str) -> str:
+    """Returns a path or address for messages, without options, signatures and passwords."""
+    return str(hide_secrets(path)).partition("?")[0] if scheme_of(path) else path
+
+
+def check_address(path: str) -> None:
+    """Raises DataError if an address contains a password, or was written by raylm without its query."""
+    if has_hidden_part(path):
+        raise DataError(
+            shown(path),
+            "has no query, because raylm removes queries (possible signatures) from the addresses that it writes.",
+            "Set the full address again, for example data.train='https://host/file.jsonl?signature=…'.",
+        )
+    if ":" in _parts(path)[0].rpartition("@")[0]:
+        raise DataError(
+            shown(path),
+            "contains a password, which would appear in logs and run directories.",
+            "Remove it: credentials come from the environment (docs/data.md).",
+        )
+
+
+def key_of(path: str) -> str:
+    """Returns the part of an address after the bucket or host, without options. Local paths are returned unchanged."""
+    return _parts(path)[1] if scheme_of(path) else path
+
+
+def _parts(path: str) -> tuple[str, str, str]:
+    """Returns bucket or host, key, and options."""
+    rest, _, options = path.partition("://")[2].partition("?")
+    bucket, _, key = rest.partition("/")
+    return bucket, key, options
+
+
+def with_key(path: str, key: str) -> str:
+    """Returns the address of another key in the same bucket, with the same options."""
+    bucket, _, options = _parts(path)
+    return f"{scheme_of(path)}://{bucket}/{key}" + (f"?{options}" if options else "")
+
+
+def inner_path(path: str) -> tuple[Any, str]:
+    """Returns the Arrow file system of a local path or an address, and the path in it. Raises DataError."""
+    from pyarrow import fs
+
+    if not scheme_of(path):
+        return fs.LocalFileSystem(), path
+    check_address(path)
+    bucket, key, options = _parts(path)
+    if scheme_of(path) in ("gs", "gcs") and "retry_limit_seconds" not in options:  # Arrow's default is 15 minutes
+        options = f"{options}&retry_limit_seconds={_GOOGLE_RETRIES_S}".lstrip("&")
+    address = f"{scheme_of(path)}://{bucket}" + (f"?{options}" if options else "")
+    try:
+        system, root = (_s3(bucket, options), bucket) if scheme_of(path) == "s3" else fs.FileSystem.from_uri(address)
+    except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
+        problem = reason(error).replace(address, shown(address))
+        raise DataError(shown(path), f"cannot be reached: {problem}.", "Check the address.") from None
+    return system, f"{root.rstrip('/')}/{key}".rstrip("/")
+
+
+def _s3(bucket: str, options: str) -> Any:
+    """Returns an S3 file system with short timeouts. `from_uri` would wait 100 seconds for an endpoint that does not
+    answer."""
+    from pyarrow import fs
+
+    settings = dict(parse_qsl(options))
+    if unknown := [name for name in settings if name not in _S3_OPTIONS]:
+        raise ValueError(f"unknown option {unknown[0]}; supported: {', '.join(_S3_OPTIONS)}")
+    endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
+    if endpoint and "endpoint_override" not in settings:
+        parts = urlsplit(endpoint)
+        settings = {"endpoint_override": parts.netloc or endpoint, "scheme": parts.scheme or "https", **settings}
+    if "endpoint_override" not in settings and "region" not in settings:
+        settings["region"] = fs.resolve_s3_region(bucket)
+    return fs.S3FileSystem(
+        **settings,
+        connect_timeout=_CONNECT_S,
+        request_timeout=_ANSWER_S,
+        retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=_ATTEMPTS),
+    )
+
+
+def open_object(path: str) -> Any:
+    """Opens a local file, an object or a web file for reading, unbuffered. Raises OSError and DataError."""
+    if not scheme_of(path):
+        return open(path, "rb", buffering=0)
+    check_address(path)
+    with as_os_error():
+        if scheme_of(path) in WEB_SCHEMES:
+            return _web(path).open(path, "rb", block_size=0)
+        system, inner = inner_path(path)
+        return system.open_input_stream(inner, compression=None)
+
+
+def open_random_access(path: str) -> Any:
+    """Opens a file that can be read in any order, as Parquet needs it. Raises OSError and DataError.
+
+    Web files are first copied to the temporary folder, because not every server supports partial requests.
+    """
+    import shutil
+
+    if scheme_of(path) not in WEB_SCHEMES:
+        system, inner = inner_path(path)
+        return system.open_input_file(inner)
+    copy = tempfile.TemporaryFile()  # noqa: SIM115  (the reader closes it)
+    with open_object(path) as stream:
+        shutil.copyfileobj(stream, copy, BUFFER_BYTES)
+    copy.seek(0)
+    return copy
+
+
+def version_of(path: str) -> str:
+    """Returns a string that changes when the object or file changes; empty if a web server sends no such information.
+
+    Raises OSError and DataError.
+    """
+    with as_os_error():
+        if scheme_of(path) in WEB_SCHEMES:
+            info = _web(path).info(path)
+            marks = [str(info[name]) for name in ("ETag", "Last-Modified", "Content-MD5", "Digest") if info.get(name)]
+            return ":".join([str(info.get("size")), *marks]) if marks else ""
+        system, inner = inner_path(path)
+        info = system.get_file_info(inner)
+        # Times have a resolution of one second; the etag distinguishes two writes within it.
+        metadata = system.open_input_stream(inner, compression=None).metadata() or {}
+        etag = next((value for name, value in metadata.items() if name.lower() == "etag"), "")
+        return f"{info.size}:{info.mtime_ns}:{etag}"
+
+
+def _web(path: str) -> Any:
+    import fsspec
+    from aiohttp import ClientTimeout
+
+    # By default, aiohttp limits a download to five minutes, and decompresses .gz files with a Content-Encoding.
+    timeout = ClientTimeout(total=None, sock_connect=_CONNECT_S, sock_read=_WEB_SILENCE_S)
+    is_packed = key_of(path).lower().endswith((".gz", ".zst", ".bz2"))
+    return fsspec.filesystem(scheme_of(path), client_kwargs={"timeout": timeout, "auto_decompress": not is_packed})
+
+
+@contextmanager
+def as_os_error() -> Iterator[None]:
+    """Converts errors of Arrow and of web servers to OSError, with `reason` as the message."""
+    import pyarrow as pa
+    from aiohttp import ClientError
+
+    try:
+        yield
+    except (OSError, ClientError, pa.ArrowException) as error:
+        # fsspec raises FileNotFoundError for every error status, with the response as its cause.
+        cause = (isinstance(error, FileNotFoundError) and error.__cause__) or error
+        if isinstance(cause, TimeoutError):
+            raise TimeoutError(reason(cause)) from None
+        if isinstance(cause, ClientError):
+            raise ConnectionError(reason(cause)) from None
+        if isinstance(cause, OSError) and cause.errno is not None:
+            raise OSError(cause.errno, reason(cause)) from None
+        raise OSError(reason(cause)) from None
+
+
+def reason(error: BaseException) -> str:
+    """Returns why a file cannot be read, in one line without a full stop.
+
+    Messages of aiohttp and fsspec that contain the address are not used, because it may have a signature.
+    """
+    from aiohttp import ClientError, ClientPayloadError, ClientResponseError
+
+    if isinstance(error, TimeoutError):
+        return "timed out"
+    if isinstance(error, FileNotFoundError):
+        return "there is no such file"
+    if isinstance(error, ClientResponseError):
+        return f"the server returned {error.status} {error.message}"
+    if isinstance(error, ClientPayloadError):
+        return "the server closed the connection in the middle of the file"
+    if isinstance(error, ClientError):  # messages of connection errors contain only the host
+        return first_line(error) if isinstance(error, OSError) else type(error).__name__
+    text = error.strerror if isinstance(error, OSError) else None
+    return (text or first_line(error)).rstrip(".")
+
+
+def join_address(address: str, name: str) -> str:
+    """Returns the address of a file in a folder. Options after `?` in the address of the folder are kept."""
+    path, question, options = address.partition("?")
+    return f"{path.rstrip('/')}/{name}{question}{options}"
+
+
+def name_in(address: str) -> str:
+    """Returns the last part of an address."""
+    return address.partition("?")[0].rstrip("/").rpartition("/")[2]

@@ -1,0 +1,281 @@
+"""`raylm distill-draft`: trains a draft model for speculative decoding.
+
+The draft is made of the embedding, some decoder blocks and the output layer of the target model. It is trained on
+answers of the target model, because it has to predict this model and not text in general.
+"""
+
+import json
+import logging
+import os
+import shutil
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from raylm.config.draft import DistillConfig
+from raylm.config.generate import GenerateConfig
+from raylm.config.load import load_config
+from raylm.config.shared import ModelSection
+from raylm.config.train import TrainConfig
+from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.prompt_encoder import PromptEncoder
+from raylm.engines.acceptance_rate import acceptance, read_counts
+from raylm.engines.vllm_engine import engine_environment, load_engine
+from raylm.errors import DataError, ModelError
+from raylm.inference.generate import run_generation
+from raylm.models.export.save import save_tokenizer
+from raylm.models.folder import as_folder, complete_folder
+from raylm.models.load import load_as_stored
+from raylm.models.load import load_config as load_model_config
+from raylm.models.rope import max_positions
+from raylm.models.tokenizer import load_tokenizer
+from raylm.training.run import run_training
+from raylm.utils.cluster import ray_session
+from raylm.utils.locks import lock_file
+from raylm.weights.draft_model import keep_layers, select_evenly
+
+logger = logging.getLogger(__name__)
+
+_WORK = "distillation"
+_MIN_SEQ_LEN = 512
+_MIN_FRACTION_ENDED = 0.1
+"""Minimum share of answers that end before max_tokens. With fewer, the draft learns only short answers."""
+_NUM_TIMED = 4
+"""Number of prompts that are answered one at a time to measure the speed."""
+
+
+@dataclass(frozen=True, slots=True)
+class DistillResult:
+    """The draft, and measurements on rows that it was not trained on.
+
+    layers: numbers of the target's blocks in the draft. rows: number of training rows. speed_up: tokens per second with
+    the draft divided by those without it, for one request at a time. same_answers: fraction of rows with the same
+    answer in both cases.
+    """
+
+    output: str
+    layers: tuple[int, ...]
+    parameters: int
+    target_parameters: int
+    rows: int
+    acceptance: dict[str, Any]
+    speed_up: float
+    same_answers: float
+    serve: str
+    """Command that serves the target model with the draft."""
+
+
+def run_distillation(config: DistillConfig) -> DistillResult:
+    """Creates, trains and measures a draft. Raises RaylmError, if possible before a model is loaded."""
+    output = Path(config.output).expanduser().resolve()
+    target, work = as_folder(config.model), output / _WORK
+    if output.exists() and (not output.is_dir() or {path.name for path in output.iterdir()} - {_WORK}):
+        raise ModelError(str(output), "exists and is not an empty folder.", "Choose another output.")
+    section = ModelSection(path=config.model)
+    layers = _choose_layers(config, load_model_config(section))
+    list_files(config.data, "the setting data")
+    _train_config(config, "m", "d", output, max_seq_len=_MIN_SEQ_LEN)
+    if not load_tokenizer(target).chat_template:
+        raise ModelError(config.model, "its tokenizer has no chat template.", "Use a chat model.")
+    untrained = work / "untrained"
+    num_cpus = max(os.cpu_count() or 1, config.num_replicas) + 1
+    with lock_file(work / "lock"), ray_session(config.cluster_address, num_cpus=num_cpus) as ray:
+        parameters, target_parameters = _write_untrained(section, layers, untrained)
+        rows = _generate_rows(config, work)
+        train, held_out = split_rows(rows, eval_rows=config.eval_rows, max_tokens=config.max_tokens)
+        encoder = PromptEncoder(load_tokenizer(target), config.model)
+        prompts = [encoder.ids(_conversation(row, row["messages"])) for row in held_out]
+        export = _train(config, train, str(untrained), work)
+        alone, _, seconds_alone = _measure(ray, config, target, prompts)
+        paired, accepted, seconds = _measure(ray, config, target, prompts, draft=export)
+    for file in Path(export).iterdir():
+        shutil.move(file, output / file.name)
+    shutil.rmtree(untrained)
+    result = DistillResult(
+        output=str(output),
+        layers=layers,
+        parameters=parameters,
+        target_parameters=target_parameters,
+        rows=len(train),
+        acceptance=accepted,
+        speed_up=round(seconds_alone / seconds, 3),
+        same_answers=round(sum(a == b for a, b in zip(alone, paired, strict=True)) / len(alone), 4),
+        serve=f"raylm serve {config.model} speculation.method=draft_model speculation.model={output} "
+        f"speculation.num_speculative_tokens={config.num_speculative_tokens}",
+    )
+    (output / "distill.json").write_text(json.dumps(asdict(result), indent=1) + "\n")
+    return result
+
+
+def split_rows(
+    rows: Sequence[dict[str, Any]], *, eval_rows: int, max_tokens: int
+) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """Splits answered rows of `raylm generate` into training rows and the last `eval_rows` for measurements.
+
+    Removes evaluation prompts from the training rows. Also removes answers that were cut at max_tokens, because the
+    draft would learn to end there. Raises DataError if too few rows remain.
+    """
+    held_out = list(rows[-eval_rows:])
+    known = {_prompt_key(row) for row in held_out}
+    others = [row for row in rows[:-eval_rows] if _prompt_key(row) not in known]
+    train = [row for row in others if row["finish_reason"] != "length"]
+    if not others:
+        raise DataError(
+            "data",
+            f"has {len(rows)} rows with an answer, but no prompt outside of the {len(held_out)} evaluation rows.",
+            "Give more rows.",
+        )
+    if len(train) < _MIN_FRACTION_ENDED * len(others):
+        raise DataError(
+            "data",
+            f"only {len(train)} of {len(others)} answers end within {max_tokens} tokens.",
+            "Raise max_tokens: the draft needs complete answers.",
+        )
+    if len(train) < len(others):
+        logger.warning(
+            "%d answers with more than %d tokens are not used for training", len(others) - len(train), max_tokens
+        )
+    return train, held_out
+
+
+def _prompt_key(row: dict[str, Any]) -> str:
+    """Returns a key that is the same for equal prompts."""
+    return json.dumps([row["messages"], row.get("tools") or []], sort_keys=True)
+
+
+def _conversation(row: dict[str, Any], messages: Sequence[Any]) -> dict[str, Any]:
+    """Returns a conversation with the tools of its row."""
+    return {"messages": list(messages), **({"tools": row["tools"]} if row.get("tools") else {})}
+
+
+def _choose_layers(config: DistillConfig, model_config: Any) -> tuple[int, ...]:
+    total = model_config.get_text_config().num_hidden_layers
+    count = config.num_layers or max(1, round(total / 8))
+    if count > total:
+        raise ModelError("num_layers", f"{count} is above the {total} layers of {config.model}.", "Lower it.")
+    return select_evenly(total, count)
+
+
+def _write_untrained(section: ModelSection, layers: Sequence[int], target: Path) -> tuple[int, int]:
+    """Writes the draft before training. Returns the numbers of parameters of the draft and the target."""
+    model = load_as_stored(section)
+    draft = keep_layers(model, layers)
+    with complete_folder(target, draft.config) as scratch:
+        draft.save_pretrained(scratch)
+        save_tokenizer(load_tokenizer(as_folder(section.path)), model, scratch)
+    return draft.num_parameters(), model.num_parameters()
+
+
+def _generate_rows(config: DistillConfig, work: Path) -> list[dict[str, Any]]:
+    """Generates the answers of the target model. Returns rows such as {"messages": […], "answer": …}."""
+    answers = work / "answers.jsonl"
+    generation = GenerateConfig(
+        model=config.model,
+        data=config.data,
+        output=str(answers),
+        max_tokens=config.max_tokens,
+        temperature=config.temperature,
+        seed=config.seed,
+        max_model_len=config.max_model_len,
+        dtype=config.dtype,
+        kv_cache_gib=config.kv_cache_gib,
+        num_replicas=config.num_replicas,
+        cluster_address=config.cluster_address,
+    )
+    logger.info("Generating answers with %s", config.model)
+    run_generation(generation)
+    with answers.open(encoding="utf-8") as file:  # str.splitlines would split at U+2028, which is valid in JSON
+        rows = [json.loads(line) for line in file]
+    return [row for row in rows if row.get("answer")]
+
+
+def _train(config: DistillConfig, rows: Sequence[dict[str, Any]], draft: str, work: Path) -> str:
+    """Trains the draft on the answers. Returns the folder of the exported model."""
+    data = work / "train.jsonl"
+    with data.open("w", encoding="utf-8") as file:
+        for row in rows:
+            messages = [*row["messages"], {"role": "assistant", "content": row["answer"]}]
+            file.write(json.dumps(_conversation(row, messages), ensure_ascii=False) + "\n")
+    result = run_training(_train_config(config, draft, str(data), work, max_seq_len=_seq_len(rows, draft)))
+    assert result.export_dir is not None
+    return result.export_dir
+
+
+def _seq_len(rows: Sequence[dict[str, Any]], draft: str) -> int:
+    """Returns the length of the longest row, plus a few tokens that the template adds after an answer."""
+    longest = max(row["prompt_tokens"] + row["tokens"] for row in rows)
+    limit = max_positions(load_model_config(ModelSection(path=draft)))
+    wanted = max(_MIN_SEQ_LEN, longest + 8)
+    return wanted if limit is None else min(wanted, limit)
+
+
+def _train_config(config: DistillConfig, draft: str, data: str, work: Path, *, max_seq_len: int) -> Any:
+    """Returns the training configuration."""
+    tree: dict[str, Any] = {
+        "model": {"path": draft},
+        "data": {"train": data, "max_seq_len": max_seq_len, "loss_on": "last_assistant"},
+        "run": {"dir": str(work / "run"), "seed": config.seed, "overwrite": True},  # a killed call may have left a run
+        "training": {"max_steps": config.steps, "global_batch_size": 4},
+        "optimizer": {"learning_rate": config.learning_rate},
+        "schedule": {"warmup_steps": min(config.steps // 20, 50)},
+        "cluster": {"address": config.cluster_address},
+    }
+    return load_config(TrainConfig, tree, config.train)
+
+
+def _measure(
+    ray: Any, config: DistillConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None = None
+) -> tuple[list[list[int]], dict[str, Any], float]:
+    """Answers prompts in a new process. Returns the token ids of the answers, the acceptance of draft tokens, and the
+    seconds per token for a few prompts that are answered one at a time."""
+    use_gpu = ray.cluster_resources().get("GPU", 0) >= 1
+    environment = engine_environment(config.kv_cache_gib, {}, use_gpu=use_gpu)
+    if not use_gpu:
+        # As in serving. Ray's default would be the number of CPUs of the task.
+        environment["OMP_NUM_THREADS"] = str(os.cpu_count() or 1)
+    task = ray.remote(
+        num_cpus=1,
+        num_gpus=1 if use_gpu else 0,
+        max_calls=1,  # a closed engine leaves state behind in its process
+        max_retries=0,
+        runtime_env={"env_vars": environment},
+    )(_answer)
+    return ray.get(task.remote(config, model, prompts, draft, use_gpu))
+
+
+def _answer(
+    config: DistillConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None, use_gpu: bool
+) -> tuple[list[list[int]], dict[str, Any], float]:
+    import time
+
+    from prometheus_client import REGISTRY, generate_latest
+    from vllm import SamplingParams
+
+    from raylm.config.speculative import SpeculationSection
+    from raylm.engines.speculative import engine_options
+
+    options: dict[str, Any] = {"disable_log_stats": False, "enable_prefix_caching": False}
+    if draft is not None:
+        count = config.num_speculative_tokens
+        section = SpeculationSection(method="draft_model", model=draft, num_speculative_tokens=count, off_above=None)
+        options |= engine_options(section, model, use_gpu=use_gpu, max_model_len=config.max_model_len)
+    engine = load_engine(
+        model,
+        dtype=config.dtype,
+        max_model_len=config.max_model_len,
+        seed=config.seed,
+        use_gpu=use_gpu,
+        options=options,
+    )
+    sampling = SamplingParams(max_tokens=config.max_tokens, temperature=0.0)
+
+    def answer(batch: Sequence[Sequence[int]]) -> list[list[int]]:
+        inputs = [{"prompt_token_ids": list(ids)} for ids in batch]
+        return [list(one.outputs[0].token_ids) for one in engine.generate(inputs, sampling, use_tqdm=False)]
+
+    answers = answer(prompts)
+    accepted = acceptance(read_counts(generate_latest(REGISTRY).decode()))
+    started = time.perf_counter()
+    tokens = sum(len(answer([prompt])[0]) for prompt in prompts[:_NUM_TIMED])
+    return answers, accepted, (time.perf_counter() - started) / tokens

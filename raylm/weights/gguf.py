@@ -1,0 +1,310 @@
+"""Writes models as GGUF files, for llama.cpp, Ollama and LM Studio.
+
+Keys and tensors are those that llama.cpp reads (src/llama-model.cpp). Tensors are read and written one at a time, so
+the memory does not depend on the size of the model.
+"""
+
+import math
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from raylm.config.shared import ModelSection
+from raylm.errors import ModelError, first_line, nearest
+from raylm.models.export.probe import PROBE_FILE
+from raylm.models.export.read_back import read_back_derived
+from raylm.models.export.shards import weight_files
+from raylm.models.folder import read_json
+from raylm.models.gguf_tokenizer import write_tokenizer
+from raylm.models.load import check_not_quantized, load_config, load_for_sharding
+from raylm.models.rope import max_positions, original_positions
+from raylm.utils.locks import work_folder
+
+TYPES = ("f32", "f16", "bf16", "q8_0", "q4_0")
+"""Data types of matrices, by llama.cpp's names."""
+
+
+class Architecture(NamedTuple):
+    """Properties of an architecture of llama.cpp."""
+
+    name: str
+    swaps_halves: bool = False
+    """Whether it rotates neighboring dimensions of queries and keys, where transformers rotates the halves of a
+    head."""
+    norm_offset: float = 0.0
+    """Number that transformers adds to the weights of norms in each forward pass."""
+    has_windows: bool = False
+    """Whether it supports the model's sliding window."""
+    activation: str = "silu"
+    """Activation function of the feed-forward layers, by transformers' name."""
+
+
+_GELU = "gelu_pytorch_tanh"
+ARCHITECTURES = {
+    "llama": Architecture("llama", swaps_halves=True),
+    "mistral": Architecture("llama", swaps_halves=True),
+    "qwen2": Architecture("qwen2"),
+    "qwen3": Architecture("qwen3"),
+    "gemma": Architecture("gemma", norm_offset=1.0, activation=_GELU),
+    "gemma2": Architecture("gemma2", norm_offset=1.0, has_windows=True, activation=_GELU),
+    "gemma3_text": Architecture("gemma3", norm_offset=1.0, has_windows=True, activation=_GELU),
+    "phi3": Architecture("phi3"),
+}
+"""`model_type` in config.json -> architecture."""
+
+
+class Tensor(NamedTuple):
+    """A tensor of the file. storage: gguf.GGMLQuantizationType; read: returns it as a contiguous fp32 array."""
+
+    shape: tuple[int, ...]
+    storage: Any
+    read: Callable[[], Any]
+
+
+def write_gguf(folder: Path, file: Path, kind: str) -> float | None:
+    """Writes the model in a folder to a new GGUF file. kind: one of TYPES. Vectors are stored in fp32.
+
+    Returns the share of the training's change that the weights in the file keep, or None if it is unknown. Raises
+    ModelError if the model is not supported, or the file exists or cannot be written.
+    """
+    check_file(file, kind)
+    check_not_quantized(folder)
+    try:
+        with work_folder(file) as work:
+            _write(folder, work / file.name, kind)
+            has_probe = (folder / PROBE_FILE).is_file()
+            kept_share = read_back_derived(folder, work, _read_back(folder, work / file.name)) if has_probe else None
+            (work / file.name).rename(file)
+    except (OSError, ValueError) as error:
+        raise ModelError(str(file), f"cannot be written: {first_line(error)}") from None
+    return kept_share
+
+
+def _read_back(folder: Path, file: Path) -> Any:
+    """Returns the model of the folder, in which each module reads its weights from the GGUF file when it is called."""
+    import gguf
+    import torch
+
+    model = load_for_sharding(ModelSection(path=str(folder)), torch.device("cpu"), precision="fp32")
+    architecture = _architecture(model.config, str(folder))
+    names = _tensor_names(model.config, architecture)
+    tensors = {tensor.name: tensor for tensor in gguf.GGUFReader(file).tensors}
+    keys = {weight: key for key, weight in model.named_parameters()}
+
+    def forward(module: Any, *arguments: Any, **options: Any) -> Any:
+        originals = {weight: weight.data for weight in module.parameters()}
+        for weight in originals:
+            stored = tensors[names.get_name(keys[weight], try_suffixes=(".weight", ".bias"))]
+            values = torch.tensor(gguf.quants.dequantize(stored.data, stored.tensor_type))
+            weight.data = _restore_layout(values, keys[weight], model.config, architecture)
+        outputs = type(module).forward(module, *arguments, **options)
+        for weight, original in originals.items():
+            weight.data = original
+        return outputs
+
+    for module in model.modules():
+        if list(module.parameters(recurse=False)):
+            module.forward = partial(forward, module)
+    return model
+
+
+def _write(folder: Path, file: Path, kind: str) -> None:
+    import gguf
+    import numpy as np
+    from transformers import AutoTokenizer
+
+    config = load_config(ModelSection(path=str(folder)))
+    architecture = _architecture(config, str(folder))
+    with closing(gguf.GGUFWriter(file, architecture.name)) as writer, ExitStack() as files:
+        tensors = _tensors(folder, config, architecture, kind, files)
+        writer.add_name(folder.parent.name if folder.name == "export" else folder.name)
+        writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
+        writer.add_file_type(gguf.LlamaFileType[f"{'ALL' if kind == 'f32' else 'MOSTLY'}_{kind.upper()}"])
+        _write_shape(writer, config, architecture)
+        tensors |= _write_rope(writer, config, architecture)
+        num_rows = tensors["token_embd.weight"].shape[0]
+        tokenizer = AutoTokenizer.from_pretrained(folder)
+        write_tokenizer(writer, tokenizer, str(folder), num_rows=num_rows, ends=_ends(folder))
+        for name, (shape, storage, _) in tensors.items():
+            block, size = gguf.GGML_QUANT_SIZES[storage]
+            writer.add_tensor_info(name, shape, np.dtype(np.float32), math.prod(shape) // block * size, storage)
+        writer.write_header_to_file()
+        writer.write_kv_data_to_file()
+        writer.write_ti_data_to_file()
+        for _, storage, read in tensors.values():
+            writer.write_tensor_data(_quantized(read(), storage, folder))
+
+
+def _architecture(config: Any, name: str) -> Architecture:
+    """Returns the architecture of a model. Raises ModelError if llama.cpp has none that computes the same."""
+    architecture = ARCHITECTURES.get(config.model_type)
+    model_class = (config.architectures or [config.model_type])[0]
+    if architecture is None or not model_class.endswith("ForCausalLM"):
+        raise ModelError(name, f"is a {model_class}: no GGUF export.", f"Supported: {', '.join(ARCHITECTURES)}.")
+    activation = getattr(config, "hidden_activation", None) or config.hidden_act
+    if activation != architecture.activation:
+        problem = f"has the activation function {activation}, but llama.cpp computes {architecture.activation}."
+        raise ModelError(name, problem, "Use the folder with vLLM.")
+    return architecture
+
+
+def _quantized(weights: Any, storage: Any, folder: Path) -> Any:
+    """Converts a tensor to the data type of the file. Raises ModelError if a value is not finite, or too large."""
+    import gguf
+    import numpy as np
+
+    if not np.isfinite(weights).all():
+        raise ModelError(str(folder), "has weights that are not finite.", "Export another checkpoint.")
+    with np.errstate(over="ignore"):
+        converted = gguf.quants.quantize(weights, storage)
+    if converted.dtype == np.float16 and not np.isfinite(converted).all():
+        raise ModelError(str(folder), "has weights that are too large for f16.", "Set type=bf16.")
+    return converted
+
+
+def _ends(folder: Path) -> list[int]:
+    """Returns the ids of the tokens that end answers."""
+    ends = read_json(folder / "generation_config.json").get("eos_token_id")
+    return ends if isinstance(ends, list) else [] if ends is None else [ends]
+
+
+def check_file(file: Path, kind: str) -> None:
+    """Raises ModelError if the file exists, or its folder or the type does not."""
+    if kind not in TYPES:
+        raise ModelError(f"type={kind}", "is not a type of GGUF exports.", nearest(kind, TYPES))
+    if file.exists():
+        raise ModelError(str(file), "exists.", "Delete it, or choose another name.")
+    if not file.parent.is_dir():
+        raise ModelError(str(file.parent), "is not a folder.", "Create it, or choose another name.")
+
+
+def _write_shape(writer: Any, config: Any, architecture: Architecture) -> None:
+    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    window, context = getattr(config, "sliding_window", None), max_positions(config)
+    if window and getattr(config, "use_sliding_window", True):
+        if architecture.has_windows:
+            writer.add_sliding_window(window)
+        else:  # up to this length, a window makes no difference
+            context = min(context or window, window)
+    writer.add_context_length(context)
+    writer.add_embedding_length(config.hidden_size)
+    writer.add_block_count(config.num_hidden_layers)
+    writer.add_feed_forward_length(config.intermediate_size)
+    writer.add_head_count(config.num_attention_heads)
+    writer.add_head_count_kv(config.num_key_value_heads)
+    writer.add_key_length(head_dim)
+    writer.add_value_length(head_dim)
+    writer.add_layer_norm_rms_eps(config.rms_norm_eps)
+    if cap := getattr(config, "attn_logit_softcapping", None):
+        writer.add_attn_logit_softcapping(cap)
+    if cap := getattr(config, "final_logit_softcapping", None):
+        writer.add_final_logit_softcapping(cap)
+
+
+def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[str, Tensor]:
+    """Writes the rotary positions. Returns a tensor with the factors of Llama 3's scaling. Raises ModelError for other
+    scalings that llama.cpp does not support for this architecture."""
+    import gguf
+
+    rope = config.rope_parameters
+    rope = rope.get("full_attention", rope)  # Gemma 3; llama.cpp knows the positions of its other layers
+    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    dim = int(head_dim * rope.get("partial_rotary_factor", 1.0))
+    writer.add_rope_dimension_count(dim)
+    writer.add_rope_freq_base(rope["rope_theta"])
+    scaling = rope.get("rope_type", "default")
+    if scaling in ("linear", "yarn"):
+        writer.add_rope_scaling_type(gguf.RopeScalingType(scaling))
+        writer.add_rope_scaling_factor(rope["factor"])
+        if scaling == "yarn":
+            writer.add_rope_scaling_orig_ctx_len(original_positions(config))
+            writer.add_rope_scaling_yarn_beta_fast(rope.get("beta_fast") or 32.0)
+            writer.add_rope_scaling_yarn_beta_slow(rope.get("beta_slow") or 1.0)
+    elif scaling == "llama3" and architecture.name == "llama":
+        from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
+
+        scaled, _ = ROPE_INIT_FUNCTIONS[scaling](config, "cpu")
+        plain = rope["rope_theta"] ** -(scaled.new_tensor(range(0, dim, 2)) / dim)
+        factors = (plain / scaled).numpy()
+        return {"rope_freqs.weight": Tensor(factors.shape, gguf.GGMLQuantizationType.F32, lambda: factors)}
+    elif scaling != "default":
+        raise ModelError(
+            f"rope_type={scaling}",
+            f"is not supported by GGUF exports of {config.model_type}.",
+            "Use the exported folder with vLLM.",
+        )
+    return {}
+
+
+def _tensors(folder: Path, config: Any, architecture: Architecture, kind: str, files: ExitStack) -> dict[str, Tensor]:
+    """Returns the tensors of the file by name. Raises ModelError for weights that the architecture does not have."""
+    import torch
+    from safetensors import safe_open
+    from transformers import AutoModelForCausalLM
+
+    names = _tensor_names(config, architecture)
+    tensors: dict[str, Tensor] = {}
+    for path in weight_files(folder):
+        weights = files.enter_context(safe_open(path, framework="pt"))
+        for key in weights.keys():  # noqa: SIM118
+            name = names.get_name(key, try_suffixes=(".weight", ".bias"))
+            if name is None:
+                raise ModelError(f"{path}: {key}", f"is not part of llama.cpp's {architecture.name}.")
+            shape = tuple(weights.get_slice(key).get_shape())
+            read = partial(_read, weights, key, config, architecture)
+            tensors[name] = Tensor(shape, _storage(name, shape, kind), read)
+    with torch.device("meta"):
+        expected = [key for key, _ in AutoModelForCausalLM.from_config(config).named_parameters()]
+    missing = [key for key in expected if names.get_name(key, try_suffixes=(".weight", ".bias")) not in tensors]
+    if missing:
+        raise ModelError(str(folder), f"has no weights for {missing[0]}.", "Copy the complete model folder.")
+    return tensors
+
+
+def _tensor_names(config: Any, architecture: Architecture) -> Any:
+    """Returns gguf's table from the names of weights in transformers to those in a file."""
+    import gguf
+
+    (number,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name]
+    return gguf.get_tensor_name_map(number, config.num_hidden_layers)
+
+
+def _storage(name: str, shape: tuple[int, ...], kind: str) -> Any:
+    """Returns the data type of a tensor. Embedding and output layer lose the most with 4 bits, so they get 8."""
+    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
+
+    if len(shape) == 1:
+        return GGMLQuantizationType.F32
+    kind = "q8_0" if kind == "q4_0" and not name.startswith("blk.") else kind
+    storage = GGMLQuantizationType[kind.upper()]
+    return storage if shape[-1] % GGML_QUANT_SIZES[storage][0] == 0 else GGMLQuantizationType.F16
+
+
+def _read(weights: Any, key: str, config: Any, architecture: Architecture) -> Any:
+    """Returns a tensor in fp32, in llama.cpp's layout."""
+    tensor = weights.get_tensor(key).float()
+    if key.endswith("norm.weight"):
+        tensor = tensor + architecture.norm_offset
+    if heads := _swapped_heads(key, config, architecture):
+        tensor = tensor.unflatten(0, (heads, 2, -1)).swapaxes(1, 2).reshape(tensor.shape)
+    return tensor.contiguous().numpy()
+
+
+def _restore_layout(tensor: Any, key: str, config: Any, architecture: Architecture) -> Any:
+    """Reverses the changes of `_read`."""
+    if key.endswith("norm.weight"):
+        tensor = tensor - architecture.norm_offset
+    if heads := _swapped_heads(key, config, architecture):
+        tensor = tensor.unflatten(0, (heads, -1, 2)).swapaxes(1, 2).reshape(tensor.shape)
+    return tensor
+
+
+def _swapped_heads(key: str, config: Any, architecture: Architecture) -> int:
+    """Returns the number of heads of a weight whose rows llama.cpp has in another order, and 0 for other weights."""
+    if architecture.swaps_halves and ".q_proj." in key:
+        return config.num_attention_heads
+    if architecture.swaps_halves and ".k_proj." in key:
+        return config.num_key_value_heads
+    return 0

@@ -1,0 +1,109 @@
+"""`raylm adapter merge`: merges an adapter into its base model."""
+
+import logging
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from raylm.config.load import load_config as load_settings
+from raylm.config.shared import ModelSection
+from raylm.config.trainer import ExportSection
+from raylm.data.templates.resolve import end_tokens, prompt_renderer
+from raylm.errors import ModelError
+from raylm.models.export.comparison import compare_with_files, distance
+from raylm.models.export.log_probs import log_probs_of, recording_peaks
+from raylm.models.export.probe import Probe, make_prompts, read_probe, with_tokenizer
+from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_mapped, warn_if_unreadable
+from raylm.models.export.save import check_files, check_output, storage_dtype
+from raylm.models.export.shards import unique_tensors
+from raylm.models.folder import as_folder
+from raylm.models.load import load_config
+from raylm.models.lora.load import load_adapted, merge_checked, read_peft_config, sample_logits
+from raylm.models.structure import base_of
+from raylm.models.tokenizer import load_tokenizer
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class MergeResult:
+    """The merged model. logit_difference: largest difference between the logits of the written files and those of base
+    and adapter. dtype: bf16, fp16 or fp32. kept_share: share of the adapter's change that the files keep, from 0 to 1;
+    None if it changes nothing."""
+
+    output: str
+    base: str
+    logit_difference: float
+    dtype: str
+    kept_share: float | None
+
+
+def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
+    """Merges an adapter and writes the model, with the tokenizer of the adapter if it has one.
+
+    base: default: the model that the adapter names. dtype: as `export.dtype`. Raises RaylmError, also if the logits of
+    the merged model differ from those of base and adapter.
+    """
+    adapter, output = adapter.expanduser(), output.expanduser()
+    check_output(output)
+    load_settings(ExportSection, {"dtype": dtype})
+    base = base or read_peft_config(adapter).base_model_name_or_path
+    if not base:
+        raise ModelError(str(adapter), "does not name its base model.", "Name it with --base.")
+    section = ModelSection(path=base, attention="eager")  # the prompts of the probe are padded
+    if getattr(load_config(section), "quantization_config", None) is not None:
+        raise ModelError(
+            base, "is quantized, so an adapter cannot be merged into it.", "Name the original model with --base."
+        )
+    has_tokenizer = (adapter / "tokenizer_config.json").is_file()  # plain PEFT saves none
+    tokenizer = load_tokenizer(str(adapter) if has_tokenizer else as_folder(base))
+    check_files(str(adapter), tokenizer.save_pretrained)
+    ends = end_tokens(tokenizer, str(adapter))
+    adapted = load_adapted(section, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)
+    is_scorer = not base_of(adapted).can_generate()
+    probe = Probe([], [], [])
+    peaks = [0.0]
+    if not is_scorer:
+        with warn_if_unreadable(output):
+            probe = _measure_adapter(adapted, adapter, tokenizer, peaks)
+    expected = sample_logits(adapted)
+    model = merge_checked(adapted, str(adapter))
+    output.parent.mkdir(parents=True, exist_ok=True)
+    base_weights = load_mapped(section, output.parent, scores=is_scorer).state_dict()
+    written = export_and_read_back(
+        TrainedModel(model, partial(unique_tensors, model), base_weights, probe, max(peaks)),
+        tokenizer,
+        output,
+        dtype=storage_dtype(dtype, section, scores=is_scorer),
+        may_widen=dtype == "auto",
+        setting="--dtype=",
+        end_tokens=ends,
+    )
+    merged = load_mapped(ModelSection(path=str(output)), output.parent, scores=is_scorer)
+    difference = float((sample_logits(merged) - expected).abs().max())
+    return MergeResult(str(output), base, difference, written.dtype, written.kept_share)
+
+
+def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[float]) -> Probe:
+    """Returns the log-probabilities of base and adapter before they are merged. peaks: see `recording_peaks`.
+
+    The probe names the adapter's run only if they are those of its trainer.
+    """
+    saved = read_probe(folder)
+    if saved and saved.why_unusable():
+        saved = None
+    prompts = saved.prompts if saved else make_prompts(tokenizer)
+    trained = log_probs_of(adapted, prompts, recording_peaks(adapted, peaks))
+    if saved and not saved.is_quantized:
+        if compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
+            return replace(saved, written=[], kept_share=None)
+        message = "%s gives other log-probabilities with this base than in its training, by %.2g nats per token."
+        logger.warning(f"{message} Was it trained on another model?", folder, distance(trained, saved.trained))
+        saved = None
+    with adapted.disable_adapter():
+        probe = Probe(prompts, trained, log_probs_of(adapted, prompts))
+    if saved:  # trained on the quantized version of this base
+        probe = replace(probe, run=saved.run, started=saved.started, step=saved.step)
+    num_rows = base_of(adapted).config.get_text_config().vocab_size
+    return with_tokenizer(probe, tokenizer, prompt_renderer(tokenizer), num_rows)

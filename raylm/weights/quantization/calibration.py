@@ -1,0 +1,78 @@
+"""Token ids for the calibration of 4-bit weights. Any text helps, so rows need no answer and can have any length."""
+
+import logging
+import math
+from collections.abc import Sequence
+from pathlib import Path
+
+from raylm.config.data import DataSection
+from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.prompts import PromptReader
+from raylm.errors import DataError, ModelError
+from raylm.utils.filesystem import shown
+from raylm.utils.formatting import counted
+
+logger = logging.getLogger(__name__)
+
+CALIBRATION_TOKENS = 16_384
+MAX_ROW_TOKENS = 512
+"""Of a longer row, only the end is used, which has the answer."""
+_MAX_FILES = 16
+_NO_LIMIT = 2**30
+
+
+def read_dataset_rows(section: DataSection, source: TokenizerSource) -> list[list[int]]:
+    """Returns rows of `data.train` with about CALIBRATION_TOKENS tokens, from the first block of several files.
+
+    A pair has the tokens of both answers, and a row without an answer those of its prompt. Raises DataError if the
+    files cannot be read or have no usable row.
+    """
+    section = section.model_copy(update={"max_seq_len": _NO_LIMIT})
+    files = list_files(section.train)
+    tokenizer = row_tokenizer(files, section, source)
+    numbers = range(0, len(files), math.ceil(len(files) / _MAX_FILES))
+    rows: list[list[int]] = []
+    problem = "There are no rows."
+    for number in numbers:
+        raw = next(read_files([number], files, section, seed=0))
+        sequences = tokenizer.table(raw).select(["input_ids", "reason", "problem"]).to_pylist()
+        problem = next((f"A row {row['problem']}" for row in sequences if row["reason"]), problem)
+        if all(row["reason"] for row in sequences):
+            try:
+                prompts = PromptReader(files, section, source, max_tokens=_NO_LIMIT)
+            except ModelError:  # the model has no chat template
+                continue
+            sequences = prompts.table(raw).select(["input_ids", "reason"]).to_pylist()
+        usable = [row["input_ids"] for row in sequences if not row["reason"]]
+        if 0 < len(usable) < len(sequences):
+            skipped = counted(len(sequences) - len(usable), "row")
+            logger.info("%s: the calibration cannot use %s", shown(files[number].path), skipped)
+        rows += _spread(usable, CALIBRATION_TOKENS // len(numbers))
+    if not rows:
+        raise DataError(section.train[0].path, problem)
+    return rows
+
+
+def read_round_rows(folder: Path) -> list[list[int]]:
+    """Returns prompts with their completions from the last rounds of online training, with about CALIBRATION_TOKENS
+    tokens. Empty if the folder has no rounds."""
+    from pyarrow import feather
+
+    rows: list[list[int]] = []
+    for file in sorted(folder.glob("round-*.feather"), reverse=True):
+        table = feather.read_table(file, columns=["prompt_ids", "answer_ids"])
+        rows += [row["prompt_ids"] + row["answer_ids"] for row in table.to_pylist()]
+        if _count_tokens(rows) >= CALIBRATION_TOKENS:
+            break
+    return _spread([row for row in rows if row], CALIBRATION_TOKENS)
+
+
+def _spread(rows: Sequence[list[int]], num_tokens: int) -> list[list[int]]:
+    """Returns evenly spaced rows with about this number of tokens."""
+    count = min(len(rows), math.ceil(len(rows) * num_tokens / max(1, _count_tokens(rows))))
+    return [rows[place * len(rows) // count][-MAX_ROW_TOKENS:] for place in range(count)]
+
+
+def _count_tokens(rows: Sequence[list[int]]) -> int:
+    return sum(min(len(row), MAX_ROW_TOKENS) for row in rows)

@@ -1,0 +1,298 @@
+"""`raylm export --quantize`: writes a model with weights of 8 or 4 bits for vLLM, and measures what it loses.
+
+The folder gets its name only after transformers has read it back with the expected weights. All numbers in the result
+are computed from its files.
+"""
+
+import json
+import logging
+import re
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from raylm.config.data import DataSection, EvalSourceSection, SourceSection
+from raylm.config.evaluation import EvaluateConfig
+from raylm.config.load import load_config
+from raylm.config.shared import ModelSection
+from raylm.config.train import TrainConfig
+from raylm.data.batching.split import HELD_OUT
+from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.errors import ConfigError, DataError, ModelError
+from raylm.evaluation.folder_loss import FolderLoss, measure_loss
+from raylm.models.export.read_back import read_back_derived
+from raylm.models.export.save import check_output
+from raylm.models.export.shards import weight_files, write_shards
+from raylm.models.folder import code_files, complete_folder, has_score_head, model_files, read_json, signed
+from raylm.models.layerwise import running_in_fp32
+from raylm.models.load import check_not_quantized, load_for_sharding
+from raylm.models.quantized_layers import quantized_layers, weight_of
+from raylm.models.rope import max_positions
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.utils.formatting import counted, format_share
+from raylm.utils.urls import hide_secrets
+from raylm.weights.hub import local_folder
+from raylm.weights.quantization.calibration import (
+    CALIBRATION_TOKENS,
+    MAX_ROW_TOKENS,
+    read_dataset_rows,
+    read_round_rows,
+)
+from raylm.weights.quantization.gptq import gptq
+from raylm.weights.quantization.int4_int8 import KINDS, Layout, Rounded, plan_layout, round_weight, settings_of
+
+logger = logging.getLogger(__name__)
+
+_FEW_TOKENS = CALIBRATION_TOKENS // 4
+"""Number of calibration tokens below which a warning is logged."""
+_LARGE_LOSS = 0.02
+"""Relative increase of the loss above which a warning is logged."""
+_CARD = "README.md"
+
+Convert = Callable[[str], Rounded]
+"""Returns the quantized weight of the layer with this name."""
+
+
+@dataclass(frozen=True, slots=True)
+class QuantizeResult:
+    """A quantized model.
+
+    loss_before, loss_after: in nats per token, as `raylm evaluate` computes them, or None. loss_note: the rows of these
+    losses, or the reason why there are none. kept_share: share of the training's change that the folder keeps; 1 is all
+    of it, and 0 is the base model. None if it is unknown, as for a model that raylm has not exported.
+    """
+
+    folder: str
+    type: str
+    num_bytes: int
+    loss_before: float | None
+    loss_after: float | None
+    loss_note: str
+    kept_share: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Baseline:
+    """The loss before quantization. config: its rows. Both are None if it cannot be measured. note: see loss_note."""
+
+    note: str
+    config: EvaluateConfig | None = None
+    loss: FolderLoss | None = None
+
+
+def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeResult:
+    """Writes a quantized model. See `raylm.quantize`."""
+    if kind not in KINDS:
+        raise ConfigError(f"type={kind}", "is not a type of quantized weights.", f"Use {', '.join(KINDS)}.")
+    check_output(target)
+    if data:
+        list_files([SourceSection(path=data)], "data=")
+    source = local_folder(model)
+    _check_source(source)
+    original = _load(source)
+    layout = plan_layout(original, source, kind)
+    run = RunDir(source.parent) if source.name == "export" and (source.parent / CONFIG_FILE).is_file() else None
+    section = _data_of(run, data)
+    rows = _calibration_rows(source, section, None if data else run) if kind == "int4" else []
+    baseline = _measure_baseline(source, section, data, kind)
+    with complete_folder(target) as folder:
+        folder.mkdir()
+        calibrated = folder.with_name("calibrated")  # removed with the hidden folder around both
+        calibrated.mkdir()
+        if rows:
+            calibrate(original, layout, rows, calibrated)
+        convert = partial(_convert, layout, calibrated)
+        _write_files(source, folder, layout, convert)
+        quantized = _load(folder)
+        _compare_weights(original, quantized, layout, convert)
+        kept_share = read_back_derived(source, folder, quantized)
+        before = baseline.loss.nll if baseline.loss else None
+        after = measure_loss(folder, baseline.config).nll if baseline.config else None
+        if after is not None and not np.isfinite(after):
+            raise ModelError(model, f"has a loss of {after} with type={kind}.", "Use another type.")
+        num_bytes = sum(file.stat().st_size for file in weight_files(folder))
+        result = QuantizeResult(str(target), kind, num_bytes, before, after, baseline.note, kept_share)
+        _write_card(source, folder, result)
+    if before and after and after > (1 + _LARGE_LOSS) * before:
+        advice = " type=int8 loses less." if kind == "int4" else ""
+        logger.warning("the loss rises by %.1f %%, so answers can be worse.%s", 100 * (after / before - 1), advice)
+    return result
+
+
+def calibrate(model: Any, layout: Layout, rows: Sequence[Sequence[int]], folder: Path) -> None:
+    """Quantizes the layers in the order of the forward pass, each with the inputs that the quantized layers before it
+    give. Writes each to a file in `folder`, so that only one is in memory. rows: token ids."""
+    image_token = getattr(model.config, "image_token_id", None)  # without pixels, it stands for nothing
+    tokens = [token for row in rows for token in row if token != image_token]
+    logger.info("calibrating with %s of %s", counted(len(tokens), "token"), counted(len(rows), "row"))
+    if len(tokens) < _FEW_TOKENS:
+        advice = f"Add data=FILE with at least {_FEW_TOKENS:,} tokens, or use type=int8."
+        logger.warning("%s are too few for a good calibration. %s", counted(len(tokens), "token"), advice)
+    length = min(MAX_ROW_TOKENS, len(tokens), max_positions(model.config) or MAX_ROW_TOKENS)
+    ids = torch.tensor(tokens[: len(tokens) // length * length]).view(-1, length)  # without padding
+
+    def quantize_layer(name: str, dtype: torch.dtype, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        # The first token of a text can have states a thousand times as large. Without this, only it would count.
+        states = torch.nn.functional.normalize(inputs[0].flatten(0, -2))
+        rounded = gptq(layer.weight.data, states.T @ states, layout.group, dtype)
+        np.savez(folder / f"{name}.npz", numbers=rounded.numbers.numpy(), scales=rounded.scales.float().numpy())
+        layer.weight.data = rounded.values()
+
+    with running_in_fp32(model), torch.no_grad():
+        hooks = [
+            layer.register_forward_pre_hook(partial(quantize_layer, name, layer.weight.dtype))
+            for name, layer in layout.layers.items()
+        ]
+        model.base_model(input_ids=ids, use_cache=False)
+        for hook in hooks:
+            hook.remove()
+
+
+def _check_source(folder: Path) -> None:
+    check_not_quantized(folder)
+    if (folder / "modules.json").is_file():
+        problem = "is a model of sentence-transformers, whose pooling would be lost."
+        raise ModelError(str(folder), problem, "Serve it as it is, or use llm-compressor.")
+
+
+def _load(folder: Path) -> Any:
+    """Returns a language model or reward model whose files are memory-mapped."""
+    scores = has_score_head(read_json(folder / "config.json").get("architectures"))
+    return load_for_sharding(ModelSection(path=str(folder)), torch.device("cpu"), precision="fp32", scores=scores)
+
+
+def _data_of(run: RunDir | None, data: str | None) -> DataSection | None:
+    """Returns the section `data` of the run, with `data` as its training data and with its held-out rows."""
+    if run is None:
+        return DataSection(train=data) if data else None
+    section = load_config(TrainConfig, run.path / CONFIG_FILE).data
+    if not section.eval and (run.path / HELD_OUT).is_file():
+        section = section.model_copy(update={"eval": (EvalSourceSection(path=str(run.path / HELD_OUT)),)})
+    if data:
+        section = section.model_copy(update={"train": (SourceSection(path=data),), "sample": 1.0, "max_rows": None})
+    return section
+
+
+def _calibration_rows(folder: Path, section: DataSection | None, run: RunDir | None) -> list[list[int]]:
+    """Returns token ids from the rounds of the run, or else from the training data. Raises ConfigError."""
+    remedy = "Add a dataset: data=FILE. Or use type=int8, which needs none."
+    rows = read_round_rows(run.rounds) if run else []
+    if rows:
+        return rows
+    if section is None or not section.train:
+        raise ConfigError(str(folder), "has no training data, which 4-bit weights need.", remedy)
+    try:
+        return read_dataset_rows(section, TokenizerSource(str(folder), str(folder)))
+    except DataError as error:
+        raise ConfigError(error.where, f"cannot calibrate 4-bit weights: {error.problem}", remedy) from None
+
+
+def _measure_baseline(folder: Path, section: DataSection | None, data: str | None, kind: str) -> _Baseline:
+    """Measures the original model on the first evaluation dataset of its run, or else on `data`."""
+    if section is None or not (section.eval or data):
+        return _Baseline("there is no evaluation data. Add data=FILE.")
+    dataset = section.eval[0] if section.eval else EvalSourceSection(path=data)
+    config = EvaluateConfig(
+        model=str(folder),
+        data=[dataset],
+        template=section.template,
+        template_kwargs=section.template_options,
+        role_map=section.role_map,
+        system=section.system,
+    )
+    try:
+        loss = measure_loss(folder, config)
+    except (DataError, ModelError) as error:
+        return _Baseline(f"{error.where}: {error.problem}")
+    if not np.isfinite(loss.nll):
+        return _Baseline(f"the original model has a loss of {loss.nll}.")
+    note = f"{counted(loss.num_rows, 'row')} of {hide_secrets(dataset.path)}"
+    if loss.limit:
+        note += f", limit={loss.limit}"
+    if loss.num_skipped:
+        note += f"; {loss.num_skipped} more cannot be scored"
+    if kind == "int4" and not section.eval:
+        note += "; this is the calibration data"
+    return _Baseline(note, config, loss)
+
+
+def _convert(layout: Layout, calibrated: Path, name: str) -> Rounded:
+    """Returns the result of `calibrate` for a layer. Rounds 8-bit weights, and layers that text does not reach."""
+    weight = layout.layers[name].weight.data
+    file = calibrated / f"{name}.npz"
+    if not file.is_file():
+        return round_weight(weight.float(), layout.kind, layout.group, weight.dtype)
+    with np.load(file) as arrays:
+        scales = torch.from_numpy(arrays["scales"]).to(weight.dtype)
+        return Rounded(layout.kind, torch.from_numpy(arrays["numbers"]), scales)
+
+
+def _write_files(source: Path, folder: Path, layout: Layout, convert: Convert) -> None:
+    """Writes weights and configuration, and copies the tokenizer and the other files of the model."""
+    for path in (*model_files(source), *code_files(source)):
+        if path.is_dir():  # further chat templates
+            shutil.copytree(path, folder / path.name)
+        elif ".safetensors" not in path.name:
+            shutil.copyfile(path, folder / path.name)
+    settings = {**read_json(source / "config.json"), "quantization_config": settings_of(layout)}
+    (folder / "config.json").write_text(json.dumps(settings, indent=2))
+    num_bytes = sum(file.stat().st_size for file in weight_files(source))
+    write_shards(_tensors(source, layout, convert), folder, num_bytes=num_bytes)
+
+
+def _tensors(source: Path, layout: Layout, convert: Convert) -> Iterator[tuple[str, Tensor]]:
+    """Yields the tensors of a model's files, with the quantized ones in place of those of the layers."""
+    from safetensors import safe_open
+
+    for path in weight_files(source):
+        with safe_open(path, framework="pt") as file:
+            for key in file.keys():  # noqa: SIM118  (it is not a dictionary)
+                if key in layout.layer_of_key:
+                    yield from convert(layout.layer_of_key[key]).stored(key).items()
+                else:
+                    yield key, file.get_tensor(key)
+
+
+def _compare_weights(original: Any, quantized: Any, layout: Layout, convert: Convert) -> None:
+    """Raises ModelError unless the model that was read back has the quantized weights, and else those of the original.
+
+    This also finds a tensor that the loader has not found, because it leaves such a weight uninitialized or random.
+    """
+    layers = quantized_layers(quantized)
+    remedy = "Nothing was written. Serve the model as it is, or use llm-compressor."
+    for name in sorted(layers.keys() ^ layout.layers.keys()):
+        raise ModelError(original.name_or_path, f"transformers misreads whether {name} is quantized.", remedy)
+    for name, weight in original.named_parameters():
+        layer = name.removesuffix(".weight")
+        if layer in layers:
+            is_equal = torch.equal(weight_of(layers[layer]), convert(layer).values())
+        else:
+            is_equal = torch.equal(quantized.get_parameter(name).to(weight.dtype), weight)
+        if not is_equal:
+            problem = f"transformers reads other values for {name} from the quantized files."
+            raise ModelError(original.name_or_path, problem, remedy)
+
+
+def _write_card(source: Path, folder: Path, result: QuantizeResult) -> None:
+    """Writes a card with the facts of the quantization, followed by the card that raylm wrote for the original."""
+    original = (source / _CARD).read_text() if source / _CARD in model_files(source) else ""
+    original = original.rpartition("\n<!--")[0]  # without its signature
+    header = re.match(r"(---\n.*?\n---\n\n)?", original, re.DOTALL)
+    assert header is not None
+    facts = [f"The linear layers of the decoder are quantized to {result.type}, in the format of compressed-tensors."]
+    if result.loss_before is not None:
+        facts.append(f"The loss was {result.loss_before:.4g} nats per token before, and is {result.loss_after:.4g}.")
+    if result.kept_share is not None:
+        facts.append(f"The model keeps {format_share(result.kept_share)} of the training's change.")
+    text = f"{header[0]}# {Path(result.folder).name}\n\n{' '.join(facts)}\n"
+    if original:
+        text += f"\nThe rest of this card describes the model before quantization.\n\n{original[header.end() :]}"
+    (folder / _CARD).write_text(signed(text))

@@ -1,0 +1,1 @@
+"""Adds tokens to a tokenizer and its model."""

@@ -1,0 +1,31 @@
+"""Extracts the texts of dataset rows, from which a vocabulary is learned."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from raylm.config.data import SourceSection
+from raylm.data.formats.parse import MESSAGE_LISTS
+from raylm.data.schema import IMAGE_MARK
+from raylm.data.sources.rows import iterate_rows
+from raylm.errors import DataError
+
+_TEXT_KEYS = (*MESSAGE_LISTS, "content", "reasoning", "input", "outputs")
+
+
+def iterate_texts(sources: Sequence[SourceSection]) -> Iterator[str]:
+    """Yields every text of every row: messages, prompts and answers. Raises DataError if a row cannot be read."""
+    for file_row in iterate_rows(sources, {}):
+        if file_row.row is None:
+            raise DataError(file_row.where, file_row.problem)
+        yield from row_texts(file_row.row.value)
+
+
+def row_texts(value: Any) -> Iterator[str]:
+    """Yields the texts in the value of a parsed row."""
+    if isinstance(value, str) and (text := value.replace(IMAGE_MARK, "")):
+        yield text
+    elif isinstance(value, dict):
+        yield from row_texts([value[key] for key in value if key in _TEXT_KEYS])
+    elif isinstance(value, list | tuple):
+        for inner in value:
+            yield from row_texts(inner)

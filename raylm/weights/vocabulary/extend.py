@@ -1,0 +1,84 @@
+"""`raylm vocab extend`: adds tokens to a tokenizer (weights/vocabulary/tokenizer.py) and to its model
+(models/vocabulary.py)."""
+
+import logging
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from raylm.config.vocabulary import VocabularyConfig
+from raylm.data.sources.resolve import list_files
+from raylm.errors import DataError, ModelError
+from raylm.models.export.save import check_output
+from raylm.models.folder import as_folder, complete_folder
+from raylm.models.load import load_as_stored
+from raylm.models.tokenizer import load_tokenizer
+from raylm.models.vision import copy_processor
+from raylm.models.vocabulary import extend_rows, num_rows_of
+from raylm.weights.vocabulary.corpus import iterate_texts
+from raylm.weights.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
+
+logger = logging.getLogger(__name__)
+
+_NOTICES = ("LICENSE*", "LICENCE*", "NOTICE*", "COPYING*", "USE_POLICY*")
+
+
+@dataclass(frozen=True, slots=True)
+class VocabularyResult:
+    """The extended model.
+
+    tokens: number of tokens from the configuration. pieces: number of tokens learned from the corpus. rows_before,
+    rows: rows of the embedding.
+    """
+
+    output: str
+    tokens: int
+    pieces: int
+    first_new_id: int
+    rows_before: int
+    rows: int
+
+
+def run_extension(config: VocabularyConfig) -> VocabularyResult:
+    """Extends a tokenizer and its model and writes both. Loads the weights last, after all checks.
+
+    Raises RaylmError.
+    """
+    output = Path(config.output).expanduser()
+    check_output(output)
+    list_files(config.corpus, "the setting corpus")
+    rows_before = num_rows_of(config.model_section)
+    folder = as_folder(config.model, config.revision)
+    tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
+    if config.corpus:
+        check_supports_merges(tokenizer.backend_tokenizer, config.model)
+    extension = VocabularyExtension(tokenizer, config.model)
+    if extension.first_id > rows_before:
+        raise ModelError(
+            config.model,
+            f"its tokenizer has ids up to {extension.first_id - 1}, but its embedding has only {rows_before} rows.",
+            "Use the tokenizer of the original model, and name the new tokens in tokens or special.",
+        )
+    extension.add_tokens(config.special, special=True)
+    extension.add_tokens(config.tokens, special=False)
+    if config.corpus:
+        assert config.size is not None
+        extension.learn(iterate_texts(config.corpus), min_frequency=config.min_frequency, limit=config.size)
+        if (learned := extension.num_learned) < config.size:
+            problem = f"has only {learned} possible tokens that would save at least {config.min_frequency} tokens each"
+            if not learned:
+                raise DataError("corpus", f"{problem}.", "Use more text, or lower min_frequency.")
+            logger.warning("corpus: %s, instead of %d", problem, config.size)
+    num_given, num_learned = len(extension.added) - extension.num_learned, extension.num_learned
+    rows = max(rows_before, extension.num_tokens)
+    logger.info("%s: added %d tokens, and %d learned from the corpus", config.model, num_given, num_learned)
+    model = load_as_stored(config.model_section)
+    extend_rows(model, {token.id: token.parts for token in extension.added}, num_rows=rows)
+    with complete_folder(output, model.config) as scratch:
+        model.save_pretrained(scratch)
+        extension.save(scratch)
+        copy_processor(folder, config.revision, scratch)
+        for pattern in _NOTICES if Path(folder).is_dir() else ():
+            for file in filter(Path.is_file, Path(folder).glob(pattern)):
+                shutil.copyfile(file, scratch / file.name)
+    return VocabularyResult(str(output), num_given, num_learned, extension.first_id, rows_before, rows)

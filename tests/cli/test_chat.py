@@ -1,0 +1,146 @@
+"""The requests of `raylm chat` to a server, with a small HTTP server in place of raylm's."""
+
+import json
+import shutil
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from PIL import Image
+
+from raylm.cli import main
+from raylm.cli.chat import chat_in_terminal
+from raylm.config.serving import ServeConfig
+from raylm.data.formats.images import as_data_url
+from raylm.errors import ServingError
+from raylm.serving.client import connect
+from tests.tiny import CHATML
+
+ASKED: list[Any] = []
+"""Bodies of the requests for an answer."""
+
+
+@contextmanager
+def listing(*models: str, status: int = 200) -> Iterator[str]:
+    """Yields the address of a server that returns this list of models with this status."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            body = {"object": "list", "data": [{"id": name, "object": "model"} for name in models]}
+            self.send_response(status)
+            self.send_header("content-type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(body if status == 200 else {"error": {"message": "starting"}}).encode())
+
+        def do_POST(self) -> None:
+            ASKED.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+            self.send_response(200)
+            self.send_header("content-type", "text/event-stream")
+            self.end_headers()
+            self.wfile.write(
+                b'data: {"choices": [{"index": 0, "text": "2", "delta": {"content": "2"}}]}\n\ndata: [DONE]\n\n'
+            )
+
+        def log_message(self, *_: object) -> None:
+            """Disables the log."""
+
+    server = HTTPServer(("127.0.0.1", 0), Handler)
+    thread = threading.Thread(target=server.serve_forever)
+    thread.start()
+    try:
+        yield f"http://127.0.0.1:{server.server_port}"
+    finally:
+        server.shutdown()
+        thread.join()
+        server.server_close()
+
+
+def test_sampling_is_left_to_the_server(caplog: pytest.LogCaptureFixture) -> None:
+    """The server uses the model's generation_config.json. No request is logged between the answers."""
+    caplog.set_level("INFO")
+    lines = iter(["hello", "/quit"])
+    with listing("support") as url:
+        chat_in_terminal(url, read=lambda _: next(lines), write=lambda _: None)
+    [request] = ASKED
+    assert request == {"model": "support", "messages": [{"role": "user", "content": "hello"}], "stream": True}
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("wanted", "found"), [("large", "large"), ("polite", "support:polite"), ("support", "support"), (None, "support")]
+)
+def test_a_name_is_the_model_of_that_name_before_an_adapter_of_it(wanted: str | None, found: str) -> None:
+    with listing("support", "support:large", "support:polite", "large") as url:
+        assert connect(url, None, wanted)[1] == found
+
+
+def test_what_a_server_says_instead_of_its_models_is_an_error_of_one_line() -> None:
+    with listing(status=503) as url, pytest.raises(ServingError, match=r"does not list its models: .*starting"):
+        connect(url, None, None)
+    with listing("support") as url, pytest.raises(ServingError, match="does not serve other"):
+        connect(url, None, "other")
+
+
+def test_a_question_on_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    Image.new("RGB", (4, 4), "red").save(tmp_path / "a.png")
+    ASKED.clear()
+    with listing("eyes") as url:
+        assert main(["chat", url, "--image", str(tmp_path / "a.png"), "What is 1 + 1?"]) == 0
+        assert capsys.readouterr().out == "2\n"
+        assert main(["chat", url, "What", "is", "this?"]) == 2
+        assert "Write the question in quotes" in capsys.readouterr().err
+    image = {"type": "image_url", "image_url": {"url": as_data_url(str(tmp_path / "a.png"))}}
+    messages = [{"role": "user", "content": [image, {"type": "text", "text": "What is 1 + 1?"}]}]
+    assert [{"model": "eyes", "messages": messages, "stream": True}] == ASKED
+
+
+def test_a_chat_needs_a_template_before_a_model_loads(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    started: list[ServeConfig] = []
+
+    @contextmanager
+    def serve(config: ServeConfig) -> Iterator[Any]:
+        started.append(config)
+        with listing("tiny") as url:
+            yield SimpleNamespace(url=url, adapter=None)
+
+    monkeypatch.setattr("raylm.serve", serve)
+    mute = shutil.copytree(tiny_model_dir, tmp_path / "mute")
+    (mute / "chat_template.jinja").unlink()
+    assert main(["chat", str(mute), "hello"]) == 2
+    assert capsys.readouterr().err.endswith("has no chat template. Set engine.chat_template to a Jinja file.\n")
+    assert started == []
+    (tmp_path / "t.jinja").write_text(CHATML)
+    assert main(["chat", str(mute), "hello", f"engine.chat_template={tmp_path}/t.jinja"]) == 0
+    assert main(["chat", str(tiny_model_dir), "hello"]) == 0
+    assert [config.engine for config in started] == [{"chat_template": f"{tmp_path}/t.jinja"}, {}]
+
+
+def test_images_belong_to_one_message(tmp_path: Path) -> None:
+    """The message has those of --image and those of /image."""
+    Image.new("RGB", (4, 4), "red").save(tmp_path / "a.png")
+    url = as_data_url(str(tmp_path / "a.png"))
+    assert url.startswith("data:image/png;base64,")
+    lines = iter([f"/image {tmp_path}/a.png", "/image absent.png", "what?", "and now?", "/quit"])
+    written: list[str] = []
+    ASKED.clear()
+    with listing("eyes") as address:
+        chat_in_terminal(address, images=[url], read=lambda _: next(lines), write=written.append)
+    first, second = (request["messages"] for request in ASKED)
+    image = {"type": "image_url", "image_url": {"url": url}}
+    assert first == [{"role": "user", "content": [image, image, {"type": "text", "text": "what?"}]}]
+    assert second[-1] == {"role": "user", "content": "and now?"}
+    assert any("absent.png cannot be read: there is no such file" in text for text in written)
+
+
+def test_a_removed_option_or_setting_says_what_to_use_instead(capsys: pytest.CaptureFixture[str]) -> None:
+    for word in ("--web", "chat_page=true"):
+        with suppress(SystemExit):
+            assert main(["chat", "m", word]) == 2
+        assert capsys.readouterr().err.endswith("Every server has a chat page: open its address in a browser.\n")

@@ -1,0 +1,92 @@
+"""The message about a configuration of another tool, and the pages that are generated from the same table."""
+
+import re
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raylm.config.load import check_key, field_at, load_config
+from raylm.config.migration import SETTING, TOOLS, advice_by_key, page_of, rows_of
+from raylm.config.sweep import SweepConfig
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.tuning.trial_configs import inline_base
+
+ROOT = Path(__file__).parents[2]
+TABLE = re.compile(r"(^\|.*\n)+", re.MULTILINE)
+FILES = [
+    ("Axolotl", "{base_model: m, datasets: [{path: a}], optimizer: adamw_torch, fsdp_config: {a: 1}, wandb_name: }"),
+    ("LLaMA-Factory", "{model_name_or_path: m, stage: sft, mask_history: true, deepspeed: {train_batch_size: 1}}"),
+    ("LLaMA-Factory", "{model: m, train_dataset: a.yaml, peft_config: {name: lora}}"),
+    ("TRL", "{model_name_or_path: m, dataset_name: d, lora_r: 8, seed: 1}"),
+    ("ms-swift", "{model: m, dataset: [a], tuner_type: lora, system: Be brief.}"),
+]
+
+
+def refusal(text: str, folder: Path, *overrides: str) -> list[str]:
+    """Returns the lines of the error for a file with this text."""
+    (folder / "other.yaml").write_text(text)
+    with pytest.raises(ConfigError) as caught:
+        load_config(TrainConfig, folder / "other.yaml", overrides)
+    return str(caught.value).splitlines()
+
+
+@pytest.mark.parametrize(("tool", "text"), FILES)
+def test_every_key_of_a_file_is_in_one_of_the_two_lists(tool: str, text: str, tmp_path: Path) -> None:
+    """`train` is also the name of a setting of raylm, with another meaning."""
+    with_unknown_keys = text.removesuffix("}") + ", kernels: {a: b}, train: {gpus: 4}, plugins: [], 7: x}"
+    first, *translated, unknown, last = refusal(with_unknown_keys, tmp_path)
+    assert f"is a configuration of {tool}." in first
+    assert [line.split()[0] for line in translated] == list(yaml.safe_load(text))
+    assert unknown == "Not known: kernels, train, plugins, 7."
+    assert last.startswith(page_of(tool))
+
+
+@pytest.mark.parametrize("override", ["run.dir=a", "model.path=m", "data.train=a", "optimizer.learning_rate=1e-4"])
+def test_overrides_do_not_change_the_message(override: str, tmp_path: Path) -> None:
+    text = "{base_model: m, optimizer: adamw_torch}"
+    assert refusal(text, tmp_path, override) == refusal(text, tmp_path)
+
+
+def test_the_message_says_how_values_change(tmp_path: Path) -> None:
+    text = "{model_name_or_path: m, stage: sft, mask_history: true, gradient_accumulation_steps: 2}"
+    assert refusal(text, tmp_path)[3:5] == [
+        "  mask_history                 true: data.loss_on=last_assistant",
+        "  gradient_accumulation_steps  training.global_batch_size = this value × batch size per device × devices",
+    ]
+
+
+@pytest.mark.parametrize("text", ["{model: {path: m}, dataset: a}", "{model: m, data: {train: a}, dataset: a}"])
+def test_a_file_with_sections_of_raylm_is_not_one_of_another_tool(text: str, tmp_path: Path) -> None:
+    assert "unknown key dataset. Did you mean data.train?" in "\n".join(refusal(text, tmp_path))
+
+
+def test_the_base_of_a_sweep_is_recognized_too(tmp_path: Path) -> None:
+    (tmp_path / "base.yaml").write_text("base_model: m")
+    sweep = {"base": str(tmp_path / "base.yaml"), "space": {"lora.rank": {"choice": [4, 8]}}, "search.name": "grid"}
+    with pytest.raises(ConfigError, match=r"base\.yaml: is a configuration of Axolotl"):
+        inline_base(load_config(SweepConfig, sweep))
+
+
+@pytest.mark.parametrize("tool", TOOLS)
+def test_each_key_has_one_row_with_valid_settings(tool: str) -> None:
+    rows = rows_of(tool)
+    assert sum(len(keys.split(", ")) for keys in rows) == len(advice_by_key(tool))
+    for keys, advice in rows.items():
+        for setting, value in SETTING.findall(advice):
+            assert field_at(TrainConfig, setting), f"{keys}: {setting}"
+            if value not in ("", "FILE"):
+                check_key(TrainConfig, setting, keys, yaml.safe_load(value))
+
+
+@pytest.mark.parametrize("tool", TOOLS)
+def test_the_only_table_of_a_page_is_that_of_the_message(tool: str, request: pytest.FixtureRequest) -> None:
+    table = f"| {tool} | raylm |\n|---|---|\n"
+    for keys, advice in rows_of(tool).items():
+        table += f"| `{keys.replace(', ', '`, `')}` | {advice} |\n"
+    page = ROOT / page_of(tool)
+    if request.config.getoption("--write-docs"):
+        page.write_text(TABLE.sub(table, page.read_text(encoding="utf-8"), count=1), encoding="utf-8")
+    tables = [match[0] for match in TABLE.finditer(page.read_text(encoding="utf-8"))]
+    assert tables == [table], "run: pytest tests/config/test_migration.py --write-docs"

@@ -1,0 +1,76 @@
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from raylm.config.data import DataSection
+from raylm.data.batching.split import evaluation_sequences
+from raylm.data.estimate import survey
+from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.table import TokenTable, Weights
+from tests.data.support import chat
+
+DIGESTS = np.random.default_rng(1).integers(2**63, size=1000).astype(np.uint64)
+ROWS = np.arange(1000)
+
+
+def _table(rows: np.ndarray, digests: np.ndarray, prompts: np.ndarray | None = None) -> TokenTable:
+    nothing = np.zeros(len(rows), np.int32)
+    prompts = digests if prompts is None else prompts
+    return TokenTable(nothing, rows, digests, prompts, nothing, nothing, Weights(nothing, np.ones(1)))
+
+
+@pytest.mark.parametrize(("share", "count"), [(0.05, 50), (0.5, 500), (1e-6, 1)])
+def test_the_share_is_exact_and_follows_the_seed(share: float, count: int) -> None:
+    chosen = evaluation_sequences(_table(ROWS, DIGESTS), share, seed=3)
+    assert chosen.sum() == count
+    assert (chosen == evaluation_sequences(_table(ROWS, DIGESTS), share, seed=3)).all()
+    assert (chosen != evaluation_sequences(_table(ROWS, DIGESTS), share, seed=4)).any()
+
+
+def test_the_order_of_rows_does_not_matter() -> None:
+    order = np.random.default_rng(2).permutation(1000)
+    chosen = evaluation_sequences(_table(ROWS, DIGESTS), 0.1, seed=0)
+    assert (evaluation_sequences(_table(ROWS, DIGESTS[order]), 0.1, seed=0) == chosen[order]).all()
+
+
+def test_copies_and_pieces_of_a_row_stay_together() -> None:
+    """Each row exists twice and has two sequences. The second sequence is the same in all rows."""
+    digests = np.stack([np.tile(DIGESTS[:100], 2), np.zeros(200, np.uint64)], axis=1).ravel()
+    chosen = evaluation_sequences(_table(np.repeat(np.arange(200), 2), digests), 0.2, seed=0).reshape(2, 100, 2)
+    assert chosen.sum() == 80
+    assert (chosen == chosen[:1, :, :1]).all()
+
+
+def _answers(kind: str, prompt: str) -> list[dict[str, Any]]:
+    """Returns two rows with the same prompt."""
+    own = chr(ord("b") + len(prompt) % 20)
+    return {
+        "copies of labeled answers": [{"prompt": prompt, "completion": own, "label": True}] * 2,
+        "labeled answers": [{"prompt": prompt, "completion": text, "label": text == "b"} for text in "bc"],
+        "pairs": [{"prompt": prompt, "chosen": text, "rejected": "d"} for text in "bc"],
+        "conversations": [chat(prompt, text) for text in "bc"],
+        "texts": [{"text": prompt}] * 2,
+    }[kind]
+
+
+@pytest.mark.parametrize("kind", ["copies of labeled answers", "labeled answers", "pairs", "conversations", "texts"])
+def test_all_answers_to_a_prompt_are_on_the_same_side(tiny_model_dir: Path, tmp_path: Path, kind: str) -> None:
+    """Each prompt has another length, and its two rows have different neighbors."""
+    prompts = [_answers(kind, "a" * number) for number in range(1, 101)]
+    rows = [*(first for first, _ in prompts), *(second for _, second in reversed(prompts))]
+    (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    section = DataSection.model_validate({"train": str(tmp_path / "a.jsonl"), "eval_share": 0.2, "cache": False})
+    found = survey(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train")
+    _, counts = np.unique(found.table.lengths, return_counts=True)
+    assert counts.tolist() == [2] * 80
+
+
+def test_rows_with_a_fixed_instruction_can_be_divided() -> None:
+    """Otherwise all of them would be held out, or none."""
+    prompts = np.where(ROWS < 500, 1, ROWS).astype(np.uint64)
+    chosen = evaluation_sequences(_table(ROWS, DIGESTS, prompts), 0.1, seed=0)
+    assert 80 < chosen.sum() < 120
+    assert 20 < chosen[:500].sum() < 80

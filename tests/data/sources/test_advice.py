@@ -1,0 +1,336 @@
+"""The two rules for all layouts of rows: a guessed format leaves no content unused, and advice loses none."""
+
+import csv
+import json
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from raylm.cli import main
+from raylm.config.data import DataSection, SourceSection
+from raylm.config.load import load_config
+from raylm.config.objective import ObjectiveSection
+from raylm.config.rollout import RolloutSection
+from raylm.data.formats.content import PromptUse
+from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows
+from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
+from raylm.data.tokenization.report import make_table
+from raylm.errors import DataError
+from tests.data.support import bot, chat, rows_of, table_of, user
+
+Row = dict[str, Any]
+SYSTEM = "You are a harbor guide."
+EARLIER = "Is the harbor open?"
+REPLIED = "It opens at six."
+CONTEXT = "The table lists the tides of May."
+HINT = "Look at the second line."
+QUESTION = "When is high tide?"
+THOUGHT = "The second line says twelve."
+ANSWER = "High tide is at noon."
+BAD = "I have no idea."
+TOOL = "Returns the tide of a harbor."
+TEXTS = (SYSTEM, EARLIER, REPLIED, CONTEXT, HINT, QUESTION, THOUGHT, ANSWER, BAD, TOOL)
+TOOLS = [{"name": "tide", "description": TOOL}]
+HISTORY = [user(EARLIER), bot(REPLIED)]
+METADATA = {
+    "id": "a-17",
+    "prompt_id": "9f86d081",
+    "source": "Annual report of the harbor office, 2nd edition, 2019.",
+    "title": "How the tides of the North Sea come and go",
+    "category": "questions about the sea and its tides",
+    "dept": "Customer Service and Returns",
+    "url": "https://example.com/a b",
+    "response_model": "guide 2",
+    "score": 0.5,
+    "tags": ["sea", "time of day"],
+    "meta": {"note": "Checked twice by the office."},
+}
+
+LAYOUTS: list[Row] = [
+    {"text": QUESTION, "label": ANSWER},
+    {"text": QUESTION, "summary": ANSWER},
+    {"text": QUESTION, "antwort": ANSWER, "system": SYSTEM},
+    {"text": CONTEXT, "question": QUESTION, "answer": ANSWER},
+    {"context": CONTEXT, "question": QUESTION, "answer": ANSWER},
+    {"context": CONTEXT, "hint": HINT, "question": QUESTION, "rationale": THOUGHT, "answer": ANSWER},
+    {"question": QUESTION, "choices": [HINT, CONTEXT], "answer": ANSWER},
+    {"question": QUESTION, "answer": ANSWER, "erklaerung": THOUGHT},
+    {"system_prompt": SYSTEM, "question": QUESTION, "response": ANSWER},
+    {"instruction": QUESTION, "context": CONTEXT, "response": ANSWER},
+    {"instruction": QUESTION, "input": HINT, "context": CONTEXT, "output": ANSWER},
+    {"instruction": QUESTION, "input": CONTEXT, "response": ANSWER, "system": SYSTEM, "history": [[EARLIER, REPLIED]]},
+    {"prompt": QUESTION, "response": ANSWER, "history": [[EARLIER, REPLIED]]},
+    {"query": QUESTION, "reply": ANSWER, "chat_history": HISTORY, "available_tools": TOOLS},
+    {"prompt": QUESTION, "completion": ANSWER, "system": SYSTEM},
+    {"prompt": QUESTION, "input": CONTEXT, "output": ANSWER},
+    {"input": QUESTION, "output": ANSWER, "tools": TOOLS},
+    {"system": SYSTEM, "user": QUESTION, "assistant": ANSWER},
+    {"problem": QUESTION, "solution": THOUGHT, "final_answer": ANSWER},
+    {"src": QUESTION, "tgt": ANSWER},
+    {"Question": QUESTION, "Complex_CoT": THOUGHT, "Response": ANSWER},
+    {"context": CONTEXT, "question": QUESTION, "answers": {"text": [ANSWER], "answer_start": [3]}},
+    {"prompt": [*HISTORY, user(QUESTION)], "response": ANSWER},
+    {"messages": [user(QUESTION)], "response": ANSWER},
+    {**chat(QUESTION, ANSWER), "context": CONTEXT},
+    {**chat(QUESTION, ANSWER), "system_message": SYSTEM},
+    {**chat(QUESTION, ANSWER), "history": HISTORY},
+    {"conversations": [{"from": "human", "value": QUESTION}, {"from": "gpt", "value": ANSWER}], "persona": SYSTEM},
+    {"dialog": [user(QUESTION), bot(ANSWER)], "sys": SYSTEM, "tools": TOOLS},
+    {"dialog": HISTORY, "question": QUESTION, "answer": ANSWER},
+    {"request": [user(QUESTION)], "reply": [bot(ANSWER)]},
+    {"system": SYSTEM, "question": QUESTION, "chosen": ANSWER, "rejected": BAD},
+    {"prompt": QUESTION, "input": CONTEXT, "chosen": ANSWER, "rejected": BAD},
+    {"prompt": QUESTION, "history": HISTORY, "chosen": ANSWER, "rejected": BAD},
+    {"prompt": QUESTION, "response": ANSWER, "rejected_response": BAD},
+    {"instruction": QUESTION, "chosen_response": ANSWER, "rejected_response": BAD},
+    {"question": QUESTION, "good_answer": ANSWER, "bad_answer": BAD},
+    {"context": [user(QUESTION)], "preferred": [bot(ANSWER)], "dispreferred": [bot(BAD)]},
+    {
+        "request": {"messages": [user(QUESTION)], "tools": TOOLS},
+        "preferred_output": ANSWER,
+        "non_preferred_output": BAD,
+    },
+    {"winner": chat(QUESTION, ANSWER)["messages"], "loser": chat(QUESTION, BAD)["messages"]},
+    {**chat(QUESTION, ANSWER), "rejected_messages": chat(QUESTION, BAD)["messages"]},
+    {"chosen_messages": [bot(ANSWER)], "rejected_messages": [bot(BAD)], "query": QUESTION},
+    {"input": chat(QUESTION), "preferred_output": [bot(ANSWER)], "non_preferred_output": [bot(BAD)], "hint": HINT},
+    {"prompt": QUESTION, "response": ANSWER, "label": False},
+    {"question": QUESTION, "completion": ANSWER, "label": True},
+    {"prompt": QUESTION, "context": CONTEXT, "completion": ANSWER, "label": 1},
+    {**chat(QUESTION, ANSWER), "label": True, "system_prompt": SYSTEM},
+    {"input": QUESTION, "output": [ANSWER, BAD], "context": CONTEXT},
+    {"text": QUESTION, "body": CONTEXT, "image": None},
+]
+PROMPT_LAYOUTS: list[Row] = [
+    {"prompt": QUESTION, "context": CONTEXT},
+    {"question": QUESTION, "system_prompt": SYSTEM, "history": HISTORY},
+    {"problem": QUESTION, "hint": HINT, "tools": TOOLS},
+    {"prompt": [user(QUESTION)], "document": CONTEXT},
+    {"question": QUESTION, "text": CONTEXT},
+    {"dialog": [*HISTORY, user(QUESTION)], "system": SYSTEM},
+]
+
+
+def name_of(row: Row) -> str:
+    return "-".join(row)
+
+
+def write(path: Path, rows: list[Row]) -> Path:
+    if path.suffix == ".parquet":
+        pq.write_table(pa.Table.from_pylist(rows), path)
+    elif path.suffix == ".csv":
+        with path.open("w", newline="") as file:
+            writer = csv.DictWriter(file, list(rows[0]))
+            writer.writeheader()
+            for row in rows:
+                writer.writerow({key: json.dumps(v) if isinstance(v, list | dict) else v for key, v in row.items()})
+    else:
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path
+
+
+def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> list[str]:
+    """Returns the rendered rows of a dataset. Raises the errors with which training stops."""
+    section = load_config(DataSection, {"template": "qwen2_5", "max_seq_len": 4096}, [f"train={dataset}"])
+    files = list_files(section.train)
+    source = _Loaded("m", "m")
+    _Loaded.tokenizer = tokenizer
+    reader: Any = row_tokenizer(files, section, source, text_only=True)
+    if use:
+        reader = PromptReader(files, section, source, max_tokens=4096, use=use)
+    blocks = [reader.table(raw) for raw in read_files(range(len(files)), files, section, seed=0)]
+    _, report = make_table(blocks, files, section.train, use)
+    report.check("data.train", on_bad_row="error", max_bad_share=0)
+    return [tokenizer.decode(ids) for block in blocks for ids in block["input_ids"].to_pylist()]
+
+
+class _Loaded(TokenizerSource):
+    """A source whose tokenizer is already loaded."""
+
+    tokenizer: Any = None
+
+    def load(self) -> Any:
+        return _Loaded.tokenizer
+
+
+def advice_for(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> str:
+    with pytest.raises(DataError) as caught:
+        train_on(dataset, tokenizer, use)
+    match = re.search(r"write the dataset as `(.*?)`", str(caught.value))
+    assert match, caught.value
+    return match[1]
+
+
+def texts_of(value: object) -> set[str]:
+    return {text for text in TEXTS if text in str(value)}
+
+
+@pytest.mark.parametrize("row", LAYOUTS, ids=name_of)
+def test_advice_brings_all_content_and_no_metadata_to_the_model(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+    for name in ("a.jsonl", "a.parquet", "a.csv"):
+        if name == "a.csv" and isinstance(row.get("output") or row.get("choices"), list):
+            continue  # in a CSV file, these lists are a text
+        path = write(tmp_path / name, [{**METADATA, **row}])
+        (rendered,) = train_on(advice_for(path, tokenizer), tokenizer)
+        assert texts_of(rendered) == texts_of(row), name
+        assert not any(str(value) in rendered for value in METADATA.values()), name
+        if ANSWER in rendered:
+            assert rendered.index(QUESTION) < rendered.rindex("<|im_start|>assistant", 0, rendered.index(ANSWER))
+
+
+@pytest.mark.parametrize("row", PROMPT_LAYOUTS, ids=name_of)
+def test_advice_for_prompts_keeps_the_solution_out(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+    path = write(tmp_path / "a.jsonl", [{**METADATA, **row, "solution": ANSWER, "rubric": THOUGHT}])
+    use = PromptUse(frozenset(["rubric"]))
+    (rendered,) = train_on(advice_for(path, tokenizer, use), tokenizer, use)
+    assert texts_of(rendered) == texts_of(row)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"text": ANSWER, "label": "positive"},
+        {"text": ANSWER, "label": True},
+        {"instruction": QUESTION, "input": HINT, "output": ANSWER, "text": f"Task: {QUESTION} {HINT}\nSo: {ANSWER}"},
+        {**chat(QUESTION, ANSWER), "prompt": QUESTION, "reasoning": "off", "history": []},
+        {"prompt": QUESTION, "chosen": [bot(ANSWER)], "rejected": [bot(BAD)], **chat(QUESTION, ANSWER)},
+        {"question": QUESTION, "answer": ANSWER, "answer_type": "time", "context": "", "num_turns": 1},
+        {"input_ids": [5, 6, 7], "text": ANSWER},
+    ],
+    ids=name_of,
+)
+def test_metadata_and_copies_do_not_stop_a_run(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+    assert train_on(write(tmp_path / "a.jsonl", [{**METADATA, **row}]), tokenizer)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"instruction": "Translate.", "source": "tide", "target": "Flut"},
+        {"user": "wet?", "context": "It rains.", "assistant": "surely"},
+        {"sum": "17+4", "target": "21"},
+        {"question": "Sum?", "chain_of_thought": "17 + 4 = 21", "answer": 21},
+    ],
+    ids=name_of,
+)
+def test_advice_keeps_short_parts(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+    (rendered,) = train_on(advice_for(write(tmp_path / "a.jsonl", [row]), tokenizer), tokenizer)
+    assert [value for value in row.values() if str(value) not in rendered] == []
+
+
+def test_a_few_long_values_are_not_content(tokenizer: Any, tmp_path: Path) -> None:
+    rows = [{"text": ANSWER, "shelf": shelf} for shelf in ("all that has no other place", "sea", "sky", "land")]
+    assert train_on(write(tmp_path / "a.jsonl", rows), tokenizer)
+
+
+def test_text_without_spaces_is_content(tokenizer: Any, tmp_path: Path) -> None:
+    path = write(tmp_path / "a.jsonl", [{"text": "满潮是几点", "label": "今天的满潮在中午十二点左右"}])
+    assert advice_for(path, tokenizer).endswith("columns: {prompt: text, response: label}}")
+
+
+@pytest.mark.parametrize("setting", ["format: text", "columns: {text: text}"])
+def test_the_user_can_decide_to_ignore_a_column(setting: str, tokenizer: Any, tmp_path: Path) -> None:
+    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "label": ANSWER}])
+    with pytest.raises(DataError, match=r"line 1: .* does not use the column label, .* set `format: text`"):
+        train_on(path, tokenizer)
+    assert texts_of(train_on(f"{{path: {path}, {setting}}}", tokenizer)) == {QUESTION}
+
+
+@pytest.mark.parametrize("keys", [("question", "answer"), ("query", "reply")])
+def test_advice_is_for_all_rows_and_files_of_a_dataset(keys: tuple[str, str], tokenizer: Any, tmp_path: Path) -> None:
+    """Only a late row of the second file has a context. The other settings of the dataset are kept."""
+    plain = dict(zip(keys, (QUESTION, ANSWER), strict=True))
+    write(tmp_path / "a.jsonl", [plain])
+    write(tmp_path / "b.jsonl", [*[plain] * 60, {**plain, "context": CONTEXT}])
+    advice = advice_for(f"{{path: {tmp_path}, weight: 2}}", tokenizer)
+    assert advice.startswith(f"{{path: {tmp_path}, weight: 2.0, columns: ")
+    assert [CONTEXT in rendered for rendered in train_on(advice, tokenizer)] == [False] * 61 + [True]
+
+
+def test_advice_is_valid_for_any_name(tokenizer: Any, tmp_path: Path) -> None:
+    path = write(tmp_path / "my data, 1.csv", [{"x: y, {z}": QUESTION, "#d": ANSWER}])
+    advice = advice_for(json.dumps({"path": str(path)}), tokenizer)
+    assert texts_of(train_on(advice, tokenizer)) == {QUESTION, ANSWER}
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [{"prompt": QUESTION, "response": ANSWER, "response_2": BAD}],
+        [{**chat(QUESTION, ANSWER), "corrected_answer": THOUGHT}],
+        [chat(QUESTION, ANSWER), {"query": QUESTION, "reply": ANSWER}],
+    ],
+)
+def test_no_columns_are_shown_if_none_fit(rows: list[Row], tokenizer: Any, tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="or convert the rows"):
+        train_on(write(tmp_path / "a.jsonl", rows), tokenizer)
+
+
+def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> None:
+    from raylm.rollouts.rewards import prompt_use
+
+    code = "def named(completions, rubric): ...\ndef every(completions, **columns): ...\ndef plain(completions): ...\n"
+    (tmp_path / "column_rewards.py").write_text(code)
+    path = write(tmp_path / "a.jsonl", [{"prompt": QUESTION, "rubric": THOUGHT, "solution": ANSWER}])
+
+    def use_of(function: str) -> PromptUse:
+        return prompt_use(RolloutSection.model_validate({"rewards": f"{tmp_path}/column_rewards.py:{function}"}))
+
+    assert train_on(path, tokenizer, use_of("named")) == train_on(path, tokenizer, use_of("every"))
+    with pytest.raises(DataError, match="format prompt_response does not use the column rubric,"):
+        train_on(path, tokenizer, use_of("plain"))
+    assert train_on(f"{{path: {path}, format: prompt_response}}", tokenizer, NO_REWARDS)
+
+
+def test_rows_without_a_file_get_advice(tokenizer: Any) -> None:
+    """As those of a session."""
+    text = json.dumps({"text": QUESTION, "label": ANSWER})
+    block = rows_of(tokenizer).table(table_of([text]))
+    _, report = make_table([block], [SourceFile("rows")], [SourceSection(path="rows")])
+    with pytest.raises(DataError, match=r"`columns: \{prompt: text, response: label\}`.* remove it from the rows"):
+        report.check_unused_content([text])
+
+
+def test_the_first_rows_stop_a_run_before_it_starts(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.jsonl", [{"prompt": QUESTION, "response": ANSWER, "rejected_response": BAD}])
+    with pytest.raises(DataError, match="chosen: response, rejected: rejected_response"):
+        check_first_rows(
+            list_files([SourceSection(path=str(path))]), {}, ObjectiveSection(name="dpo"), on_bad_row="quarantine"
+        )
+
+
+@pytest.mark.parametrize("command", ["preview", "stats", "convert"])
+def test_data_commands_stop_and_accept_their_advice(
+    command: str, tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "label": ANSWER}])
+    argument = str(tmp_path / "b.jsonl") if command == "convert" else f"model.path={tiny_model_dir}"
+    assert main(["data", command, str(path), argument]) == 2
+    advice = capsys.readouterr().err.split("`")[1]
+    assert not (tmp_path / "b.jsonl").exists()
+    assert main(["data", command, advice, argument]) == 0
+
+
+def test_blank_texts_do_not_count_as_bad_rows(tokenizer: Any, tmp_path: Path) -> None:
+    rows = [{"id": number, "text": text} for number, text in enumerate(["", " \n", ANSWER, ""])]
+    for name in ("a.jsonl", "a.parquet", "a.csv"):
+        assert texts_of(train_on(write(tmp_path / name, rows), tokenizer)) == {ANSWER}
+    with pytest.raises(DataError, match=r"1 of 2 rows are rejected \(empty 1\).* line 5"):
+        train_on(write(tmp_path / "b.jsonl", [*rows, {"prompt": QUESTION, "response": ""}]), tokenizer)
+    with pytest.raises(DataError, match="no row can be used"):
+        train_on(write(tmp_path / "c.jsonl", rows[:2]), tokenizer)
+
+
+def test_examples_and_real_datasets_have_no_unused_content() -> None:
+    shared = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
+    examples = Path(__file__).parents[3] / "examples" / "data"
+    patterns = ("llamafactory-demo/*.*", "gsm8k*.json", "eval/gsm8k/*.jsonl")
+    paths = [*examples.iterdir(), *(path for pattern in patterns for path in shared.glob(pattern))]
+    assert list(check_unused_content(iterate_rows([SourceSection(path=str(path)) for path in paths], {})))

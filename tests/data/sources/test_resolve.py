@@ -1,0 +1,82 @@
+import json
+from pathlib import Path
+
+import pytest
+
+from raylm.config.data import SourceSection
+from raylm.config.objective import ObjectiveSection
+from raylm.data.sources.resolve import list_files, name_files
+from raylm.data.sources.rows import check_first_rows
+from raylm.errors import DataError
+
+ROW = {"messages": [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]}
+TEXT = json.dumps({"type": "conversation", "instances": [ROW, ROW]})
+
+
+def _files(*paths: object) -> list[str]:
+    return [Path(file.path).name for file in list_files([SourceSection(path=str(path)) for path in paths])]
+
+
+def test_folders_are_read_in_order_without_hidden_files(tmp_path: Path) -> None:
+    (tmp_path / "sub").mkdir()
+    for name in ("b.json", "a.jsonl", ".hidden.json", "_tmp.json", "notes.md", "sub/c.parquet", "d.csv"):
+        (tmp_path / name).write_text(TEXT)
+    assert _files(tmp_path) == ["a.jsonl", "b.json", "d.csv", "c.parquet"]
+
+
+def test_patterns(tmp_path: Path) -> None:
+    for name in ("b.json", "a.json", "c.jsonl"):
+        (tmp_path / name).write_text(TEXT)
+    assert _files(tmp_path / "*.json") == ["a.json", "b.json"]
+    with pytest.raises(DataError, match="there is no such file or folder"):
+        _files(tmp_path / "*.csv")
+
+
+def test_missing_empty_unknown_and_doubled_paths(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"there is no such file or folder\. Check data\.train and data\.eval\.$"):
+        _files(tmp_path / "absent.json")
+    with pytest.raises(DataError, match="the folder contains no dataset files"):
+        _files(tmp_path)
+    with pytest.raises(DataError, match="addresses with ftp:// are not supported"):
+        _files("ftp://host/a.json")
+    file = tmp_path / "a.json"
+    file.write_text(TEXT)
+    with pytest.raises(DataError, match="is listed twice"):
+        _files(file, tmp_path)
+    with pytest.raises(DataError, match=r"unknown format 'alpca'. Did you mean alpaca\?"):
+        list_files([SourceSection(path=str(file), format="alpca")])
+
+
+def test_a_dataset_saved_to_disk(tmp_path: Path) -> None:
+    import datasets
+
+    datasets.Dataset.from_list([ROW, ROW]).save_to_disk(tmp_path / "saved")
+    assert _files(tmp_path / "saved") == ["data-00000-of-00001.arrow"]
+    datasets.DatasetDict({"train": datasets.Dataset.from_list([ROW])}).save_to_disk(tmp_path / "dict")
+    with pytest.raises(DataError, match="contains several splits"):
+        _files(tmp_path / "dict")
+
+
+def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
+    (tmp_path / "good.json").write_text(TEXT)
+    (tmp_path / "other.json").write_text(json.dumps({"name": "x", "questions": ["a"]}))
+    (tmp_path / "late.jsonl").write_text(json.dumps(ROW) + "\n{}\n")
+    (tmp_path / "empty.jsonl").write_text("")
+
+    def check(*names: str, objective: str = "sft", on_bad_row: str = "error") -> None:
+        files = list_files([SourceSection(path=str(tmp_path / name)) for name in names])
+        check_first_rows(files, {}, ObjectiveSection.model_validate({"name": objective}), on_bad_row=on_bad_row)
+
+    check("good.json", "late.jsonl", "empty.jsonl")  # a later row is seen when all are read
+    with pytest.raises(
+        DataError, match=r"other.json: instance 0 \(line 1\): has keys \(name, questions\) that match no"
+    ):
+        check("good.json", "other.json")
+    check("good.json", "other.json", on_bad_row="quarantine")
+    with pytest.raises(DataError, match=r"good.json: instance 0 .*: conversations or texts cannot be used with"):
+        check("good.json", objective="dpo")
+
+
+def test_two_splits_of_a_hub_dataset_have_different_names() -> None:
+    files = list_files([SourceSection(path="hf://org/rows", split=split) for split in ("train", "test")])
+    assert name_files(files) == ["hf://org/rows", "hf://org/rows#2"]

@@ -1,0 +1,188 @@
+"""Loss masks with the official chat templates of current models, and the table of docs/data.md that describes them."""
+
+import os
+import re
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raylm.data.schema import RowProblem, parse_conversation
+from raylm.data.templates.reasoning import CompletionReader
+from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.segments import Segment
+from raylm.data.templates.special_tokens import control_tokens
+from tests.data.support import bot, call, user
+
+SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
+FILES = sorted((SHARED / "chat-templates").glob("*.jinja"))
+DOCS = Path(__file__).parents[3] / "docs" / "data.md"
+pytestmark = pytest.mark.skipif(not FILES, reason="RAYLM_SHARED names no folder of real data")
+
+TOKEN = re.compile(
+    r"<\|[^|<>\s{}'\"]+\|?>|<[a-z_]+\|>|<｜[^｜{}]+｜>|\[/?[A-Z_]{3,}\]|<(?:start|end)_of_turn>|\[e~\[|\]~b\]|\]~!b\["
+)
+CALL = {**call("read_thermometer", town="Oslo"), "id": "abcde1234"}
+RESULT = {"role": "tool", "tool_call_id": "abcde1234", "name": "read_thermometer", "content": '{"celsius": 7}'}
+PARAMETERS = {"type": "object", "properties": {"town": {"type": "string"}}, "required": ["town"]}
+TOOL = {
+    "type": "function",
+    "function": {"name": "read_thermometer", "description": "Temperature of a town.", "parameters": PARAMETERS},
+}
+CHATS: dict[str, dict[str, Any]] = {
+    "system text": {"messages": [{"role": "system", "content": "Be brief."}, user("Which river?"), bot("The Danube.")]},
+    "turns": {"messages": [user("Name a fruit."), bot("Apple."), user("Another one?"), bot("Pear.")]},
+    "tool calls": {
+        "messages": [user("How warm is it?"), bot("", tool_calls=[CALL]), RESULT, bot("Seven degrees.")],
+        "tools": [TOOL],
+    },
+    "thinking": {
+        "messages": [
+            user("2 + 2?"),
+            bot("Four", reasoning="Two pairs."),
+            user("Double it."),
+            bot("Eight", reasoning="Twice."),
+        ]
+    },
+}
+
+
+@cache
+def _tokenizer(file: Path) -> Any:
+    """Returns a byte-level tokenizer with the control tokens in a template."""
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    text = file.read_text()
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    backend = Tokenizer(models.BPE(vocab={letter: number for number, letter in enumerate(alphabet)}, merges=[]))
+    backend.pre_tokenizer, backend.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<bos>", eos_token="<eos>")
+    tokenizer.add_special_tokens({"additional_special_tokens": sorted(set(TOKEN.findall(text)))})
+    tokenizer.chat_template = text
+    return tokenizer
+
+
+def _sequences(file: Path, chat: dict[str, Any]) -> list[list[Segment]] | None:
+    """Returns None if the template does not support the conversation."""
+    try:
+        rendering = chat_template("auto", _tokenizer(file), file.stem).render(parse_conversation(chat, {}))
+    except RowProblem:
+        return None
+    return rendering.sequences
+
+
+def _can_express(file: Path, chat: dict[str, Any]) -> bool:
+    """Returns whether the template supports all parts of the conversation, including a prompt for each answer."""
+    messages = chat["messages"]
+    for place, message in enumerate(messages):
+        if message["role"] != "assistant":
+            continue
+        thinking = message.get("reasoning", "")
+        last = {**message, "reasoning_content": thinking, "thinking": thinking} if thinking else message
+        try:
+            prompt = _prompt(file, chat, place)
+            text = _tokenizer(file).apply_chat_template(
+                [*messages[:place], last], tools=chat.get("tools"), tokenize=False
+            )
+        except Exception:  # whatever a template stumbles over
+            return False
+        arguments = "Oslo" if message.get("tool_calls") else ""
+        if not all(part in text for part in (message["content"], thinking, arguments)) or not prompt:
+            return False
+    return True
+
+
+def _prompt(file: Path, chat: dict[str, Any], place: int) -> str:
+    """Returns the prompt that vLLM renders for an answer."""
+    shown = [
+        {**message, "reasoning_content": message["reasoning"]} if "reasoning" in message else message
+        for message in chat["messages"][:place]
+    ]
+    text: str = _tokenizer(file).apply_chat_template(
+        shown, tools=chat.get("tools"), tokenize=False, add_generation_prompt=True
+    )
+    return text
+
+
+@pytest.mark.parametrize("kind", list(CHATS))
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+def test_an_answer_is_trained_after_the_prompt_of_a_server(file: Path, kind: str) -> None:
+    chat = CHATS[kind]
+    sequences = _sequences(file, chat)
+    assert (sequences is not None) == _can_express(file, chat)
+    trained = []
+    for sequence in sequences or []:
+        before = ""
+        for segment in sequence:
+            if segment.loss:
+                message = chat["messages"][segment.turn]
+                assert before == _prompt(file, chat, segment.turn)
+                arguments = "Oslo" if message.get("tool_calls") else ""
+                assert all(
+                    part in segment.text for part in (message["content"], message.get("reasoning", ""), arguments)
+                )
+                assert segment.text.endswith(control_tokens(_tokenizer(file)))
+                trained.append(segment.turn)
+            before += segment.text
+    assert sequences is None or trained == [
+        place for place, message in enumerate(chat["messages"]) if message["role"] == "assistant"
+    ]
+
+
+WRITTEN_BY_HAND = {
+    "HuggingFaceTB-SmolLM3-3B": "<think>\nTwo pairs.\n</think>\nFour",
+    "Kimi-K2-Thinking": "<think>Two pairs.</think>Four",
+    "MiniMax-M1": "<think>\nTwo pairs.\n</think>\nFour",
+    "deepseek-ai-DeepSeek-R1-Distill-Llama-8B": "Two pairs.\n</think>\n\nFour",
+    "deepseek-ai-DeepSeek-V3.1": "Two pairs.</think>Four",
+    "google-gemma-4-31B-it": "<|channel>thought\nTwo pairs.\n<channel|>Four",
+    "llama-cpp-deepseek-r1": "Two pairs.\n</think>\n\nFour",
+    "llama-cpp-rwkv-world": "Two pairs.</think>Four",
+    "mistralai-Ministral-3-14B-Reasoning-2512": "[THINK]Two pairs.[/THINK]Four",
+    "unsloth-Apriel-1.5": "Here are my reasoning steps:\nTwo pairs.\n[BEGIN FINAL RESPONSE]Four[END FINAL RESPONSE]",
+}
+"""Completions of models that think, but whose templates do not render the key `reasoning` of an answer."""
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+def test_thinking_is_split_from_the_answer(file: Path) -> None:
+    """The completions are the labels of a training, and the engine's text has no control tokens."""
+    tokenizer = _tokenizer(file)
+    template = chat_template("auto", tokenizer, file.stem)
+    reader = CompletionReader(tokenizer, template.reasoning_markers)
+
+    def read(prompt: str, completion: str) -> tuple[str | None, str]:
+        prompt_ids, ids = tokenizer([prompt, completion], add_special_tokens=False)["input_ids"]
+        parts = reader.read(prompt_ids, ids, tokenizer.decode(ids, skip_special_tokens=True))
+        # Two end tokens that are ordinary text in this tokenizer, and the recipient of Functionary 3.2.
+        return parts.reasoning or None, re.sub(r"<sep>|<end_of_sentence>|^all\n", "", parts.answer).strip()
+
+    options = {"chat_template_kwargs": {"enable_thinking": True, "thinking": True, "reasoning_effort": "high"}}
+    thoughtful = None
+    for reasoning in ("", "Two pairs."):
+        chat = {"messages": [user("2 + 2?"), bot("Four", reasoning=reasoning)], **options}
+        if sequences := _sequences(file, chat):
+            prompt, completion = (segment.text for segment in sequences[0][:2])
+            assert read(prompt, completion) == (reasoning or None, "Four")
+            thoughtful = completion if reasoning else None
+    if file.stem in WRITTEN_BY_HAND:
+        thoughtful = WRITTEN_BY_HAND[file.stem]
+        assert read(prompt, thoughtful) == ("Two pairs.", "Four")
+    assert thoughtful or not template.reasoning_markers
+    if thoughtful:
+        assert read(prompt, thoughtful.partition(" pairs")[0]) == ("Two", "")
+
+
+def test_the_table_in_the_docs_is_of_these_templates() -> None:
+    """The table has one line for all models with the same behavior. To update it, paste the output of this test."""
+    lines: dict[str, list[str]] = {}
+    for file in FILES:
+        found = [_sequences(file, chat) for chat in CHATS.values()]
+        cells = ["no" if one is None else "yes" if len(one) == 1 else "split" for one in found]
+        lines.setdefault(" | ".join(cells), []).append(file.stem)
+    table = [f"| {', '.join(names)} | {cells} |" for cells, names in lines.items()]
+    text = "\n".join([f"| models | {' | '.join(CHATS)} |", "|---" * (len(CHATS) + 1) + "|", *table])
+    print(text)
+    assert text in DOCS.read_text()

@@ -1,0 +1,240 @@
+"""Token ids and loss masks, with the tiny tokenizer and, if available, with tokenizers of published models."""
+
+import copy
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raylm.config.data import DataSection, SourceSection
+from raylm.data.schema import RowProblem
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.rows import iterate_rows
+from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.segments import Segment
+from raylm.data.tokenization.encoder import Encoder, Tokens
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
+from raylm.models.gguf_tokenizer import load_gguf_tokenizer
+from tests.data.support import chat
+from tests.tiny import smollm2_gguf
+
+TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="<"), max_size=20)
+SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
+needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="RAYLM_SHARED names no folder of real data")
+
+
+def _encoded(tokenizer: Any, *rows: list[Segment]) -> list[Tokens]:
+    result = Encoder(tokenizer).encode(rows)
+    assert all(isinstance(row, Tokens) for row in result)
+    return result  # type: ignore[return-value]
+
+
+def _decoded(tokenizer: Any, row: Tokens) -> str:
+    return str(tokenizer.decode(row.input_ids[row.loss_mask], clean_up_tokenization_spaces=False))
+
+
+def test_ids_are_those_of_the_whole_rendering(tokenizer: Any) -> None:
+    conversation = chat("hello world", "yes", "who are you?", "the answer")
+    (row,) = _encoded(tokenizer, *chat_template("auto", tokenizer, "m").render(conversation).sequences)
+    expected = tokenizer.apply_chat_template(conversation["messages"], tokenize=True, return_dict=False)
+    assert row.input_ids.tolist() == expected
+    assert _decoded(tokenizer, row) == "yes<|im_end|>the answer<|im_end|>"
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(st.tuples(TEXT, TEXT), min_size=1, max_size=3))
+def test_marked_tokens_decode_to_what_the_assistant_says(tokenizer: Any, turns: list[tuple[str, str]]) -> None:
+    """For any text."""
+    conversation = chat(*[text for turn in turns for text in turn])
+    (row,) = _encoded(tokenizer, *chat_template("auto", tokenizer, "m").render(conversation).sequences)
+    assert _decoded(tokenizer, row) == "".join(f"{answer}<|im_end|>" for _, answer in turns)
+
+
+ROWS = st.lists(st.lists(st.tuples(st.text(max_size=8), st.booleans()), max_size=5), max_size=5)
+
+
+@settings(max_examples=150, deadline=None)
+@given(ROWS)
+def test_counting_bytes_gives_what_offsets_give(tokenizer: Any, pieces: list[list[tuple[str, bool]]]) -> None:
+    """Compares the fast way to compute positions with the offsets of the tokenizer."""
+    rows = [
+        [Segment(text.encode(errors="ignore").decode(), loss) for text, loss in row if text.encode(errors="ignore")]
+        for row in pieces
+    ]
+    encoder = Encoder(tokenizer)
+    assert encoder._token_bytes is not None
+    for row, fast, slow in zip(rows, encoder.encode(rows), encoder._by_offsets(rows), strict=True):
+        assert isinstance(fast, Tokens)
+        assert fast.input_ids.tolist() == slow.input_ids.tolist()
+        text = "".join(segment.text for segment in row)
+        if text.isascii():  # within a character of several bytes, offsets cannot tell tokens apart
+            assert fast.loss_mask.tolist() == slow.loss_mask.tolist()
+
+
+def _like_gpt_neox() -> Any:
+    """Returns a tokenizer like GPT-NeoX's (Pythia, OLMo, MPT), with a small vocabulary that has tokens of spaces."""
+    from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
+    from transformers import PreTrainedTokenizerFast
+
+    backend = Tokenizer(models.BPE())
+    backend.normalizer = normalizers.NFC()
+    backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    backend.post_processor = processors.ByteLevel(add_prefix_space=False, trim_offsets=True)
+    backend.decoder = decoders.ByteLevel()
+    trainer = trainers.BpeTrainer(
+        vocab_size=280,
+        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
+        special_tokens=["<|endoftext|>"],
+        show_progress=False,
+    )
+    backend.train_from_iterator(["if x:\n        return 1\n"] * 4, trainer)
+    return PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<|endoftext|>")
+
+
+CODE = "def f(x):\n    if x:\n        return  1\n\n    return 2  \n"
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_indentation_carries_loss(typed: bool) -> None:
+    """Also if a message contains the name of a control token, because its parts are encoded separately."""
+    tokenizer = _like_gpt_neox()
+    question = [Segment("Say ", False), Segment("<|endoftext|>", False, literal=typed), Segment(":\n", False)]
+    (row,) = _encoded(tokenizer, [*question, Segment(CODE + "<|endoftext|>", True)])
+    assert _decoded(tokenizer, row) == CODE + "<|endoftext|>"
+
+
+def test_white_space_of_a_prompt_may_begin_an_answer_with_offsets() -> None:
+    (row,) = _encoded(_like_gpt_neox(), [Segment("if x:\n       ", False), Segment(" return 1", True)])
+    assert _decoded(_like_gpt_neox(), row) == " return 1"
+    (row,) = _encoded(_like_gpt_neox(), [Segment("if x:\n        ", False), Segment("return 1", True)])
+    assert _decoded(_like_gpt_neox(), row) == " return 1"
+
+
+def test_a_text_that_the_tokenizer_refuses_costs_one_row(tokenizer: Any) -> None:
+    good = [Segment("hello", False), Segment(" world", True)]
+    before, refused, after = Encoder(tokenizer).encode([good, [Segment("\ud800", True)], good])
+    assert isinstance(refused, RowProblem)
+    assert isinstance(before, Tokens)
+    assert isinstance(after, Tokens)
+    assert _decoded(tokenizer, before) == _decoded(tokenizer, after) == " world"
+
+
+def test_pad_equal_to_eos_does_not_unlabel_the_end(tokenizer: Any) -> None:
+    other = copy.deepcopy(tokenizer)
+    other.pad_token = other.eos_token
+    (row,) = _encoded(other, *chat_template("auto", other, "m").render(chat("hi", "yes")).sequences)
+    ends = np.flatnonzero(row.input_ids == other.eos_token_id)
+    assert row.loss_mask[ends].tolist() == [False, True]
+
+
+def test_a_token_that_spans_the_start_of_an_answer_carries_no_loss(tokenizer: Any) -> None:
+    """'he' belongs to the prompt and 'llo' to the answer, but 'hello' is a single token."""
+    (row,) = _encoded(tokenizer, [Segment("world he", False), Segment("llo world", True)])
+    assert "llo" not in _decoded(tokenizer, row)
+    assert _decoded(tokenizer, row).endswith("world")
+
+
+@needs_shared
+@pytest.mark.parametrize("name", ["gpt2", "llama2", "phi3"])
+def test_typed_control_tokens_stay_text_in_real_tokenizers(name: str) -> None:
+    tokenizer = _real(name)
+    encoder = Encoder(tokenizer)
+    special = tokenizer.eos_token
+    row = [Segment("Say ", False), Segment(special, False, literal=True), Segment(" now: ", False), Segment("ok", True)]
+    result = encoder.encode([row])[0]
+    if isinstance(result, RowProblem):
+        assert "cannot keep it as text" in str(result)
+    else:
+        assert tokenizer.convert_tokens_to_ids(special) not in result.input_ids.tolist()
+        assert tokenizer.decode(result.input_ids) == f"Say {special} now: ok"
+
+
+def _real(name: str) -> Any:
+    from transformers import AutoTokenizer
+
+    if name == "smollm2":
+        return load_gguf_tokenizer(smollm2_gguf())
+    return AutoTokenizer.from_pretrained(SHARED / "tokenizers" / name)
+
+
+def _demo_rows() -> Iterator[Any]:
+    names = ("alpaca_en_demo", "alpaca_zh_demo", "glaive_toolcall_en_demo", "identity")
+    paths = [SHARED / "llamafactory-demo" / f"{name}.json" for name in names]
+    paths += [SHARED / "llamafactory-demo" / "c4_demo.jsonl", SHARED / "llamafactory-demo" / "wiki_demo.txt"]
+    for found in iterate_rows([SourceSection(path=str(path)) for path in paths], {}):
+        assert found.row is not None, (found.where, found.problem)
+        yield found.row
+
+
+@needs_shared
+@pytest.mark.parametrize(
+    ("name", "template"),
+    [
+        ("gpt2", "deepseek_v2"),
+        ("gpt2", "disable"),
+        ("gpt2", "qwen2_for_tool"),
+        ("gpt2", "###Human: {input_text}###Assistant: "),
+        ("llama2", "llama2"),
+        ("llama2", "zephyr"),
+        ("phi3", "auto"),
+        ("phi3", "phi3"),
+        ("smollm2", "auto"),
+        ("smollm2", "qwen2_5"),
+    ],
+)
+def test_masks_of_real_tokenizers_on_all_demo_data(name: str, template: str) -> None:
+    """Same ids as the tokenizer, one BOS token, a label for the end token, and exact masks for all
+    answers."""
+    tokenizer = _real(name)
+    chosen = chat_template(template, tokenizer, name)
+    rows = RowTokenizer(tokenizer, DataSection(train=("a",), max_seq_len=10**6), [SourceFile("a")], [chosen])
+    encoder = Encoder(tokenizer)
+    segments: list[list[Segment]] = []
+    refused = 0
+    for row in _demo_rows():
+        try:
+            segments += rows.render(row, 0).sequences
+        except RowProblem:  # tools and system texts that a template has no place for
+            refused += 1
+    assert len(segments) > 1000
+    answers = 0
+    for row, tokens in zip(segments, encoder.encode(segments), strict=True):
+        assert isinstance(tokens, Tokens), str(tokens)
+        text = "".join(segment.text for segment in row)
+        if not any(segment.literal for segment in row):
+            assert tokens.input_ids.tolist() == tokenizer(text, add_special_tokens=False)["input_ids"]
+        if tokenizer.bos_token and tokenizer.bos_token != tokenizer.eos_token:
+            assert text.count(tokenizer.bos_token) >= tokens.input_ids.tolist().count(tokenizer.bos_token_id)
+            assert tokens.input_ids.tolist()[:2] != [tokenizer.bos_token_id] * 2
+        said = sum(segment.loss and (not n or not row[n - 1].loss) for n, segment in enumerate(row))
+        answers += said
+        _check_mask(tokenizer, row, tokens)
+    print(f"{name} {template}: {len(segments)} rows, {refused} refused, {answers} answers")
+
+
+def _check_mask(tokenizer: Any, row: list[Segment], tokens: Tokens) -> None:
+    """Compares a mask with the offsets of transformers, character by character."""
+    if any(segment.literal for segment in row):
+        return
+    text = "".join(segment.text for segment in row)
+    offsets = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True)["offset_mapping"]
+    carries = np.zeros(len(text) + 1, bool)
+    at = 0
+    for segment in row:
+        carries[at : at + len(segment.text)] = segment.loss
+        at += len(segment.text)
+    for place, (start, end) in enumerate(offsets):
+        if place == 0 or start == end:
+            assert not tokens.loss_mask[0]
+            continue
+        inside = carries[start:end]
+        if tokens.loss_mask[place]:
+            assert inside.any(), (text[max(0, start - 20) : end + 5], start, end)
+        elif inside.all() and start:
+            # Only a token that begins before the answer, in the bytes of a shared character, may be left out.
+            assert not text[start:end].isascii() or not carries[start - 1], (text[max(0, start - 20) : end + 5],)

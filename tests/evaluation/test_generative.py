@@ -1,0 +1,100 @@
+"""Tasks in which the model writes its answer."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.config.evaluation import TaskSection
+from raylm.errors import DataError
+from raylm.evaluation.generative import judge
+from raylm.evaluation.tasks import Question, load_tasks
+from tests.tiny import build_tiny_model
+
+NUMBER = r"-?\d[\d,]*(?:\.\d+)?"
+
+
+@pytest.mark.parametrize(
+    ("text", "answer", "is_correct"),
+    [
+        ("3 + 997 = 1,000", "1,000", True),
+        ("It is 1000.00 dollars.", "1000.00", True),
+        ("1000 minus 1 is 999", "999", False),
+        ("I do not know.", None, False),
+    ],
+)
+def test_the_last_match_of_the_pattern_is_the_answer(text: str, answer: str | None, is_correct: bool) -> None:
+    task = TaskSection(data="d", prompt="p", pattern=NUMBER)
+    line = judge(task, Question(0, ("?",), (), ("1000",), 0), {"answer": text, "finish_reason": "stop"})
+    assert (line["answer"], line["correct"]) == (answer, is_correct)
+    assert line["notes"] == ([] if answer else ["without an answer"])
+
+
+def test_a_truncated_answer_is_wrong_and_a_failed_one_has_no_score() -> None:
+    task, question = TaskSection(data="d", prompt="p"), Question(0, ("?",), (), ("the  Answer",), 0)
+    assert judge(task, question, {"answer": " The answer\n", "finish_reason": "stop"})["correct"]
+    line = judge(task, question, {"answer": " The answer\n", "finish_reason": "length"})
+    assert (line["answer"], line["correct"], line["notes"]) == ("The answer", False, ["truncated"])
+    failed = judge(task, question, {"answer": None, "error": "is too long", "error_kind": "too_long"})
+    assert failed == {"id": 0, "error": "is too long", "error_kind": "too_long"}
+
+
+def test_a_task_can_have_its_own_judge() -> None:
+    """As those of lm-evaluation-harness."""
+    question = Question(0, ("Write without commas.",), (), ("",), 0, lambda text: "," not in text)
+    lines = [judge(TaskSection(data="d", prompt="p"), question, {"answer": text, "finish_reason": "stop"})
+             for text in ("yes and no", "yes, no")]  # fmt: skip
+    assert [line["correct"] for line in lines] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_correct", "has_no_comma"),
+    [
+        ("<think>\nRome, or 41?\n</think>\n\n42", True, True),
+        ("41, no, wait\n</think>\n\n42", True, True),  # the prompt has opened the block
+        ("<think>\n42\n</think>\n\n41, or 40", False, False),
+        ("<think>\nIt is 42", False, False),  # thinking that never ends
+        ("<seed:think>Rome, or 41?</seed:think>42", True, True),
+        ("[THINK]Rome, or 41?[/THINK]42", True, True),
+        ("[THINK]It is 42", False, False),
+        ("<|channel|>analysis<|message|>41, no<|end|><|start|>assistant<|channel|>final<|message|>42", True, True),
+    ],
+)
+def test_thinking_is_not_part_of_the_answer(text: str, is_correct: bool, has_no_comma: bool) -> None:
+    row = {"answer": text, "finish_reason": "stop"}
+    task = TaskSection(data="d", prompt="p", pattern=NUMBER)
+    assert judge(task, Question(0, ("?",), (), ("42",), 0), row)["correct"] == is_correct
+    rule = Question(0, ("?",), (), ("",), 0, lambda text: "," not in text)
+    assert judge(TaskSection(data="d", prompt="p"), rule, row)["correct"] == has_no_comma
+
+
+@pytest.mark.parametrize("text", ["It is 1{,}250.", "1,250", "\\boxed{1{,}250}"])
+def test_numbers_of_gsm8k_can_be_written_in_latex(text: str) -> None:
+    task = load_tasks(["gsm8k"])["gsm8k"]
+    line = judge(task, Question(0, ("?",), (), ("1250",), 0), {"answer": text, "finish_reason": "stop"})
+    assert line["correct"]
+    minus = judge(
+        task, Question(0, ("?",), (), ("-3",), 0), {"answer": "It is \N{MINUS SIGN}3", "finish_reason": "stop"}
+    )
+    assert minus["correct"]
+
+
+@pytest.mark.slow
+def test_a_model_writes_answers(tmp_path: Path, ray_cluster: Any) -> None:
+    """vLLM's CPU attention needs heads of 32 dimensions."""
+    model = build_tiny_model(tmp_path / "model", hidden_size=128)
+    rows = [{"q": f"question {number}", "a": "yes"} for number in range(5)]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    task = {"data": "rows.jsonl", "prompt": "{{ q }}", "answer": "a", "max_tokens": 8, "chat": True}
+    file = tmp_path / "mine.yaml"
+    file.write_text(json.dumps({"tasks": {"mine": task}}))
+    config = {"model": str(model), "tasks": str(file), "output": str(tmp_path / "evals")}
+    (result,) = raylm.evaluate(config).results
+    assert (result.rows, result.skipped, result.chance) == (5, 0, None)
+    lines = [json.loads(line) for line in (tmp_path / "evals/model/mine.jsonl").read_text().splitlines()]
+    assert [line["question"] for line in lines] == [row["q"] for row in rows]
+    file.write_text(json.dumps({"tasks": {"mine": {**task, "pattern": "nothing like this"}}}))
+    with pytest.raises(DataError, match="no answer matches the pattern of the task mine"):
+        raylm.evaluate(config, {"overwrite": True})

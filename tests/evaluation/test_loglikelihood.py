@@ -1,0 +1,118 @@
+"""Log-likelihoods of packed questions, against transformers with one sequence at a time."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import save_file
+from tokenizers.processors import TemplateProcessing
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.errors import ModelError
+from raylm.evaluation.loglikelihood import Scorer
+from raylm.evaluation.tasks import Question
+
+TASK = TaskSection(data="d", prompt="p", choices="c")
+QUESTIONS = [
+    Question(
+        number, (f"question {number}, who are you?",) * 3, (" yes", " no, the answer", " hello"), ("a", "b", "c"), 1
+    )
+    for number in range(5)
+]
+
+
+def _scorer(folder: Path, *, needs_chat: bool = False, **settings: Any) -> Scorer:
+    scorer = Scorer(EvaluateConfig(model="m", tasks=("t",), **settings), [])
+    scorer.load(str(folder), needs_chat)
+    return scorer
+
+
+def _expected(folder: Path, prompt: str, completion: str) -> float:
+    """The log-likelihood of a completion by transformers."""
+    model, tokenizer = AutoModelForCausalLM.from_pretrained(folder), AutoTokenizer.from_pretrained(folder)
+    start, ids = len(tokenizer(prompt).input_ids), tokenizer(prompt + completion, return_tensors="pt").input_ids
+    with torch.no_grad():
+        log_probs = model(ids).logits[0].log_softmax(-1)
+    return float(log_probs[range(start - 1, ids.shape[1] - 1), ids[0, start:]].sum())
+
+
+def test_choices_that_share_a_question_have_the_likelihoods_of_separate_texts(tiny_model_dir: Path) -> None:
+    scorer = _scorer(tiny_model_dir)
+    assert scorer._module.shares_prompts
+    for shares in (True, False):
+        scorer._module.shares_prompts = shares
+        for line, question in zip(scorer.score_questions(TASK, QUESTIONS), QUESTIONS, strict=True):
+            texts = zip(question.prompts, question.completions, strict=True)
+            expected = [_expected(tiny_model_dir, *text) for text in texts]
+            assert line["log_likelihoods"] == pytest.approx(expected, abs=1e-4)
+            assert line["answer"] == expected.index(max(expected))
+            assert line["correct"] == (line["answer"] == 1)
+            assert line["nats"] == -line["log_likelihoods"][1]
+
+
+def test_choices_are_not_scored_as_thinking_that_the_prompt_opens(tiny_model_dir: Path) -> None:
+    """The evaluation during a training uses the same scorer."""
+    scorer = _scorer(tiny_model_dir, needs_chat=True, template="Q: {input_text} A: <think>\n")
+    question = Question(0, ("who?",), ("yes",), ("yes",), 0)
+    (line,) = scorer.score_questions(TASK.model_copy(update={"chat": True}), [question])
+    expected = _expected(tiny_model_dir, "Q: who? A: <think>\n\n</think>\n\n", "yes")
+    assert line["log_likelihoods"] == pytest.approx([expected], abs=1e-4)
+
+
+def test_a_chat_task_asks_in_the_format_of_the_model(tiny_model_dir: Path) -> None:
+    scorer = _scorer(tiny_model_dir, needs_chat=True)
+    question = Question(0, ("who?",), ("yes",), ("yes",), 0)
+    (line,) = scorer.score_questions(TASK.model_copy(update={"chat": True}), [question])
+    prompt = "<|im_start|>user\nwho?<|im_end|>\n<|im_start|>assistant\n"
+    assert line["log_likelihoods"] == pytest.approx([_expected(tiny_model_dir, prompt, "yes")], abs=1e-4)
+
+
+def test_a_text_starts_with_the_bos_token_if_the_tokenizer_adds_one(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """Exactly one, as in training."""
+    folder = shutil.copytree(tiny_model_dir, tmp_path / "model")
+    tokenizer = AutoTokenizer.from_pretrained(folder, bos_token="<|endoftext|>")
+    bos = ("<|endoftext|>", tokenizer.convert_tokens_to_ids("<|endoftext|>"))
+    tokenizer.backend_tokenizer.post_processor = TemplateProcessing(single=f"{bos[0]} $A", special_tokens=[bos])
+    tokenizer.save_pretrained(folder)
+    assert AutoTokenizer.from_pretrained(folder)("who").input_ids[0] == bos[1]
+    (line,) = _scorer(folder).score_questions(TASK, QUESTIONS[:1])
+    expected = [_expected(folder, QUESTIONS[0].prompts[0], text) for text in QUESTIONS[0].completions]
+    assert line["log_likelihoods"] == pytest.approx(expected, abs=1e-4)
+
+
+def test_a_chat_task_needs_a_chat_template(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """Found before the weights are read."""
+    for name in ("config.json", "tokenizer.json", "tokenizer_config.json"):
+        shutil.copy(tiny_model_dir / name, tmp_path)
+    save_file({}, tmp_path / "model.safetensors")
+    with pytest.raises(ModelError, match="chat template"):
+        _scorer(tmp_path, needs_chat=True)
+
+
+def test_a_single_choice_is_correct_if_the_model_would_write_it(tiny_model_dir: Path) -> None:
+    model, tokenizer = (
+        AutoModelForCausalLM.from_pretrained(tiny_model_dir),
+        AutoTokenizer.from_pretrained(tiny_model_dir),
+    )
+    ids = tokenizer("who are", return_tensors="pt").input_ids
+    written = tokenizer.decode(model(ids).logits[0, -1].argmax())
+    questions = [Question(0, ("who are",), (text,), (text,), 0) for text in (written, "?" if written != "?" else "!")]
+    assert [line["correct"] for line in _scorer(tiny_model_dir).score_questions(TASK, questions)] == [True, False]
+
+
+def test_long_choices_lose_their_disadvantage_per_character(tiny_model_dir: Path) -> None:
+    question = Question(0, ("who?",) * 2, (" no", " yes yes yes yes yes"), ("no", "yes yes yes yes yes"), 1)
+    tasks = [TASK, TASK.model_copy(update={"per_character": True})]
+    scorer = _scorer(tiny_model_dir)
+    assert [scorer.score_questions(task, [question])[0]["correct"] for task in tasks] == [False, True]
+
+
+def test_a_question_that_is_too_long_is_not_shortened(tiny_model_dir: Path) -> None:
+    questions = [Question(0, ("who " * 50,) * 2, (" a", " b"), ("a", "b"), 0), QUESTIONS[0]]
+    long, short = _scorer(tiny_model_dir, max_seq_len=40).score_questions(TASK, questions)
+    assert long["error_kind"] == "too_long"
+    assert "more than max_seq_len=40" in long["error"]
+    assert "correct" in short

@@ -1,0 +1,294 @@
+"""`raylm evaluate` with models behind a server with OpenAI's API, and with a reward function."""
+
+import json
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.cli import main
+from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.errors import ConfigError, RunDirError, ServingError
+from raylm.evaluation.served_model import write_texts
+from raylm.inference.result_log import ResultLog
+from tests.tiny import build_tiny_model
+
+SCORE = "def short(prompts, completions, limit):\n    return [float(len(c) <= n) for c, n in zip(completions, limit)]\n"
+
+
+class Server(BaseHTTPRequestHandler):
+    """Has two models: `echo` repeats the question, and `shout` repeats it three times."""
+
+    requests: list[dict[str, Any]] = []
+    models = ["echo", "shout"]
+    owner = "anyone"
+    message: dict[str, Any] = {}
+    """Replaces keys of the answer."""
+    finish_reason = "stop"
+
+    def do_GET(self) -> None:
+        """Lists the models."""
+        self._send(
+            {
+                "object": "list",
+                "data": [{"id": name, "object": "model", "owned_by": self.owner} for name in self.models],
+            }
+        )
+
+    def do_POST(self) -> None:
+        """Answers a chat completion."""
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.requests.append({**body, "key": self.headers["Authorization"]})
+        text = body["messages"][-1]["content"] * (3 if body["model"] == "shout" else 1)
+        message = {"role": "assistant", "content": text, **self.message}
+        for stop in body.get("stop", ()):
+            message["content"] = message["content"].partition(stop)[0]
+        self._send({"choices": [{"index": 0, "message": message, "finish_reason": self.finish_reason}]})
+
+    def _send(self, value: Any) -> None:
+        content = json.dumps(value).encode()
+        self.send_response(200)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    def log_message(self, *_: Any) -> None:
+        """Prints nothing."""
+
+
+@pytest.fixture
+def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Server)
+    monkeypatch.setattr(Server, "requests", [])
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    yield f"http://127.0.0.1:{server.server_port}/v1"
+    server.shutdown()
+    server.server_close()
+
+
+@pytest.fixture
+def settings(tmp_path: Path) -> dict[str, Any]:
+    """Twenty questions with a column that the reward function reads."""
+    rows = [{"prompt": f"question {n}", "completion": "yes", "limit": 20 if n else 5} for n in range(20)]
+    (tmp_path / "rows.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    (tmp_path / "score.py").write_text(SCORE)
+    data, rewards = str(tmp_path / "rows.jsonl"), f"{tmp_path}/score.py:short"
+    return {"data": data, "rewards": rewards, "output": str(tmp_path / "evals")}
+
+
+def test_a_function_scores_the_answers_of_two_models(
+    url: str,
+    settings: dict[str, Any],
+    ray_cluster: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("MY_KEY", "secret-key")
+    overrides = [f"{key}={value}" for key, value in settings.items()]
+    arguments = ["evaluate", f"{url}#shout", "--against", f"{url}#echo", "api_key_env=MY_KEY", "system=Be brief."]
+    assert main([*arguments, *overrides]) == 0
+    text = capsys.readouterr().out
+    assert "worse (p < 0.001)" in text
+    assert "question 1question 1question 1" in text, "the answers are side by side"
+    assert len(Server.requests) == 2 * (1 + 20), "a trial request and the rows"
+    assert Server.requests[0]["key"] == "Bearer secret-key"
+    assert Server.requests[0]["messages"][0] == {"role": "system", "content": "Be brief."}
+    result = raylm.evaluate({"model": f"{url}#shout", "against": f"{url}#echo", "system": "Be brief.", **settings})
+    assert len(Server.requests) == 4 * (1 + 20), "another model may answer at the address now"
+    (one,) = result.results
+    assert {name: score.value for name, score in one.scores.items()} == {"echo": 0.95, "shout": 0.0}
+    assert [row["change"] for row in result.answers["rows"]] == ["reward -1"] * 19 + ["reward +0"]
+    assert "secret-key" not in Path(result.report).read_text()
+    assert main([*arguments, *overrides, "--fail-if", "worse"]) == 3
+
+
+FLAKY = """
+import pathlib
+
+def short(completions):
+    number, is_down = int(completions[0].split()[1]), pathlib.Path(__file__).with_name("down").exists()
+    if is_down and number == 1:
+        raise ConnectionError
+    return [None if number == 0 else float("nan") if is_down and number < 4 else 1.0]
+
+def constant(completions):
+    return [None if completions[0] == "question 0" else 0.5]
+"""
+
+
+def test_a_failed_reward_is_not_a_result(url: str, settings: dict[str, Any], ray_cluster: Any, tmp_path: Path) -> None:
+    """Neither if all calls fail, nor if some do. The second function must not hide it."""
+    functions = tmp_path / "score.py"
+    settings |= {"model": f"{url}#echo", "rewards": [f"{functions}:short", f"{functions}:constant"]}
+    functions.write_text(FLAKY.replace("[1]", "[2]"))
+    with pytest.raises(ConfigError, match=r"no answer has a reward\. .*IndexError.* run the same command again"):
+        raylm.evaluate(settings)
+    functions.write_text(FLAKY)
+    (tmp_path / "down").touch()
+    (result,) = raylm.evaluate(settings).results
+    assert result.notes == {"echo": {"without a reward": 1, "with a failed reward": 1, "with a diverged reward": 2}}
+    assert result.scores["echo"].value == 1.5
+    (tmp_path / "down").unlink()
+    (result,) = raylm.evaluate(settings).results
+    assert (result.rows, result.notes) == (19, {"echo": {"without a reward": 1}})
+
+
+@pytest.mark.parametrize(
+    ("argument", "reason"),
+    [("completion_ids", "a server returns no token ids"), ("trainer_state", "only a training has it")],
+)
+def test_arguments_that_an_evaluation_lacks_are_refused(
+    url: str, settings: dict[str, Any], tmp_path: Path, argument: str, reason: str
+) -> None:
+    (tmp_path / "score.py").write_text(SCORE.replace("limit):", f"{argument}):"))
+    with pytest.raises(ConfigError, match=f"has the argument {argument}, but it is not passed: {reason}"):
+        raylm.evaluate({"model": f"{url}#echo", **settings})
+
+
+@pytest.mark.slow
+def test_a_function_gets_the_token_ids_of_a_local_model(
+    settings: dict[str, Any], ray_cluster: Any, tmp_path: Path
+) -> None:
+    model = build_tiny_model(tmp_path / "tiny", hidden_size=128)  # vLLM supports no smaller heads on CPUs
+    (tmp_path / "score.py").write_text("def short(completion_ids):\n    return list(map(len, completion_ids))\n")
+    (result,) = raylm.evaluate({"model": str(model), "max_tokens": 3, "limit": 2, **settings}).results
+    assert result.scores["tiny"].value == 3
+
+
+@pytest.mark.parametrize(
+    ("owner", "message", "full_answer"),
+    [
+        ("anyone", {"content": "4", "reasoning_content": "5?"}, "<think>\n5?\n</think>\n\n4"),
+        ("vllm", {"content": "5?</think>4"}, "<think>\n5?</think>4"),
+        ("vllm", {"content": "[THINK]5?[/THINK]4"}, "[THINK]5?[/THINK]4"),
+    ],
+)
+def test_the_thinking_in_a_response_is_split_from_the_answer(
+    owner: str, message: dict[str, str], full_answer: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Server, "owner", owner)
+    monkeypatch.setattr(Server, "message", message)
+    config = EvaluateConfig(model="m", tasks=("t",))
+    task = TaskSection(data="d", prompt="p", chat=True)
+    write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
+    line = json.loads((tmp_path / "a.jsonl").read_text())
+    assert line.get("final_answer", line["answer"]) == "4"
+    assert line.get("full_answer", line["answer"]) == full_answer
+    assert ("skip_special_tokens" in Server.requests[0]) == (owner == "vllm")
+
+
+def test_thinking_that_was_cut_off_stays_open(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Server, "message", {"content": None, "reasoning": "5, or"})
+    monkeypatch.setattr(Server, "finish_reason", "length")
+    config = EvaluateConfig(model="m", tasks=("t",))
+    task = TaskSection(data="d", prompt="p", chat=True)
+    write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
+    line = json.loads((tmp_path / "a.jsonl").read_text())
+    assert (line["full_answer"], line["answer"]) == ("<think>\n5, or", "")
+
+
+def sums(url: str, folder: Path, **task: Any) -> dict[str, Any]:
+    """Returns the settings for a task with one question, whose answer is 4."""
+    (folder / "sums.jsonl").write_text('{"q": "2 + 2?", "a": "4"}\n')
+    task |= {"data": f"{folder}/sums.jsonl", "prompt": "{{ q }}", "answer": "a", "pattern": r"\d", "chat": True}
+    (folder / "sums.yaml").write_text(json.dumps({"tasks": {"sums": task}}))
+    return {"model": f"{url}#echo", "tasks": f"{folder}/sums.yaml", "output": f"{folder}/evals"}
+
+
+@pytest.mark.parametrize("thinking", ["<think>5?\n\nQ: or 3?</think>\n\n", ""])
+def test_stop_strings_end_the_answer_and_not_the_thinking(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, thinking: str
+) -> None:
+    monkeypatch.setattr(Server, "message", {"content": f"{thinking}4 Q: 1\n\n7"})
+    monkeypatch.setattr(Server, "finish_reason", "length")
+    raylm.evaluate(sums(url, tmp_path, stop=["\n\n", " Q:"]))
+    line = json.loads((tmp_path / "evals/echo/sums.jsonl").read_text())
+    assert (line["text"], line["correct"]) == (f"{thinking}4", True)
+
+
+@pytest.mark.parametrize("overrides", [{}, {"overwrite": True}, {"request_options": {"temperature": 1}}])
+def test_the_results_of_a_server_are_those_of_the_model_that_answers_now(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any]
+) -> None:
+    config = sums(url, tmp_path)
+    monkeypatch.setattr(Server, "message", {"content": "4"})
+    assert raylm.evaluate(config).results[0].scores["echo"].value == 1
+    monkeypatch.setattr(Server, "message", {"content": "5"})
+    assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0
+
+
+@pytest.mark.parametrize(("overrides", "accuracy"), [({}, 0), ({"resume": True}, 0.8)])
+def test_an_interrupted_evaluation_of_a_server_resumes_only_on_request(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any], accuracy: float
+) -> None:
+    """A server that stops answering is often being replaced."""
+    config = sums(url, tmp_path)
+    (tmp_path / "sums.jsonl").write_text('{"q": "2 + 2?", "a": "4"}\n' * 20)
+    add_lines = ResultLog.add_lines
+
+    def interrupt(log: ResultLog, *arguments: Any) -> None:
+        add_lines(log, *arguments)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Server, "message", {"content": "4"})
+        patched.setattr(ResultLog, "add_lines", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            raylm.evaluate(config)
+    monkeypatch.setattr(Server, "message", {"content": "5"})
+    assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == accuracy
+    assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0, "finished results are not reused"
+
+
+def test_results_and_texts_of_earlier_rules_are_not_reused(url: str, tmp_path: Path) -> None:
+    config = sums(url, tmp_path)
+    raylm.evaluate(config)
+    for file in (tmp_path / "evals").rglob("run.json"):
+        state = json.loads(file.read_text())
+        state["run"] = {key: state["run"][key] for key in ("settings", "input")}
+        file.write_text(json.dumps(state))
+    with pytest.raises(RunDirError, match="another version of raylm"):
+        raylm.evaluate(config)
+    raylm.evaluate(config, {"overwrite": True})
+
+
+@pytest.mark.parametrize("source", ["{folder}/outer_reward.py:short", "outer_reward:short", "{folder}/model"])
+def test_results_of_a_changed_reward_are_not_reused(
+    url: str, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    """The change is in a file that the function's file imports, or in the folder of a reward model."""
+    line = {"id": 0, "question": "q", "expected": "", "answer": "a", "reward": 1.0, "notes": []}
+    monkeypatch.setattr("raylm.evaluation.run.write_answers", lambda *_: [line])
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "outer_reward.py").write_text("from inner_reward import short\n")
+    (tmp_path / "inner_reward.py").write_text(SCORE)
+    config_file = build_tiny_model(tmp_path / "model") / "config.json"
+    config = json.loads(config_file.read_text()) | {
+        "architectures": ["LlamaForSequenceClassification"],
+        "num_labels": 1,
+    }
+    config_file.write_text(json.dumps(config))
+    settings |= {"model": f"{url}#echo", "rewards": source.format(folder=tmp_path)}
+    for _ in range(2):
+        raylm.evaluate(settings)
+    (tmp_path / "inner_reward.py").write_text(SCORE.replace("<=", ">"))
+    config_file.write_text(json.dumps(config | {"rms_norm_eps": 0.1}))
+    with pytest.raises(RunDirError, match="a reward function or reward model has changed"):
+        raylm.evaluate(settings)
+
+
+def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"has 2 models: echo, shout\. Add a name: http://.*/v1#NAME"):
+        raylm.evaluate({"model": url, **settings})
+    with pytest.raises(ServingError, match=r"127\.0\.0\.1:1/v1: does not answer"):
+        raylm.evaluate({"model": "http://127.0.0.1:1/v1", **settings})
+    with pytest.raises(ConfigError, match=r"a server cannot measure rows, .* or set rewards"):
+        raylm.evaluate({"model": f"{url}#echo", "data": settings["data"]})
+    (tmp_path / "score.py").write_text(SCORE.replace("limit):", "missing):"))
+    with pytest.raises(ConfigError, match="has the argument missing, but the dataset has no such column"):
+        raylm.evaluate({"model": f"{url}#echo", **settings})

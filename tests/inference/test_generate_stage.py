@@ -1,0 +1,180 @@
+"""The generation stage with a fake engine: from rows to prompts, and from outputs to rows."""
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+from PIL import Image
+
+import raylm
+from raylm.config.generate import GenerateConfig
+from raylm.data.sources.readers import read_rows
+from raylm.data.sources.resolve import list_files
+from raylm.engines.vllm_engine import row_seed
+from raylm.inference.batches import batches_of
+from raylm.inference.generate_stage import Answerer
+from raylm.models.tokenizer import load_tokenizer
+from tests.tiny import build_tokenizer
+
+Lines = list[dict[str, Any]]
+INFINITY = float("inf")
+
+
+class Loop:
+    """Replaces `EngineLoop`. Answers every prompt with the same token. seeds: seeds of the requests so far."""
+
+    max_model_len = 128
+    lost_a_process = False
+
+    def __init__(self, logprobs: dict[int, float] | None = None, finish_reason: str = "stop") -> None:
+        self.seeds: list[int] = []
+        self.images: list[tuple[int, int]] = []
+        self._logprobs, self._finish_reason = logprobs, finish_reason
+
+    def check(self, params: Any) -> None:
+        pass
+
+    def ask(self, prompt_token_ids: list[int], params: Any, images: Any) -> "Future[Any]":
+        from vllm.logprobs import Logprob
+        from vllm.outputs import CompletionOutput, RequestOutput
+
+        self.seeds.append(params.seed)
+        self.images += [image.size for image in images]
+        places = None
+        if self._logprobs is not None:
+            ranked = sorted(self._logprobs, key=lambda token: -self._logprobs[token])  # type: ignore[index]
+            places = [
+                {token: Logprob(self._logprobs[token], rank + 1, f"t{token}") for rank, token in enumerate(ranked)}
+            ]
+        one = CompletionOutput(
+            0, "yes", [40], cumulative_logprob=None, logprobs=places, finish_reason=self._finish_reason
+        )
+        future: Future[Any] = Future()
+        future.set_result(RequestOutput("0", None, prompt_token_ids, None, [one], finished=True))
+        return future
+
+
+def answered(folder: Path, files: dict[str, str], loop: Loop, tokenizer: Any, **settings: Any) -> Lines:
+    """Returns the output lines for files, given as name and text. Checks that they are strict JSON."""
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    data = [{"path": str(folder / name)} for name in files]
+    config = GenerateConfig.model_validate({"model": "tiny", "data": data, "max_tokens": 4, **settings})
+    found = list_files(config.data)
+    answerer = Answerer(loop, config, tokenizer, found)  # type: ignore[arg-type]
+    batches = [batch for number, file in enumerate(found) for batch in batches_of(read_rows(file.path), number, (), 4)]
+    text = json.dumps([row for batch in batches for row in answerer.answer(batch)["rows"]], allow_nan=False)
+    return list(json.loads(text))
+
+
+def row(**columns: Any) -> str:
+    return json.dumps({"question": "hello", **columns}) + "\n"
+
+
+def test_thinking_that_the_prompt_opens_is_no_answer(tmp_path: Path, tokenizer: Any) -> None:
+    template = "Q: {input_text} A: <think>\n"
+    texts = {"a.jsonl": json.dumps({"turns": ["hello", "again"]}) + "\n"}
+    (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template)
+    assert (line["answer"], line["full_answer"], line["final_answer"]) == ("yes", "<think>\nyes", "")
+    assert line["messages"][1] == {"role": "assistant", "content": ""}
+    (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template, structured={"choice": ["yes"]})
+    assert not {"full_answer", "final_answer"} & line.keys()
+
+
+def test_half_of_a_surrogate_pair_in_an_id_ends_no_batch(tmp_path: Path, tokenizer: Any) -> None:
+    """JSON can contain one, UTF-8 cannot. The seed of the row is derived from the id."""
+    loop = Loop()
+    texts = {"a.jsonl": '{"id": "x\\ud83d", "question": "hello"}\n' + row(id="whole")}
+    broken, whole = answered(tmp_path, texts, loop, tokenizer, temperature=1.0, seed=3)
+    assert (broken["id"], broken["answer"]) == ("x\ud83d", "yes")
+    assert (whole["id"], whole["answer"]) == ("whole", "yes")
+    assert loop.seeds == [row_seed(3, "x\ud83d"), row_seed(3, "whole")]
+    assert row_seed(3, "x\ud83d") != row_seed(3, "x\ud83e")
+
+
+@pytest.mark.parametrize(
+    ("template", "says"),
+    [
+        ("{{ messages[0]['content'] + 1 }}", "can only concatenate str"),
+        ("{{ messages[0]['content'][99]['x'] }}", "has no element 99"),
+        ("{{ 1 // (messages[0]['content'] | length - 5) }}", "ZeroDivisionError"),
+        ("{{ raise_exception('only in pairs') }}", "only in pairs"),
+    ],
+)
+def test_a_template_that_fails_on_a_row_fails_that_row(tmp_path: Path, template: str, says: str) -> None:
+    tokenizer = build_tokenizer()
+    tokenizer.chat_template = (
+        "{% if messages[0]['content'] == 'hello' %}" + template + "{% else %}{{ messages[0]['content'] }}{% endif %}"
+    )
+    texts = {"a.jsonl": row() + row(question="who are you?")}
+    failed, fine = answered(tmp_path, texts, Loop(), tokenizer)
+    assert (failed["answer"], failed["error_kind"]) == (None, "template")
+    assert says in failed["error"]
+    assert "\n" not in failed["error"]
+    assert (fine["answer"], fine["prompt_tokens"]) == ("yes", len(tokenizer("who are you?")["input_ids"]))
+
+
+def test_answers_that_the_context_cuts_off_are_one_warning(
+    tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def answer_batches(ray: Any, config: GenerateConfig, folder: str, files: Any, answers: Any) -> Iterator[Any]:
+        answerer = Answerer(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
+        yield from map(answerer.answer, batches_of(read_rows(files[0].path), 0, (), 1))
+
+    monkeypatch.setattr("raylm.inference.generate._answer_batches", answer_batches)
+    monkeypatch.setattr("raylm.inference.generate.ray_session", lambda *_, **__: nullcontext())
+    (tmp_path / "a.jsonl").write_text(row() * 3)
+    given = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl")}
+    for max_tokens, warnings in ((1, 0), (4, 1)):
+        caplog.clear()
+        raylm.generate({**given, "max_tokens": max_tokens, "output": str(tmp_path / f"{max_tokens}.jsonl")})
+        said = f"end before max_tokens={max_tokens}: prompt and answer together can have only 128 tokens"
+        assert caplog.text.count(said) == warnings
+
+
+def test_impossible_tokens_have_a_finite_log_probability(tmp_path: Path, tokenizer: Any) -> None:
+    """JSON has no infinity. vLLM's server returns the same minimum."""
+    loop = Loop({40: -0.5, 41: -INFINITY})
+    (line,) = answered(tmp_path, {"a.jsonl": row()}, loop, tokenizer, logprobs=2)
+    top = [{"token": "t40", "logprob": -0.5}, {"token": "t41", "logprob": -9999.0}]
+    assert line["logprobs"] == [{"token": "t40", "logprob": -0.5, "top": top}]
+    (line,) = answered(tmp_path, {"a.jsonl": row()}, Loop({40: -INFINITY}), tokenizer, logprobs=1)
+    assert line["logprobs"][0]["logprob"] == -9999.0
+
+
+def test_token_ids_are_returned_on_request(tmp_path: Path, tokenizer: Any) -> None:
+    (line,) = answered(tmp_path, {"a.jsonl": row()}, Loop({40: -0.5}), tokenizer, token_ids=True)
+    assert line["token_ids"] == [40]
+
+
+def test_files_of_the_same_name_draw_apart_and_rows_with_ids_by_these(tmp_path: Path, tokenizer: Any) -> None:
+    def seeds(files: dict[str, str]) -> list[int]:
+        loop = Loop()
+        answered(tmp_path, files, loop, tokenizer, temperature=1.0)
+        return loop.seeds
+
+    twice = seeds({"a/data.jsonl": row() * 2, "b/data.jsonl": row() * 2})
+    assert len(set(twice)) == 4
+    assert seeds({"a/data.jsonl": row() * 2}) == twice[:2]
+    named = {"a/data.jsonl": row(id="x"), "b/data.jsonl": row(id="x")}
+    assert len(set(seeds(named))) == 1
+
+
+def test_rows_with_images(tmp_path: Path, vision_model_dir: Path) -> None:
+    """The engine gets the images, and the output has them in OpenAI's format."""
+    Image.new("RGB", (30, 20)).save(tmp_path / "a.png")
+    parts = [{"type": "text", "text": "what?"}, {"type": "image_url", "image_url": {"url": "a.png"}}]
+    rows = [
+        {"messages": [{"role": "user", "content": "what?<image>"}], "images": [name]} for name in ("a.png", "b.png")
+    ]
+    loop = Loop()
+    tokenizer = load_tokenizer(str(vision_model_dir))
+    good, bad = answered(tmp_path, {"a.jsonl": "\n".join(map(json.dumps, rows))}, loop, tokenizer)
+    assert loop.images == [(30, 20)]
+    assert (good["answer"], good["messages"]) == ("yes", [{"role": "user", "content": parts}])
+    assert "b.png cannot be read: there is no such file" in bad["error"]

@@ -1,0 +1,99 @@
+"""`raylm score`: scores for answers in rows of any format."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
+
+import raylm
+from raylm.errors import ModelError
+from raylm.inference.result_log import ResultLog
+from raylm.inference.score import _generated
+from tests.data.support import bot, chat, user
+
+ROWS: list[dict[str, Any]] = [
+    chat("who?", "yes, me"),
+    {"prompt": "who?", "chosen": "yes, me", "rejected": "no", "id": 7},
+    {"messages": [user("who?")]},
+    {"messages": [user("who?")], "answer": "no", "finish_reason": "stop"},
+    {"messages": [user("who?")], "answers": [{"answer": "yes"}, {"answer": "no"}]},
+    {"prompt": "who?", "answers": ["yes", "no"], "score": 3, "error": "a former one", "id": "x"},
+    {"messages": [user("who?"), bot("yes, me", train=False)], "score": None, "error": "e", "error_kind": "malformed"},
+    *(chat(f"question {number}", "yes " * number) for number in range(1, 30)),
+]
+
+
+@pytest.fixture(scope="module")
+def reward_model(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A run directory with an exported reward model."""
+    folder = tmp_path_factory.mktemp("run")
+    model = AutoModelForSequenceClassification.from_pretrained(tiny_model_dir, num_labels=1)
+    torch.nn.init.normal_(model.score.weight, generator=torch.Generator().manual_seed(0))
+    model.save_pretrained(folder / "export")
+    AutoTokenizer.from_pretrained(tiny_model_dir).save_pretrained(folder / "export")
+    return folder
+
+
+def _expected(folder: Path, *answers: str) -> list[float]:
+    """Returns the scores of answers to `who?`, computed by transformers one at a time."""
+    model = AutoModelForSequenceClassification.from_pretrained(folder / "export")
+    tokenizer = AutoTokenizer.from_pretrained(folder / "export")
+    scores = []
+    for answer in answers:
+        text = tokenizer.apply_chat_template([user("who?"), bot(answer)], tokenize=False)
+        with torch.no_grad():
+            scores.append(float(model(tokenizer(text, return_tensors="pt").input_ids).logits[0, 0]))
+    return scores
+
+
+def test_answers_of_each_format_get_their_scores_and_a_killed_call_resumes(
+    reward_model: Path, tmp_path: Path, ray_cluster: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data, output = tmp_path / "data.jsonl", tmp_path / "scores.jsonl"
+    data.write_text("".join(json.dumps(row) + "\n" for row in ROWS))
+    config = {"model": str(reward_model), "data": str(data), "output": str(output), "batch_size": 4}
+    add = ResultLog.add
+
+    def add_and_die(self: ResultLog, batch: dict[str, Any]) -> None:
+        add(self, batch)
+        if self.totals.rows >= 8:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(ResultLog, "add", add_and_die)
+    with pytest.raises(KeyboardInterrupt):
+        raylm.score(config)
+    monkeypatch.setattr(ResultLog, "add", add)
+    assert not output.exists()
+    result = raylm.score(config)
+    assert result.resumed == 8
+    assert (result.rows, result.failed) == (len(ROWS), {"malformed": 1})
+    lines = [json.loads(line) for line in output.read_text().splitlines()]
+    for line, row in zip(lines, ROWS, strict=True):
+        assert all(line[key] == value for key, value in row.items() if key not in ("score", "error", "error_kind"))
+    yes_me, no, yes = _expected(reward_model, "yes, me", "no", "yes")
+    assert lines[0]["score"] == pytest.approx(yes_me, abs=1e-4)
+    assert lines[1]["scores"] == pytest.approx([yes_me, no], abs=1e-4)
+    assert "score" not in lines[2]
+    assert "does not end with an answer" in lines[2]["error"]
+    assert lines[3]["score"] == pytest.approx(no, abs=1e-4)
+    assert lines[4]["scores"] == pytest.approx([yes, no], abs=1e-4)
+    assert (lines[5]["scores"], "score" in lines[5]) == (pytest.approx([yes, no], abs=1e-4), False)
+    assert (lines[6]["score"], "error" in lines[6]) == (pytest.approx(yes_me, abs=1e-4), False)
+    assert all(isinstance(line["score"], float) for line in lines[7:])
+
+
+def test_generated_answers_are_scored_without_their_thinking() -> None:
+    answers = [{"answer": "5?4", "final_answer": "4"}, {"answer": "<think>5?</think>4"}, {"answer": "4"}]
+    first, *others = _generated({"prompt": "2 + 2?", "answers": answers})
+    assert others == [first, first]
+
+
+def test_a_language_model_is_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
+    (tmp_path / "data.jsonl").write_text(json.dumps(ROWS[0]))
+    with pytest.raises(ModelError, match=r"has no score head, so it is not a reward model. Train one with"):
+        raylm.score(
+            {"model": str(tiny_model_dir), "data": str(tmp_path / "data.jsonl")}, {"output": str(tmp_path / "o.jsonl")}
+        )

@@ -1,0 +1,143 @@
+"""Models whose published weights have a vision tower, trained on text: other programs find the modules of an adapter.
+
+The classes of vLLM get tiny configurations and no weights. Their modules and their function that maps the names of
+adapters are vLLM's own.
+"""
+
+import copy
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from transformers import AutoConfig, AutoModelForImageTextToText
+
+from raylm.config.shared import ModelSection
+from raylm.config.trainer import LoraSection
+from raylm.errors import ModelError
+from raylm.models.load import load_model
+from raylm.models.lora.apply import add_lora
+from raylm.models.lora.files import check_folder, linear_shapes
+from raylm.models.lora.load import load_into, read_peft_config
+from raylm.objectives.module import LossModule, check_model
+from tests.models.test_families import CPU, FAMILIES, SMALL
+from tests.vision_models import TOWER
+from tests.vllm_programs import VllmPrograms
+
+QWEN_TOWER = {"depth": 1, "hidden_size": 32, "intermediate_size": 64, "num_heads": 2, "out_hidden_size": 32}
+PUBLISHED: dict[str, tuple[str, dict[str, Any]]] = {
+    "llama4": ("llama4_text", {**TOWER, "intermediate_size": 128, "projector_output_dim": 32, "vision_output_dim": 32}),
+    "qwen3_5": ("qwen3_5_text", QWEN_TOWER),
+    "qwen3_5_moe": ("qwen3_5_moe_text", QWEN_TOWER),
+    "gemma3": ("gemma3_text", TOWER),
+    "gemma4": ("gemma4_text", {**TOWER, "num_key_value_heads": 2, "head_dim": 16}),
+    "mistral3": ("ministral3", {**TOWER, "model_type": "pixtral", "head_dim": 16}),
+}
+"""`model_type` -> that of the text decoder, and the configuration of the vision tower."""
+
+PROGRAM = '''
+"""Prints the names of each model that match no module of vLLM's model. Argument: a JSON file, model folder -> names."""
+import json, sys
+from unittest.mock import MagicMock
+
+for name in ("", ".io", ".transforms", ".transforms.functional", ".transforms.v2", ".transforms.v2.functional"):
+    sys.modules.setdefault(f"torchvision{name}", MagicMock(__spec__=None))  # vLLM's module with Qwen 3.5 imports it
+
+from vllm.config import set_current_vllm_config
+from vllm.distributed import init_distributed_environment, initialize_model_parallel
+from vllm.engine.arg_utils import EngineArgs
+from vllm.lora.utils import parse_fine_tuned_lora_name, process_packed_modules_mapping
+from vllm.model_executor.layers.linear import LinearBase
+from vllm.model_executor.model_loader.utils import initialize_model
+from vllm.model_executor.models import registry
+
+registry._run_in_subprocess = lambda function: function()
+unknown = {}
+for folder, names in json.load(open(sys.argv[1])).items():
+    options = {"skip_tokenizer_init": True, "enforce_eager": True, "dtype": "float32", "enable_lora": True}
+    config = EngineArgs(model=folder, **options).create_engine_config()
+    if not unknown:  # the first model has experts, so vLLM creates their group of processes too
+        with set_current_vllm_config(config):
+            init_distributed_environment(1, 0, f"file://{sys.argv[1]}.group", 0, backend="gloo")
+            initialize_model_parallel()
+    model = initialize_model(config)
+    packed, modules = process_packed_modules_mapping(model), set()
+    for name, module in model.named_modules():
+        if isinstance(module, LinearBase):
+            parent, _, last = name.rpartition(".")
+            modules |= {f"{parent}.{part}" for part in packed.get(last, [last])}
+    mapper = hasattr(model, "hf_to_vllm_mapper") and model.hf_to_vllm_mapper.get_rename_mapper()
+    mapped = {name: parse_fine_tuned_lora_name(f"{name}.lora_A.weight", mapper)[0] for name in names}
+    unknown[folder] = [name for name in names if mapped[name] not in modules]
+print("RESULT", json.dumps(unknown))
+'''
+
+
+@pytest.fixture(scope="module")
+def published(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Tiny models with random weights. Each has a folder `adapter` with a new adapter."""
+    folders = {name: tmp_path_factory.mktemp("published") / name for name in PUBLISHED}
+    for name, folder in folders.items():
+        text, tower = PUBLISHED[name]
+        settings = copy.deepcopy({**SMALL, **FAMILIES[text].settings})
+        config = AutoConfig.for_model(name, text_config={"model_type": text, **settings}, vision_config=tower)
+        torch.manual_seed(0)
+        AutoModelForImageTextToText.from_config(config).save_pretrained(folder)
+        model = load_model(ModelSection(path=str(folder)), CPU)
+        add_lora(model, LoraSection(rank=2), seed=0).save_pretrained(folder / "adapter")
+    return folders
+
+
+def _names(adapter: Path) -> list[str]:
+    tensors = load_file(adapter / "adapter_model.safetensors")
+    return sorted({name.removeprefix("base_model.model.").partition(".lora_")[0] for name in tensors})
+
+
+def test_vllm_has_a_module_for_each_name(published: dict[str, Path], vllm: VllmPrograms, tmp_path: Path) -> None:
+    """Names in new adapters, and all names that `raylm serve` accepts. vLLM ignores others without a warning."""
+    names = {}
+    for folder in published.values():  # vLLM has one module for all experts
+        linear = [name for name in linear_shapes(str(folder)) or () if ".experts." not in name]
+        names[str(folder)] = [*_names(folder / "adapter"), *linear]
+    (tmp_path / "names.json").write_text(json.dumps(names))
+    log = vllm.run(PROGRAM, tmp_path, str(tmp_path / "names.json"))
+    [line] = [line for line in log.splitlines() if line.startswith("RESULT")]
+    assert json.loads(line.removeprefix("RESULT")) == {folder: [] for folder in names}
+
+
+@pytest.mark.parametrize("name", PUBLISHED)
+def test_peft_loads_the_adapter_into_the_published_model(published: dict[str, Path], name: str) -> None:
+    model = AutoModelForImageTextToText.from_pretrained(published[name])
+    load_into(model, published[name] / "adapter", read_peft_config(published[name] / "adapter"))
+
+
+@pytest.mark.parametrize("name", PUBLISHED)
+def test_packed_rows_of_text_are_correct(published: dict[str, Path], name: str) -> None:
+    check_model(LossModule(load_model(ModelSection(path=str(published[name])), CPU)), name, packing=True)
+
+
+def test_an_adapter_with_a_part_for_the_vision_tower_is_served_with_a_warning(
+    published: dict[str, Path], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Plain PEFT adapts `q_proj` everywhere. vLLM ignores the matrices of the vision tower."""
+    model = load_model(ModelSection(path=str(published["gemma3"])), CPU)
+    add_lora(model, LoraSection(rank=2), seed=0, vision_tower=True).save_pretrained(tmp_path)
+    assert any("vision_tower" in name for name in _names(tmp_path))
+    assert check_folder(str(tmp_path), str(published["gemma3"])) == 2
+    assert "vLLM ignores its part for the vision tower" in caplog.text
+
+
+@pytest.mark.parametrize("name", PUBLISHED)
+def test_an_adapter_with_other_names_is_refused(published: dict[str, Path], name: str, tmp_path: Path) -> None:
+    adapter = published[name] / "adapter"
+    assert check_folder(str(adapter), str(published[name])) == 2
+    (tmp_path / "adapter_config.json").write_text((adapter / "adapter_config.json").read_text())
+    tensors = load_file(adapter / "adapter_model.safetensors")
+    renamed = {
+        key.replace("language_model.", "").replace("model.layers", "decoder.layers"): tensors[key] for key in tensors
+    }
+    save_file(renamed, tmp_path / "adapter_model.safetensors")
+    with pytest.raises(ModelError, match=r"adapts .*decoder\.layers.* which is not a linear module of the base"):
+        check_folder(str(tmp_path), str(published[name]))

@@ -1,0 +1,205 @@
+"""Policy, teacher and reward model get the same checks, before the start and after loading."""
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import transformers
+
+from raylm.config.rollout import RewardSection
+from raylm.config.shared import ModelSection
+from raylm.errors import ConfigError, ModelError
+from raylm.models.load import load_model
+from raylm.rollouts.rewards import Group, ModelScorer
+from raylm.training.checks import check_run
+from tests.conftest import PAIRS
+from tests.tiny import build_tiny_model, build_tokenizer
+from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
+
+Check = Callable[..., None]
+ROLES = {
+    "policy": ["model.path={}"],
+    "teacher": ["objective.name=distill", "objective.teacher={}"],
+    "reward": ["objective.name=grpo", "rollout.max_tokens=8", "rollout.rewards={}"],
+}
+SIZES: dict[str, Any] = {"vocab_size": 287, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}
+PROMPT = json.dumps({"prompt": "hello", "columns": {}})
+CUSTOM_CODE = """
+from transformers import AutoModel, LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification, LlamaModel
+
+class CustomConfig(LlamaConfig):
+    model_type = "custom"
+
+class CustomModel(LlamaModel):
+    config_class = CustomConfig
+
+AutoModel.register(CustomConfig, CustomModel, exist_ok=True)
+
+class CustomForCausalLM(LlamaForCausalLM):
+    config_class = CustomConfig
+
+class CustomForSequenceClassification(LlamaForSequenceClassification):
+    config_class = CustomConfig
+"""
+
+
+@pytest.fixture
+def check(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> Check:
+    """Returns a function that checks a run in which a model has a role."""
+
+    def check_role(role: str, model: Path | str, *settings: str) -> None:
+        in_role = [setting.format(model) for setting in ROLES[role]]
+        data = f"data.train={write_dataset(PAIRS)}"
+        check_run(make_config(tiny_model_dir, tmp_path / "checked", data, *in_role, *settings))
+
+    return check_role
+
+
+def build_model(folder: Path, role: str, **entries: Any) -> Path:
+    """Saves a tiny model for a role. entries: replace those of its config.json."""
+    build_tiny_model(folder)
+    if role == "reward":
+        load_model(ModelSection(path=str(folder)), CPU, scores=True).save_pretrained(folder)
+    file = folder / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | entries))
+    return folder
+
+
+def build_family(folder: Path, family: str, **settings: Any) -> Path:
+    torch.manual_seed(0)
+    config = transformers.AutoConfig.for_model(family, **SIZES, initializer_range=0.2, **settings)
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
+    build_tokenizer().save_pretrained(folder)
+    return folder
+
+
+def distill(model: Path, teacher: Path | str, run_dir: Path, *settings: str) -> float:
+    """Returns the loss of the first step."""
+    objective = ["objective.name=distill", f"objective.teacher={teacher}", "training.max_steps=1"]
+    lines = run_in_process(make_config(model, run_dir, *objective, *settings), Rows())
+    return next(float(line["train/loss"]) for line in lines if "train/loss" in line)
+
+
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize(
+    ("entries", "message"),
+    [
+        ({"max_position_embeddings": 32}, r"64 is above the maximum context of .*other, 32 tokens"),
+        ({"quantization_config": {"bits": 4, "group_size": 64}}, "other: is quantized in an unknown format"),
+        ({"quantization": {"bits": 4, "group_size": 64}}, "other: is quantized in an unknown format"),
+        ({"layer_types": ["chunked_attention"] * 2, "attention_chunk_size": 16}, "attention in chunks of 16"),
+    ],
+)
+def test_each_role_is_checked_before_the_start(
+    check: Check, tmp_path: Path, role: str, entries: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(ModelError, match=message):
+        check(role, build_model(tmp_path / "other", role, **entries))
+
+
+def test_older_files_of_bitsandbytes_are_named(check: Check, tmp_path: Path) -> None:
+    with pytest.raises(ModelError, match=r"is quantized \(bitsandbytes\)"):
+        check("policy", build_model(tmp_path / "old", "policy", quantization_config={"load_in_8bit": True}))
+
+
+def test_the_head_must_fit_the_role(check: Check, tiny_model_dir: Path, tmp_path: Path) -> None:
+    with pytest.raises(ModelError, match=r"is a reward model.* Use a language model"):
+        check("teacher", build_model(tmp_path / "scorer", "reward"))
+    with pytest.raises(ModelError, match="is not a reward model"):
+        check("reward", tiny_model_dir)
+    labels = {"id2label": {0: "good", 1: "bad"}, "label2id": {"good": 0, "bad": 1}}
+    with pytest.raises(ModelError, match="is a classifier with 2 labels"):
+        check("reward", build_model(tmp_path / "classifier", "reward", **labels))
+
+
+def test_unsupported_attention_is_refused_before_the_start(check: Check, tmp_path: Path) -> None:
+    with pytest.raises(ModelError, match=r"model\.attention=segments: needs a model class that supports it"):
+        check("policy", build_family(tmp_path / "bloom", "bloom"), "model.attention=segments")
+
+
+@pytest.mark.parametrize("family", ["falcon", "bloom"])
+def test_a_teacher_that_reads_other_sequences_needs_rows_without_packing(
+    tiny_model_dir: Path, tmp_path: Path, family: str
+) -> None:
+    teacher = build_family(tmp_path / family, family)
+    with pytest.raises(ModelError, match=rf"{family}: .* across the boundaries .* Set data.packing=false"):
+        distill(tiny_model_dir, teacher, tmp_path / "packed")
+    assert distill(tiny_model_dir, teacher, tmp_path / "single", "data.packing=false") > 0
+
+
+def test_a_teacher_gets_the_attention_that_the_policy_would_get(tmp_path: Path) -> None:
+    """`segments` does not get the window of this family."""
+    experts = {"num_experts": 4, "moe_intermediate_size": 16, "shared_expert_intermediate_size": 16}
+    window = {"use_sliding_window": True, "sliding_window": 8}
+    model = build_family(tmp_path / "model", "qwen2_moe", num_key_value_heads=2, **experts, **window)
+    assert distill(model, model, tmp_path / "run") == pytest.approx(0, abs=1e-5)
+
+
+def test_the_answers_of_a_pair_share_a_row_also_without_packing(tmp_path: Path) -> None:
+    model = build_family(tmp_path / "falcon", "falcon")
+    config = make_config(model, tmp_path / "run", "objective.name=simpo", "data.packing=false")
+    with pytest.raises(ModelError, match=r"across the boundaries .* Use another model"):
+        run_in_process(config, PairRows())
+
+
+def test_a_reward_model_does_not_rate_conversations_beyond_its_context(tmp_path: Path) -> None:
+    scorer = ModelScorer(RewardSection(path=str(build_model(tmp_path, "reward"))), use_gpu=False)
+    short, long = scorer.score(Group(PROMPT, ["yes", "z" * 300]), None)
+    assert (short.status, long.status) == ("scored", "failed")
+
+
+@pytest.fixture
+def custom_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Path]:
+    """Returns a function that saves a model with its own code for a role."""
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
+    monkeypatch.syspath_prepend(tmp_path / "modules")
+    heads = ("ForCausalLM", "ForSequenceClassification")
+    classes = {"AutoConfig": "custom.CustomConfig", **{f"AutoModel{head}": f"custom.Custom{head}" for head in heads}}
+
+    def build(role: str) -> Path:
+        folder = build_model(tmp_path / role, role, model_type="custom", auto_map=classes)
+        (folder / "custom.py").write_text(CUSTOM_CODE)
+        return folder
+
+    return build
+
+
+def test_each_model_needs_its_own_permission_to_run_code(
+    check: Check, custom_model: Callable[[str], Path], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    teacher = custom_model("teacher")
+    with pytest.raises(ModelError, match=r"set objective\.teacher_trust_remote_code=true"):
+        check("teacher", teacher, "model.trust_remote_code=true")
+    trust = "objective.teacher_trust_remote_code=true"
+    check("teacher", teacher, trust)
+    assert distill(tiny_model_dir, teacher, tmp_path / "run", trust) == pytest.approx(0, abs=1e-5)
+    reward = custom_model("reward")
+    with pytest.raises(ModelError, match="set trust_remote_code=true next to its path"):
+        check("reward", reward)
+    check("reward", f"[{{path: {reward}, trust_remote_code: true}}]")
+    scorer = ModelScorer(RewardSection(path=str(reward), trust_remote_code=True), use_gpu=False)
+    assert scorer.score(Group(PROMPT, ["yes"]), None)[0].reward == 0
+
+
+def test_teacher_and_reward_model_have_their_own_revisions(
+    check: Check, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The cache of the hub has only these commits, and no branch."""
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    commit = "a" * 40
+    shutil.copytree(tiny_model_dir, tmp_path / "models--team--teacher/snapshots" / commit)
+    build_model(tmp_path / "models--team--reward/snapshots" / commit, "reward")
+    revision = f"objective.teacher_revision={commit}"
+    check("teacher", "team/teacher", revision)
+    assert distill(tiny_model_dir, "team/teacher", tmp_path / "run", revision) == pytest.approx(0, abs=1e-5)
+    scorer = ModelScorer(RewardSection(path="team/reward", revision=commit), use_gpu=False)
+    assert scorer.score(Group(PROMPT, ["yes"]), None)[0].reward == 0
+    with pytest.raises(ModelError, match=r"Check objective\.teacher"):
+        check("teacher", "team/teacher")
+    with pytest.raises(ConfigError, match=r"teacher_revision needs objective\.teacher"):
+        check("policy", tiny_model_dir, revision)

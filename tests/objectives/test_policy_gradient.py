@@ -1,0 +1,276 @@
+"""Policy gradients against enumerated answers of a model that is small enough, and the batches of a round."""
+
+import math
+from dataclasses import replace
+from itertools import product
+from types import SimpleNamespace
+from typing import Any
+
+import pyarrow as pa
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import log_softmax
+from transformers import PreTrainedConfig
+
+from raylm.config.load import load_config
+from raylm.config.objective import OBJECTIVES, ObjectiveSection
+from raylm.config.train import TrainConfig
+from raylm.data.batching.batch import Batch, Samples
+from raylm.data.schema import IGNORE_INDEX
+from raylm.objectives.build import make_objective
+from raylm.objectives.policy_gradient import PolicyObjective
+from raylm.objectives.shared_prefix import share_prompts
+from raylm.rollouts.batches import batches_of_step
+from raylm.rollouts.collector import ROUND_SCHEMA
+
+VOCABULARY, WIDTH = 6, 5
+ANSWERS = torch.tensor(list(product(range(VOCABULARY), repeat=2)))
+"""All answers of two tokens, (36, 2)."""
+POLICIES = [name for name, row in OBJECTIVES.items() if "advantages" in row.settings]
+
+
+class TinyPolicy(nn.Module):
+    """The distribution of the second token depends on the first. In double precision, with capped logits."""
+
+    config = PreTrainedConfig(final_logit_softcapping=2.0)
+
+    def __init__(self, seed: int) -> None:
+        super().__init__()
+        torch.manual_seed(seed)
+        self.states = nn.Parameter(torch.randn(1 + VOCABULARY, WIDTH, dtype=torch.float64))
+        self.head = nn.Linear(WIDTH, VOCABULARY, bias=False, dtype=torch.float64)
+
+    def get_output_embeddings(self) -> nn.Linear:
+        return self.head
+
+    def hidden(self) -> Tensor:
+        """States that predict the two tokens of each answer, (72, width)."""
+        return self.states[torch.stack([torch.zeros(len(ANSWERS), dtype=torch.int64), 1 + ANSWERS[:, 0]], 1)].flatten(
+            0, 1
+        )
+
+    def logits(self) -> Tensor:
+        return 2 * torch.tanh(self.head(self.hidden()) / 2)
+
+    def log_probs(self, temperature: float = 1.0) -> Tensor:
+        """Of each token of each answer, (36, 2)."""
+        return log_softmax(self.logits() / temperature, -1).gather(1, ANSWERS.view(-1, 1)).view(-1, 2)
+
+
+def batch_of_all(samples: Samples) -> Batch:
+    labels = ANSWERS.flatten()
+    lengths = torch.full((len(ANSWERS),), 2)
+    return Batch(
+        torch.zeros(1, len(labels), dtype=torch.int64), labels[None], labels, lengths, len(labels), samples=samples
+    )
+
+
+def gradient(value: Tensor, policy: TinyPolicy) -> Tensor:
+    return torch.cat([part.flatten() for part in torch.autograd.grad(value, list(policy.parameters()))])
+
+
+def per_token(values: Tensor) -> Tensor:
+    return values.detach().repeat_interleave(2)
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_the_expected_gradient_is_that_of_the_expected_reward(name: str) -> None:
+    policy, rewards = TinyPolicy(0), torch.randn(len(ANSWERS), dtype=torch.float64)
+    log_probs = policy.log_probs(temperature=0.6)
+    probabilities = log_probs.sum(1).exp()
+    expected = gradient(-(probabilities * rewards).sum(), policy)
+    samples = Samples(log_probs.detach().flatten(), per_token(rewards), per_token(probabilities))
+    objective = PolicyObjective(ObjectiveSection(name=name), temperature=0.6)
+    loss = objective(policy, policy.hidden(), batch_of_all(samples))[0]
+    torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
+
+
+def test_the_gradient_of_the_kl_term_is_that_of_the_divergence_at_each_token() -> None:
+    policy, first = TinyPolicy(0), TinyPolicy(1)
+    log_probs, reference = policy.log_probs(), first.log_probs().detach()
+    logits = log_softmax(policy.logits(), -1)
+    before = log_softmax(first.logits(), -1).detach()
+    divergences = (logits.exp() * (logits - before)).sum(-1).view(-1, 2)
+    prefixes = torch.stack([torch.ones(len(ANSWERS)), log_probs[:, 0].detach().exp()], 1) / torch.tensor([36.0, 6.0])
+    expected = gradient((prefixes * divergences).sum(), policy)
+    weights = log_probs.detach().sum(1).exp()
+    samples = Samples(log_probs.detach().flatten(), torch.zeros(72), per_token(weights), reference.flatten())
+    objective = PolicyObjective(ObjectiveSection(name="grpo", kl_weight=1.0), temperature=1.0)
+    loss, *metrics = objective(policy, policy.hidden(), batch_of_all(samples))
+    torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
+    assert dict(zip(objective.metrics, metrics, strict=True))["sampler_gap"] < 1e-5
+
+
+@pytest.mark.parametrize(
+    ("settings", "ratio", "advantage", "expected"),
+    [
+        ({"name": "grpo"}, 1.5, 1.0, -1.2),  # limited, no gradient
+        ({"name": "grpo"}, 1.5, -1.0, 1.5),
+        ({"name": "grpo"}, 0.5, -1.0, 0.8),
+        ({"name": "dapo"}, 1.5, 1.0, -1.28),
+        ({"name": "gspo"}, 1.5, 1.0, -1.0004),
+        ({"name": "cispo"}, 9.0, 1.0, -5 * math.log(0.9)),
+        ({"name": "raft"}, 9.0, 1.0, -math.log(0.9)),
+    ],
+)
+def test_ratios_are_limited_as_in_the_papers(
+    settings: dict[str, Any], ratio: float, advantage: float, expected: float
+) -> None:
+    head = nn.Linear(1, 2, bias=False)
+    head.weight.data = torch.tensor([[math.log(9.0)], [0.0]])  # probability 0.9 of token 0
+    causal = SimpleNamespace(config=PreTrainedConfig(), get_output_embeddings=lambda: head)
+    samples = Samples(*(torch.tensor([value]) for value in (math.log(0.9 / ratio), advantage, 1.0)))
+    labels = torch.tensor([0, IGNORE_INDEX])
+    batch = Batch(
+        torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, samples=samples
+    )
+    objective = PolicyObjective(ObjectiveSection(**settings), temperature=1.0)
+    assert objective(causal, torch.ones(2, 1), batch)[0].item() == pytest.approx(expected, abs=1e-5)
+
+
+def make_round(rewards: list[list[float]], *, truncated: tuple[int, int] = (-1, -1)) -> pa.Table:
+    """A round of one step. Prompt p has p + 2 tokens, and its answer a has a + 1 tokens."""
+    rows = [
+        {
+            "step": 0,
+            "group": prompt,
+            "sample": answer,
+            "prompt_ids": list(range(10, 12 + prompt)),
+            "answer_ids": [100 + prompt] * (answer + 1),
+            "log_probs": [-1.0 - answer] * (answer + 1),
+            "weights_steps": [0] * (answer + 1),
+            "is_truncated": (prompt, answer) == truncated,
+            "reward": reward,
+        }
+        for prompt, group in enumerate(rewards)
+        for answer, reward in enumerate(group)
+    ]
+    return pa.Table.from_pylist(rows, ROUND_SCHEMA)
+
+
+def config_of(name: str, *overrides: str) -> TrainConfig:
+    base = {
+        "model.path": "m",
+        "data": {"train": "p", "max_seq_len": 16},
+        "objective.name": name,
+        "rollout": {"rewards": "a.py:f", "max_tokens": 4, "samples": 3},
+    }
+    return load_config(TrainConfig, base, overrides)
+
+
+NAN = math.nan
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("rloo", [1 / 36] * 6),  # 9 answers of at most 4 tokens
+        ("grpo", [1 / 9, 1 / 18, 1 / 18, 1 / 27, 1 / 27, 1 / 27]),
+        ("cispo", [1 / 18] * 6),  # 9 answers with 18 tokens
+    ],
+)
+def test_weights_average_over_all_answers_of_a_step(name: str, expected: list[float]) -> None:
+    table = make_round([[1, 0, 0], [1, 1, 1], [NAN, 1, 1]])
+    [batch] = batches_of_step(table, 0, config_of(name), rank=0, world_size=1)
+    assert batch.samples is not None
+    assert batch.group_sizes == (3,)  # the others have no gradient
+    torch.testing.assert_close(batch.samples.weights / batch.loss_tokens, torch.tensor(expected))
+    assert batch.samples.log_probs.tolist() == [-1, -2, -2, -3, -3, -3]
+    assert batch.labels[batch.labels >= 0].tolist() == [100] * 6
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("dr_grpo", [2 / 3, -1 / 3, -1 / 3]), ("rloo", [1, -1 / 2, -1 / 2]), ("grpo", [1.1545, -0.5773, -0.5773])],
+)
+def test_a_replayed_round_has_the_advantages_of_the_new_objective(name: str, expected: list[float]) -> None:
+    [batch] = batches_of_step(make_round([[1, 0, 0]]), 0, config_of(name), rank=0, world_size=1)
+    assert batch.samples is not None
+    assert batch.samples.advantages[[0, 1, 3]].tolist() == pytest.approx(expected, abs=1e-4)
+
+
+def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
+    """The second one has another prompt, because an agent has shortened its history."""
+    table = make_round([[1, 0, 0]])
+    more = table.slice(2, 1).to_pylist()[0] | {"prompt_ids": [10, 11, 12], "weights_steps": [0, -1, 0]}
+    [batch] = batches_of_step(
+        pa.concat_tables([table, pa.Table.from_pylist([more], ROUND_SCHEMA)]),
+        0,
+        config_of("grpo"),
+        rank=0,
+        world_size=1,
+        shares_prompts=True,
+    )
+    assert batch.samples is not None
+    assert batch.samples.advantages[3:].tolist() == pytest.approx([-0.5773] * 5, abs=1e-4)
+    weights = batch.samples.weights / batch.loss_tokens
+    torch.testing.assert_close(weights, torch.tensor([1 / 3, 1 / 6, 1 / 6, *[1 / 15] * 5]))
+
+
+def test_truncated_answers_can_be_masked() -> None:
+    table = make_round([[1, 0, 0]], truncated=(0, 2))
+    [batch] = batches_of_step(table, 0, config_of("dapo"), rank=0, world_size=1)
+    assert batch.samples is not None
+    torch.testing.assert_close(batch.samples.weights / batch.loss_tokens, torch.full((3,), 1 / 3))
+
+
+def test_online_dpo_gets_the_best_and_the_worst_answer() -> None:
+    table = make_round([[0.5, 0, 1], [1, 1, 1], [NAN, 0, 1]])
+    [batch] = batches_of_step(table, 0, config_of("online_dpo"), rank=0, world_size=1, shares_prompts=True)
+    chosen = [ids.tolist() for ids in batch.input_ids[0].split(batch.seq_lengths.tolist())]
+    first, last = [10, 11], [10, 11, 12, 13]
+    assert chosen == [first + [100] * 3, first + [100] * 2, last + [102] * 3, last + [102] * 2]
+    assert (len(batch.values), batch.digests.tolist(), batch.samples) == (2, [0, 1], None)
+
+
+@pytest.mark.parametrize("world_size", [1, 2, 5])
+def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None:
+    table = make_round([[1, 0, 0], [1, 0, 0], [0, 0, 1]])
+    ranks = [
+        batches_of_step(table, 0, config_of("grpo"), rank=rank, world_size=world_size) for rank in range(world_size)
+    ]
+    assert len({len(batches) for batches in ranks}) == 1
+    assert sum(batch.loss_tokens for batches in ranks for batch in batches) == 18
+    assert all(batch.num_tokens <= 3 * 16 for batches in ranks for batch in batches)
+
+
+@pytest.mark.parametrize("name", ["grpo", "online_distill"])
+@pytest.mark.parametrize(
+    ("first_tokens", "shares_prompts", "expected"),
+    [
+        ([5, 5, 5], False, [11, 12, 13]),
+        ([5, 5, 5], True, [16]),
+        ([5, 5, 6], True, [13, 13]),  # an agent has sent another prompt
+    ],
+)
+def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
+    name: str, first_tokens: list[int], shares_prompts: bool, expected: list[int]
+) -> None:
+    """Prompts of 10 tokens, answers of 1 to 3, and rows of 16."""
+    rows = [
+        row | {"prompt_ids": [token] * 10, "answer_ids": [100 + row["sample"]] * len(row["answer_ids"])}
+        for row, token in zip(make_round([[1, 0, 0]]).to_pylist(), first_tokens, strict=True)
+    ]
+    config = config_of(name, *["objective.teacher=t"] * (name == "online_distill"))
+    table = pa.Table.from_pylist(rows, ROUND_SCHEMA)
+    batches = batches_of_step(table, 0, config, rank=0, world_size=1, shares_prompts=shares_prompts)
+    computed = [share_prompts(batch).batch if shares_prompts else batch for batch in batches]
+    assert sorted(batch.num_tokens for batch in computed) == expected
+
+
+def test_distillation_skips_failed_conversations_but_not_failed_rewards() -> None:
+    rows = [
+        row | {"status": "failed", "program_failed": row["sample"] == 1} for row in make_round([[NAN] * 3]).to_pylist()
+    ]
+    config = config_of("online_distill", "objective.teacher=t")
+    [batch] = batches_of_step(pa.Table.from_pylist(rows, ROUND_SCHEMA), 0, config, rank=0, world_size=1)
+    assert batch.seq_lengths.tolist() == [3, 5]
+
+
+def test_a_step_without_differences_has_no_labels() -> None:
+    [batch] = batches_of_step(make_round([[1, 1, 1]]), 0, config_of("grpo"), rank=0, world_size=1)
+    assert batch.loss_tokens == 0
+    policy = TinyPolicy(0)
+    result = make_objective(config_of("grpo"))(policy, policy.states[:1], replace(batch))
+    assert result.tolist() == [0, 0, 0, 0]

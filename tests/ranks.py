@@ -1,0 +1,139 @@
+"""Runs functions on several ranks without Ray, in processes that all tests share. They are forks of a process that
+has already imported the heavy packages."""
+
+import gc
+import multiprocessing
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import torch
+
+from raylm.config.train import TrainConfig
+from tests.training.support import Rows, make_plan
+
+TIMEOUT_S = 240
+IMPORTED = [__name__, "deepspeed", "peft", "raylm.training.worker.main", "transformers.models.llama.modeling_llama"]
+"""Modules that each rank would import for seconds."""
+
+
+class Ranks:
+    """A pool of processes. Each call runs a function on the first n of them, as ranks of one process group."""
+
+    def __init__(self) -> None:
+        self._pipes: list[Any] = []
+        self._processes: list[Any] = []
+        # Outlives the calls: a rank closes its FileStore after it has answered. If the folder is deleted at that
+        # moment, PyTorch waits five minutes for the file to appear.
+        self._stores = tempfile.TemporaryDirectory()
+
+    def _start(self) -> None:
+        context = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload(IMPORTED)
+        ours, theirs = context.Pipe()
+        process = context.Process(target=_serve, args=(theirs,), daemon=True)
+        process.start()
+        self._pipes.append(ours)
+        self._processes.append(process)
+
+    def run(self, world_size: int, function: Callable[..., Any], *arguments: Any) -> list[Any]:
+        """Returns the result of `function(rank, world_size, *arguments)` on each rank. Raises the first error of a
+        rank."""
+        while len(self._pipes) < world_size:
+            self._start()
+        try:
+            results = self._answers(world_size, function, arguments)
+        except (OSError, EOFError):  # a process has died or hangs: the next test gets new ones
+            self._kill()
+            raise
+        for _, error, trace in results:
+            if error is not None:
+                print(trace)
+                raise error
+        return [result for result, _, _ in results]
+
+    def _answers(self, world_size: int, function: Callable[..., Any], arguments: tuple[Any, ...]) -> list[Any]:
+        store = f"{self._stores.name}/{uuid4()}"
+        for rank, pipe in enumerate(self._pipes[:world_size]):
+            pipe.send((store, rank, world_size, function, arguments))
+        answers = []
+        for rank, pipe in enumerate(self._pipes[:world_size]):
+            if not pipe.poll(TIMEOUT_S):
+                raise TimeoutError(f"rank {rank} does not answer")
+            answers.append(pipe.recv())
+        return answers
+
+    def close(self) -> None:
+        """Ends the processes."""
+        self._kill()
+        self._stores.cleanup()
+
+    def _kill(self) -> None:
+        for process in self._processes:
+            process.kill()
+            process.join()
+        self._pipes, self._processes = [], []
+
+
+def _serve(pipe: Any) -> None:
+    import torch.distributed as dist
+
+    torch.set_num_threads(1)
+    gc.freeze()  # DeepSpeed collects garbage at each start, which takes long with so many imported modules
+    while True:
+        store, rank, world_size, function, arguments = pipe.recv()
+        dist.init_process_group("gloo", store=dist.FileStore(store, world_size), rank=rank, world_size=world_size)
+        try:
+            pipe.send((function(rank, world_size, *arguments), None, ""))
+        except Exception as error:  # sent to the test, which raises it
+            pipe.send((None, error, traceback.format_exc()))
+        finally:
+            dist.destroy_process_group()
+            _forget_deepspeed()
+
+
+def _forget_deepspeed() -> None:
+    """Resets DeepSpeed. It keeps the first process groups, and counts modules and parameters, as long as the process
+    runs."""
+    if "deepspeed.runtime.zero.parameter_offload" in sys.modules:
+        from deepspeed.comm import comm
+        from deepspeed.runtime.zero import Init
+        from deepspeed.runtime.zero.parameter_offload import DeepSpeedZeRoOffload
+        from deepspeed.utils import groups
+
+        comm.cdb = None
+        groups._WORLD_GROUP = None
+        Init.param_id = 0
+        DeepSpeedZeRoOffload._register_deepspeed_module.__defaults__[0][0] = 0
+
+
+def train_rank(
+    rank: int, world_size: int, config: TrainConfig, rows: Rows, start: int = 0, start_from: Path | None = None
+) -> list[dict[str, Any]]:
+    """Runs the worker of a training on `rows`. Returns the lines of metrics.jsonl. Evaluates on `rows` if data.eval
+    is set."""
+    from raylm.runs.metrics import read_metrics
+    from raylm.runs.run_dir import RunDir
+    from raylm.training.job import WorkerData, WorkerJob
+    from raylm.training.worker.main import run_worker
+
+    plan = make_plan(config, rows)
+    micro = config.training.micro_batch_size
+    run = RunDir(Path(config.run.dir))
+    run.path.mkdir(parents=True, exist_ok=True)
+    steps = tuple(plan.steps_in_epoch(epoch) for epoch in range(len(plan.epochs)))
+    job = WorkerJob(config, run, plan.num_steps, steps, {"setting": 1}, start_from)
+    evaluation = None
+    if config.data.eval:
+        evaluation = lambda: list(rows.stream(plan, micro, rank=rank, world=world_size))[: 3 - rank]  # noqa: E731
+    data = WorkerData(
+        lambda: rows.stream(plan, micro, start=start, rank=rank, world=world_size),
+        evaluation,
+        lambda known: rows.missing(known, rank=rank, world=world_size),
+    )
+    run_worker(job, data, torch.device("cpu"), rank=rank, world_size=world_size)
+    return list(read_metrics(run.path))

@@ -1,0 +1,115 @@
+"""The settings, seeds and limits of conversations, without their processes."""
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from starlette.responses import JSONResponse
+
+from raylm.config.load import load_config
+from raylm.config.rollout import RolloutSection
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.rollouts.agents.runner import LIMIT_REACHED, Outcome, Seeds, load_program
+from raylm.rollouts.agents.server import Endpoint
+from raylm.rollouts.engine import Prompt, Request, RolloutEngine, seeds_of
+from raylm.training.resolve import with_absolute_inputs
+
+
+def config_with(settings: dict[str, Any]) -> TrainConfig:
+    base = {"model.path": "model", "data.train": "rows.json", "objective.name": "grpo", "rollout.agent": "true"}
+    return load_config(TrainConfig, {}, base | settings)
+
+
+def seeds(key: str | None, place: str = "/a/rows.json: row 1", run_seed: int = 0) -> Seeds:
+    return seeds_of(Request(Prompt(place, [], "{}"), key, 1), config_with({"run.seed": run_seed}))
+
+
+def test_the_conversations_about_a_prompt_share_only_the_seed_of_their_group() -> None:
+    first = seeds("0:7:0")
+    assert first == seeds("0:7:0")
+    assert first.group == seeds("0:7:1").group
+    others = [seeds("0:8:0"), seeds("1:7:0"), seeds("refill 0:0:7:0"), seeds("0:7:0", run_seed=1)]
+    assert len({one.group for one in [first, *others]}) == 5
+    assert len({one.conversation for one in [first, seeds("0:7:1"), *others]}) == 6
+
+
+def test_an_evaluation_has_a_seed_for_each_row_wherever_its_file_is() -> None:
+    assert seeds(None) == seeds(None, "/b/rows.json: row 1")
+    assert seeds(None).group != seeds(None, "/a/rows.json: row 2").group
+
+
+@pytest.mark.parametrize(
+    ("agent", "command"),
+    [
+        ("agent.py:solve", None),
+        ("package.agent:solve", None),
+        ("./run.sh", ["FOLDER/run.sh"]),
+        ("python run.py agent.py:solve", ["python", "run.py", "agent.py:solve"]),
+        ("node 'my agent.js' http://host:1", ["node", "my agent.js", "http://host:1"]),
+    ],
+)
+def test_the_name_of_the_folder_does_not_change_an_agent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, agent: str, command: list[str] | None
+) -> None:
+    folder = tmp_path / "Ann's project"
+    folder.mkdir()
+    (folder / "agent.py").touch()
+    (folder / "run.sh").touch()
+    monkeypatch.chdir(folder)
+    resolved = with_absolute_inputs(config_with({"rollout.agent": agent})).rollout
+    assert resolved is not None
+    section = RolloutSection.model_validate_json(resolved.model_dump_json())
+    assert section.is_command == bool(command)
+    if command:
+        assert section.command == [word.replace("FOLDER", str(folder)) for word in command]
+
+
+def test_a_command_that_does_not_exist_is_refused() -> None:
+    with pytest.raises(ConfigError, match="no-such-command is not an executable file"):
+        load_program(RolloutSection(agent="no-such-command --fast"))
+
+
+@pytest.mark.parametrize("settings", [{"rollout.timeout_s": 3600}, {"cluster.stuck_timeout_s": 600}])
+def test_a_conversation_must_end_before_the_run_counts_as_stuck(settings: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=r"is not below cluster\.stuck_timeout_s"):
+        config_with(settings)
+    config_with(settings | {"rollout.agent": None, "rollout.rewards": "rewards.py:rate"})
+    with pytest.raises(ConfigError, match=r"reward_timeout_s=1800 is not below cluster\.stuck_timeout_s=1800"):
+        config_with({"rollout.rewards": "rewards.py:rate", "rollout.reward_timeout_s": 1800})
+
+
+@pytest.mark.parametrize(
+    ("status", "text", "problem", "is_truncated"),
+    [
+        (200, "The maximum context length of a model is …", "", False),
+        (400, "This model's maximum context length is 8 tokens.", "", True),
+        (400, "Unknown role.", "search raised KeyError", False),
+        (200, "", f"search raised KeyError; {LIMIT_REACHED} rollout.max_turns", True),
+    ],
+)
+def test_a_conversation_that_a_limit_has_ended_is_truncated(
+    tokenizer: Any, status: int, text: str, problem: str, is_truncated: bool
+) -> None:
+    endpoint = Endpoint(JSONResponse({"message": text}, status), 1)
+
+    class Engine(RolloutEngine):
+        def __init__(self) -> None:
+            self._config = config_with({})
+            self._section = RolloutSection(agent="true")
+            self._tokenizer = tokenizer
+            self._lock = asyncio.Lock()
+            self._endpoint = endpoint
+
+    class AgentThatIgnoresErrors:
+        async def run(self, row: str, address: str, seeds: Seeds) -> Outcome:
+            async with httpx.AsyncClient(transport=httpx.ASGITransport(endpoint)) as client:
+                await client.post(f"{address}/chat/completions", content=json.dumps({"messages": []}))
+            return Outcome(1.0, problem)
+
+    programs: Any = AgentThatIgnoresErrors()
+    (answer,) = asyncio.run(Engine()._converse(Request(Prompt("", [], ""), "0:0:0", 1), programs))
+    assert answer.is_truncated == is_truncated

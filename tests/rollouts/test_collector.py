@@ -1,0 +1,450 @@
+"""Rounds with real processes for rewards, and engines that answer with given texts."""
+
+import asyncio
+import json
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import numpy as np
+import pytest
+import torch
+from pyarrow import feather
+
+from raylm.config.rollout import RolloutSection
+from raylm.config.train import TrainConfig
+from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.prompts import read_prompts
+from raylm.errors import ConfigError
+from raylm.rollouts.agents.runner import Outcome
+from raylm.rollouts.agents.server import Endpoint, Tokens
+from raylm.rollouts.collector import RoundMaker
+from raylm.rollouts.engine import (
+    Answer,
+    Engines,
+    Prompt,
+    Request,
+    RolloutEngine,
+    Weights,
+    start_engines,
+)
+from raylm.rollouts.rewards import Group, Rewards
+from raylm.runs.checkpoints.layout import newest_checkpoint, read_meta
+from raylm.runs.metrics import metrics_of, read_metrics
+from raylm.runs.run_dir import RunDir
+from raylm.runs.worker_log import WorkerLog, log_actor_to_events
+from raylm.training.datasets import plan_order
+from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.worker.main import run_worker
+from tests.training.support import CPU, make_config
+
+pytestmark = pytest.mark.usefixtures("ray_cluster")
+NAN = np.nan
+ROW = json.dumps({"prompt": "a", "columns": {}})
+
+FUNCTIONS = """
+import logging, os, pathlib, re, signal, time
+
+HERE = pathlib.Path(__file__).parent
+calls = 0
+
+def limited(completions):
+    global calls
+    signal.signal(signal.SIGALRM, lambda *_: None)
+    signal.alarm(5)
+    signal.alarm(0)
+    calls += 1
+    return [calls] * len(completions)
+
+async def meet(completions):
+    (HERE / completions[0]).touch()
+    while len(list(HERE.glob("guest-*"))) < 2:
+        time.sleep(0.05)
+    return [1.0]
+
+def faulty(completions):
+    if completions[0] == "raise":
+        raise ValueError("no such key")
+    if completions[0] == "crash":
+        os._exit(3)
+    if completions[0] == "hang":
+        time.sleep(60)
+    return [1.0] * len(completions)
+
+def thinks(completions):
+    if (HERE / "broken").exists():
+        raise ValueError("the judge does not answer")
+    return [float(re.match("(?s)^<think>.*</think>", text) is not None) for text in completions]
+
+def judge(completions):
+    state = (HERE / "judge").read_text()
+    if state == "failed":
+        raise ConnectionError("the judge is down")
+    return [{"diverged": float("inf"), "no_opinion": None}.get(state, len(text)) for text in completions]
+
+def warns(completions):
+    logging.getLogger("raylm.models").warning("a weight is unused")
+    return [1.0]
+
+def by_tokens(completions, completion_ids, trainer_state):
+    return [sum(ids) + trainer_state.global_step / trainer_state.max_steps for ids in completion_ids]
+"""
+
+
+@pytest.fixture
+def functions(tmp_path: Path) -> Path:
+    path = tmp_path / "judges.py"
+    path.write_text(FUNCTIONS)
+    return path
+
+
+def score(source: str, *texts: str, **settings: Any) -> list[float]:
+    """Returns the rewards of prompts with one answer each."""
+    rewards = Rewards(RolloutSection(rewards=source, **settings))
+    try:
+        return [rating.score.reward for (rating,) in rewards.score([Group(ROW, [text]) for text in texts])]
+    finally:
+        rewards.close()
+
+
+def test_a_function_can_use_signals_and_global_variables(functions: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.rollouts.rewards._PATIENCE_S", 600)  # then a second process would start
+    assert sorted(score(f"{functions}:limited", *"abcd")) == [1, 2, 3, 4]
+
+
+def test_calls_that_wait_run_in_parallel(functions: Path) -> None:
+    assert score(f"{functions}:meet", "guest-1", "guest-2") == [1, 1]
+
+
+def test_a_failed_call_costs_only_its_answers(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The second source rates all answers, which must not hide the failures of the first."""
+    rewards = Rewards(RolloutSection(rewards=[f"{functions}:faulty", f"{functions}:thinks"], reward_timeout_s=2))
+    progress: list[str] = []
+    ratings = rewards.score([Group(ROW, [text]) for text in ("crash", "hang", "raise", "fine")], None, progress.append)
+    rewards.close()
+    assert [rating.score.status for (rating,) in ratings] == ["failed", "failed", "failed", "scored"]
+    np.testing.assert_array_equal([rating.by_source for (rating,) in ratings], [*[[NAN, 0]] * 3, [1, 0]])
+    for problem in ("crashed its process", "did not return within 2 s", "raised ValueError: no such key"):
+        assert f"judges.py:faulty {problem}" in caplog.text
+    assert sorted(progress) == [f"rewards {number} of 8" for number in range(1, 9)]
+
+
+UNLOADABLE = """
+import os, pathlib, time
+
+HERE = pathlib.Path(__file__).parent
+with open(HERE / "loads", "a") as file:
+    file.write(".")
+fault = (HERE / "fault").read_text()
+if fault == "exit":
+    os._exit(3)
+if fault == "import" or (fault == "second" and (HERE / "loads").read_text() != "."):
+    import only_on_the_driver
+
+def rate(completions):
+    while fault == "second" and (HERE / "loads").read_text() == ".":
+        time.sleep(0.05)
+    return [1.0]
+"""
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [("import", "No module named 'only_on_the_driver'"), ("exit", "crashed its process while it was")],
+)
+def test_a_source_that_cannot_be_loaded_is_tried_once_per_round(tmp_path: Path, fault: str, cause: str) -> None:
+    (tmp_path / "unloadable.py").write_text(UNLOADABLE)
+    (tmp_path / "fault").write_text(fault)
+    groups = [Group(ROW, ["a"])] * 3
+    with closing(Rewards(RolloutSection(rewards=f"{tmp_path}/unloadable.py:rate"))) as rewards:
+        for (rating,) in rewards.score(groups):
+            assert cause in rating.score.problem
+        assert (tmp_path / "loads").read_text() == "."
+        (tmp_path / "fault").write_text("")
+        assert [rating.score.reward for (rating,) in rewards.score(groups)] == [1, 1, 1]
+
+
+def test_a_further_process_that_cannot_be_loaded_costs_no_answers(tmp_path: Path) -> None:
+    (tmp_path / "unloadable.py").write_text(UNLOADABLE)
+    (tmp_path / "fault").write_text("second")
+    assert score(f"{tmp_path}/unloadable.py:rate", *"abc") == [1, 1, 1]
+
+
+def test_warnings_of_a_source_reach_the_driver(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with closing(Rewards(RolloutSection(rewards=f"{functions}:warns"), run_dir=functions.parent)) as rewards:
+        rewards.score([Group(ROW, ["a"])])
+    event = json.loads(functions.with_name("events.jsonl").read_text())
+    log = WorkerLog()
+    log.show(event)
+    log.show({**event, "process": "another one"})
+    assert caplog.messages == [f"{functions}:warns: a weight is unused"]
+
+
+def test_the_reward_of_a_program_is_another_source(functions: Path) -> None:
+    """The function would raise an error for the conversation that has failed, and so fail the others."""
+    rewards = Rewards(RolloutSection(rewards=f"{functions}:faulty", agent="a.py:solve"))
+    outcomes = [Outcome(None, "raised KeyError", has_failed=True), Outcome(2.0), Outcome(None), Outcome(NAN)]
+    (ratings,) = rewards.score([Group(ROW, ["raise", "a", "b", "c"], outcomes=outcomes)])
+    rewards.close()
+    assert [rating.score.status for rating in ratings] == ["failed", "scored", "scored", "diverged"]
+    np.testing.assert_array_equal([rating.score.reward for rating in ratings], [NAN, 3, 1, NAN])
+
+
+def online_config(model: Path, folder: Path, functions: Path, *overrides: str) -> TrainConfig:
+    rows = [{"prompt": f"who are you {number}?"} for number in range(8)]
+    (folder / "prompts.json").write_text(json.dumps(rows))
+    rollout = (f"rollout.rewards={functions}:thinks", "rollout.samples=2", "rollout.max_tokens=8")
+    template = "data.template='Question: {input_text} Answer: <think>\n'"
+    data = (f"data.train={folder}/prompts.json", "data.max_seq_len=128", template, "training.global_batch_size=2")
+    return make_config(model, folder / "run", "objective.name=grpo", *rollout, *data, *overrides)
+
+
+def make_rounds(config: TrainConfig) -> tuple[RoundMaker, Any]:
+    """Returns a maker of rounds, and its engine."""
+    import ray
+
+    class Engine:
+        def __init__(self) -> None:
+            self.asked: list[str] = []
+            self.load = SimpleNamespace(remote=lambda checkpoint: ray.put(None))
+            self.start = SimpleNamespace(remote=lambda: ray.put(torch.float32))
+            self.rest = SimpleNamespace(remote=lambda: ray.put(None))
+            self.answer = SimpleNamespace(remote=self._answer)
+            self.__ray_terminate__ = SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda: None))
+
+        def _answer(self, weights: Weights, request: Request) -> Any:
+            self.asked.append(str(request.key))
+            tokens = Tokens(request.prompt.ids, [5, 6, 7], [-5.0, -5.0, -5.0], [0] * 3)
+            return ray.put([Answer([tokens], text, False) for text in ("<think>two and two</think>4", "4")])
+
+    source = TokenizerSource(config.model.path, "tiny")
+    table, _ = read_prompts(config.data.train, config.data, source, max_tokens=100, seed=0)
+    engine = Engine()
+    plan = plan_order(config, table.lengths, None)  # type: ignore[arg-type]
+    return RoundMaker(config, RunDir(Path(config.run.dir)).rounds, table, plan, [engine], table), engine
+
+
+def test_a_round_has_the_answers_and_their_rewards(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    maker, _ = make_rounds(online_config(tiny_model_dir, tmp_path, functions))
+    table = maker.make(0, Weights(0, tmp_path))
+    maker.close()
+    assert table["reward"].to_pylist() == [1, 0, 1, 0]
+    assert table["answer_ids"].to_pylist() == [[5, 6, 7]] * 4
+
+
+def test_answers_are_kept_if_the_rewards_fail(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    maker, engine = make_rounds(online_config(tiny_model_dir, tmp_path, functions))
+    (tmp_path / "broken").touch()
+    with pytest.raises(ConfigError, match="the judge does not answer"):
+        maker.make(0, Weights(0, tmp_path))
+    (tmp_path / "broken").unlink()
+    table = maker.make(0, Weights(0, tmp_path))
+    maker.close()
+    assert table["reward"].null_count == 0
+    assert len(engine.asked) == 2  # prompts
+    assert [path.name for path in (tmp_path / "run/rounds").iterdir()] == ["round-000000.feather"]
+
+
+def test_a_longer_run_adds_the_missing_steps_to_a_round(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    rounds = tmp_path / "run/rounds"
+    rounds.mkdir(parents=True)
+    for num_steps in (3, 4):
+        settings = ("rollout.steps_per_round=2", f"training.max_steps={num_steps}")
+        config = online_config(tiny_model_dir, tmp_path, functions, *settings)
+        maker, _ = make_rounds(config)
+        job = WorkerJob(config, RunDir(tmp_path / "run"), num_steps, (4,), {"setting": 1}, None)
+        run_worker(job, WorkerData(rollouts=lambda maker=maker: maker), CPU, rank=0, world_size=1)
+        steps = feather.read_table(rounds / "round-000001.feather")["step"].to_pylist()
+        assert steps == [2] * 4 + [3] * 4 * (num_steps - 3)
+
+
+def test_complete_answers_are_kept_if_the_engine_fails(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    """As after a kill in the middle of a line."""
+    import ray
+
+    maker, engine = make_rounds(online_config(tiny_model_dir, tmp_path, functions))
+    answer = engine.answer.remote
+
+    def lose() -> None:
+        raise RuntimeError("the engine is lost")
+
+    engine.answer.remote = lambda *request: ray.remote(lose).remote() if engine.asked else answer(*request)
+    with pytest.raises(RuntimeError, match="the engine is lost"):
+        maker.make(0, Weights(0, tmp_path))
+    engine.answer.remote = answer
+    (log,) = (tmp_path / "run/rounds").glob("answers-*")
+    log.write_text(log.read_text() + '\n[1, [[["a')
+    table = maker.make(0, Weights(0, tmp_path))
+    maker.close()
+    assert (table.num_rows, len(engine.asked)) == (4, 2)
+
+
+def train(config: TrainConfig, maker: RoundMaker) -> list[dict[str, Any]]:
+    """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
+    run = RunDir(Path(config.run.dir))
+    run.path.mkdir(exist_ok=True)
+    job = WorkerJob(config, run, 2, (4,), {"setting": 1}, newest_checkpoint(run.checkpoints))
+    assert run_worker(job, WorkerData(rollouts=lambda: maker), CPU, rank=0, world_size=1).steps == 2
+    return read_metrics(run.path)
+
+
+def values_of(lines: list[dict[str, Any]], name: str) -> list[float]:
+    return [line[name] for line in lines if name in line]
+
+
+def make_conversations(config: TrainConfig, end: Callable[[str], Outcome]) -> tuple[RoundMaker, list[str]]:
+    """Returns a maker of rounds with a program, and the keys of its conversations. end: key -> outcome."""
+    import ray
+
+    maker, engine = make_rounds(config)
+
+    def converse(weights: Weights, request: Request) -> Any:
+        engine.asked.append(str(request.key))
+        tokens = Tokens(request.prompt.ids, [5, 6, 7], [-5.0, 0.0, -5.0], [0, -1, 0])
+        return ray.put([Answer([tokens], "4", False, None, end(str(request.key)))])
+
+    engine.answer.remote = converse
+    return maker, engine.asked
+
+
+AGENT = ("rollout.rewards=[]", "rollout.agent=a.py:solve")
+ENDS = {
+    "failed": Outcome(None, "raised ConnectionError", has_failed=True),
+    "diverged": Outcome(NAN),
+    "no_opinion": Outcome(None),
+}
+
+
+@pytest.mark.parametrize("status", ENDS)
+def test_a_repaired_program_repeats_only_the_conversations_without_a_reward(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str
+) -> None:
+    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "rollout.max_unscored_share=0")
+    maker, _ = make_conversations(config, lambda key: ENDS[status] if key.endswith(":1") else Outcome(0.0))
+    with pytest.raises(ConfigError, match=r"2 of 4 answers have no reward\. rollout\.agent r.* Fix this"):
+        train(config, maker)
+    maker, keys = make_conversations(config, lambda key: Outcome(1.0))
+    assert values_of(train(config, maker), "train/reward") == [0.5, 1.0]
+    assert [key[-2:] for key in keys if key.startswith("0:")] == [":1", ":1"]
+
+
+@pytest.mark.parametrize(
+    ("status", "objective"), [("failed", "online_dpo"), ("diverged", "dapo"), ("no_opinion", "grpo")]
+)
+def test_without_a_limit_a_run_ends_although_no_answer_has_a_reward(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str, objective: str
+) -> None:
+    settings = (*AGENT, f"objective.name={objective}", "data.eval=e.json")
+    config = online_config(tiny_model_dir, tmp_path, functions, *settings)
+    with pytest.raises(ConfigError, match=r"set rollout\.max_unscored_share=1"):
+        train(config, make_conversations(config, lambda key: ENDS[status])[0])
+    config = online_config(tiny_model_dir, tmp_path, functions, *settings, "rollout.max_unscored_share=1")
+    lines = train(config, make_conversations(config, lambda key: ENDS[status])[0])
+    assert values_of(lines, f"train/unscored_{status}") == [1, 1]
+    assert values_of(lines, f"eval/unscored_{status}") == [1]
+    logged = {name for line in lines for name in line} - {"step", "time"}
+    assert logged.isdisjoint({"train/reward", "eval/reward", "eval/loss"})
+    assert logged <= set(metrics_of(config))
+    assert feather.read_table(tmp_path / "run/rounds/round-000001.feather")["status"].to_pylist() == [status] * 4
+
+
+def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path
+) -> None:
+    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "data.eval=e.json")
+    maker, _ = make_conversations(config, lambda key: ENDS["failed"] if key == "None" else Outcome(1.0))
+    with pytest.raises(ConfigError, match="8 of 8 answers have no reward"):
+        train(config, maker)
+    assert (tmp_path / "run/checkpoints/step-00000002").is_dir(), "else repaired code would make all rounds again"
+    maker, keys = make_conversations(config, lambda key: Outcome(2.0))
+    assert values_of(train(config, maker), "eval/reward") == [2]
+    assert keys == ["None"] * 8
+    assert read_meta(tmp_path / "run/checkpoints/step-00000002").score == -2
+
+
+def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    """After the repair, the same answers are rated again. A judge without an opinion is not broken."""
+    sources = f"rollout.rewards=['{functions}:judge', '{functions}:by_tokens']"
+    config = online_config(tiny_model_dir, tmp_path, functions, sources, "training.max_steps=2")
+    maker, engine = make_rounds(config)
+    for state, problem in (("failed", "raised ConnectionError: the judge is down"), ("diverged", "returned inf")):
+        (tmp_path / "judge").write_text(state)
+        with pytest.raises(ConfigError, match=rf"4 of 4 answers have no reward\. .*judges\.py:judge {problem}"):
+            maker.make(0, Weights(0, tmp_path))
+    (tmp_path / "judge").write_text("no_opinion")
+    lines = train(config, maker)
+    assert values_of(lines, "train/reward") == [18, 18 + 1 / 2]  # the sum of the ids, and the part of the run
+    assert len(engine.asked) == 4
+
+
+def test_distillation_needs_no_reward_of_a_program(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    settings = ("objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "data.eval=e.json")
+    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, *settings, "rollout.max_unscored_share=0")
+    lines = train(config, make_conversations(config, lambda key: Outcome(None))[0])
+    assert values_of(lines, "train/loss_tokens") == [8, 8]
+    assert values_of(lines, "eval/answer_tokens") == [2]
+
+
+def test_rating_is_progress(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    """`RatedAnswers` reports each change to the heartbeat. The ids of a conversation are those that were sampled."""
+    settings = ("rollout.agent=a.py:solve", f"rollout.rewards={functions}:by_tokens")
+    config = online_config(tiny_model_dir, tmp_path, functions, *settings)
+    maker, _ = make_conversations(config, lambda key: Outcome(None))
+    table = maker.make(0, Weights(0, tmp_path))
+    maker.close()
+    assert maker.progress.startswith("rewards ")
+    assert table["reward"].to_pylist() == [12] * 4
+
+
+def test_a_conversation_without_an_answer_says_why(tokenizer: Any) -> None:
+    """The tools of an environment can make the first prompt too long. tests/rollouts/agents/test_runner.py has the
+    outcome for that."""
+
+    class Engine(RolloutEngine):
+        def __init__(self) -> None:
+            self._tokenizer, self._section = tokenizer, RolloutSection(agent="true")
+            settings = ("objective.name=grpo", "rollout.agent=true", "rollout.max_tokens=8")
+            self._config = make_config(Path("model"), Path("run"), *settings)
+            self._lock, self._endpoint = asyncio.Lock(), Endpoint(None, 0)
+
+    programs = AsyncMock(**{"run.return_value": Outcome(1.0, "has reached data.max_seq_len")})
+    (answer,) = asyncio.run(Engine()._converse(Request(Prompt("", [], ""), "a", 1), programs))
+    assert answer.outcome == Outcome(None, "has not got an answer of the model: has reached data.max_seq_len", True)
+
+
+def test_a_lost_engine_is_replaced(
+    tiny_model_dir: Path,
+    functions: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """tests/integration/test_online.py loses one of vLLM."""
+
+    class Engine(RolloutEngine):
+        def __init__(self, config: TrainConfig, *, gpu_share: float | None, run_dir: Path) -> None:
+            log_actor_to_events(run_dir, "engine")
+            self._engine, self._programs = SimpleNamespace(errored=True), None
+
+        async def load(self, weights: Weights) -> None:
+            pass
+
+        async def _sample(self, request: Request) -> list[Answer]:
+            if not (tmp_path / "lost").exists():
+                (tmp_path / "lost").touch()
+                raise RuntimeError("the process of the engine has ended")
+            return [Answer([], str(request.key), False)]
+
+    monkeypatch.delattr(RolloutEngine, "_reader")  # the class is pickled by value, and a cached property has a lock
+    monkeypatch.setattr("raylm.rollouts.engine.RolloutEngine", Engine)
+    config = online_config(tiny_model_dir, tmp_path, functions)
+    engines = Engines(start_engines(config, use_gpu=False, gpu_share=1.0, run_dir=tmp_path))
+    requests = [Request(Prompt("", [], ""), key, 1) for key in ("a", "b")]
+    assert sorted(answer.text for _, (answer,) in engines.answer(Weights(0, tmp_path), requests)) == ["a", "b"]
+    engines.close()
+    WorkerLog().show(json.loads((tmp_path / "events.jsonl").read_text().splitlines()[0]))
+    assert "engine: the engine is lost" in caplog.text
+    assert "the process of the engine has ended" in caplog.text

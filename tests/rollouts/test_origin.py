@@ -1,0 +1,74 @@
+"""Which recorded rounds a resumed run keeps."""
+
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from pyarrow import feather
+
+from raylm.config.trainer import OptimizerSection, ScheduleSection
+from raylm.rollouts.origin import set_stale_rounds_aside
+from raylm.runs.attempts import Attempt
+from raylm.runs.run_dir import RunDir
+
+ANSWERS = ("answers-000001-abc.jsonl", "answers-000003-abc.jsonl")
+
+
+def attempt(
+    first_step: int, *, rate: float = 1.0, num_steps: int = 8, schedule: Any = "cosine", **code: str
+) -> Attempt:
+    identity = {
+        "optimizer": OptimizerSection(learning_rate=rate).model_dump(mode="json"),
+        "schedule": ScheduleSection(name=schedule).model_dump(mode="json"),
+        "rollout": {"steps_per_round": 2},
+    }
+    return Attempt(
+        7, first_step, num_steps, {}, identity, {key.replace("_", "."): value for key, value in code.items()}
+    )
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> RunDir:
+    """Three rounds of two steps. Each is sampled from the weights before its first step."""
+    run = RunDir(tmp_path)
+    run.rounds.mkdir()
+    for number in range(3):
+        rows = [{"step": 2 * number + part, "weights_steps": [-1, 2 * number]} for part in (0, 0, 1, 1)]
+        feather.write_feather(pa.Table.from_pylist(rows), run.rounds / f"round-{number:06d}.feather")
+    for name in ANSWERS:
+        (run.rounds / name).write_text("an answer")
+    return run
+
+
+def recorded_steps(folder: Path) -> list[int]:
+    return sorted({step for file in folder.glob("round-*") for step in feather.read_table(file)["step"].to_pylist()})
+
+
+@pytest.mark.parametrize(
+    ("earlier", "now", "num_kept", "answers"),
+    [
+        pytest.param([attempt(0)], attempt(0), 6, ANSWERS, id="nothing"),
+        pytest.param([attempt(0)], attempt(0, rate=0.1), 2, (), id="rate-before-the-first-checkpoint"),
+        pytest.param([attempt(0)], attempt(3, rate=0.1), 4, ANSWERS[:1], id="rate-within-a-round"),
+        pytest.param([attempt(0)], attempt(2, num_steps=9), 4, ANSWERS[:1], id="longer-cosine"),
+        pytest.param(
+            [attempt(0, schedule="constant")], attempt(2, num_steps=9, schedule="constant"), 6, ANSWERS, id="longer"
+        ),
+        pytest.param([attempt(0, rollout_rewards="a")], attempt(3, rollout_rewards="b"), 3, ANSWERS[:1], id="rewards"),
+        pytest.param([attempt(0, rollout_agent="a")], attempt(2, rollout_agent="b"), 2, (), id="agent"),
+        pytest.param([attempt(0, training_callbacks="a")], attempt(2), 6, ANSWERS, id="callback"),
+        pytest.param([attempt(0), attempt(2, rate=0.1)], attempt(2, rate=0.1), 6, ANSWERS, id="already-made-again"),
+        pytest.param([attempt(0), attempt(4, rate=0.1)], attempt(1, rate=0.1), 2, (), id="older-checkpoint"),
+        pytest.param([], attempt(1), 1, (), id="unknown-origin"),
+    ],
+)
+def test_rounds_that_the_attempt_would_not_make_are_set_aside(
+    run: RunDir, earlier: list[Attempt], now: Attempt, num_kept: int, answers: tuple[str, ...]
+) -> None:
+    set_stale_rounds_aside(run, earlier, now)
+    stale = run.rounds / "stale-7"
+    assert recorded_steps(run.rounds) == list(range(num_kept))
+    assert set(recorded_steps(stale)) >= set(range(num_kept, 6)), "nothing is deleted"
+    assert tuple(sorted(file.name for file in run.rounds.glob("answers-*"))) == answers
+    assert len(list(run.rounds.rglob("answers-*"))) == len(ANSWERS)

@@ -1,0 +1,205 @@
+"""`raylm explain`: the record of a run says what it has trained on."""
+
+import json
+import math
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+import raylm
+from raylm.cli.entry import main
+from raylm.config.load import dump_yaml
+from raylm.data.preview import preview_rows
+from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.errors import DataError, RunDirError, TrainingError
+from raylm.runs.row_log import loudest_rows, sudden_steps, trained_rows
+from raylm.runs.run_dir import RunDir
+from raylm.training.callbacks import Callback
+from tests.in_driver import replay, train
+from tests.training.support import make_config
+
+pytestmark = pytest.mark.usefixtures("ray_cluster")
+
+NUM_ROWS, EPOCHS, WRONG = 24, 2, range(8, 13)
+
+
+class Crash(Callback):
+    """Ends a run after the fifth step, as a lost process would."""
+
+    def after_step(self, run: Any, result: Any) -> None:
+        if run.step == 5:
+            raise ZeroDivisionError
+
+
+@pytest.fixture(scope="module")
+def run(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Two epochs of 6 steps. Trains steps 4 and 5 twice, because the last checkpoint before the crash is of step 3."""
+    folder = tmp_path_factory.mktemp("explained")
+    texts = [f"this is row number {number}, which is like all others" for number in range(NUM_ROWS)]
+    for number in WRONG:
+        texts[number] = "zzqx kkwv jjyx qqzp vvkk xxzz wqkj"
+    (folder / "rows.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
+    overrides = ["training.global_batch_size=4", f"training.num_epochs={EPOCHS}", "data.packing=false"]
+    overrides += [f"data.train={folder}/rows.jsonl", "checkpoint.interval_steps=3", "optimizer.learning_rate=0.01"]
+    config = make_config(tiny_model_dir, folder / "run", *overrides)
+    with pytest.raises(ZeroDivisionError):
+        train(config, callbacks=[Crash()])
+    train(config, {"training.resume": "auto"})
+    return folder / "run"
+
+
+def test_each_row_is_trained_once_per_epoch_after_a_crash(run: Path) -> None:
+    records = trained_rows(RunDir(run))
+    assert Counter(records["step"].tolist()) == dict.fromkeys(range(1, 13), 4)
+    for epoch in (records[:NUM_ROWS], records[NUM_ROWS:]):
+        assert sorted(epoch["row"]["line"].tolist()) == list(range(1, NUM_ROWS + 1))
+
+
+def test_losses_are_those_of_the_model_in_transformers(run: Path, tiny_model_dir: Path) -> None:
+    """Of the first step, which has the initial weights."""
+    config, model = make_config(tiny_model_dir, run, f"data.train={run.parent}/rows.jsonl"), str(tiny_model_dir)
+    rows = list(preview_rows(config.data, TokenizerSource(model, model), count=NUM_ROWS))
+    causal = AutoModelForCausalLM.from_pretrained(tiny_model_dir, dtype=torch.float32)
+    for one in raylm.explain(run, step=1):
+        tokens = rows[int(one.row.removeprefix("rows.jsonl:")) - 1].tokens
+        ids = torch.tensor([[token for token, _, _ in tokens]])
+        losses = torch.nn.functional.cross_entropy(causal(ids).logits[0, :-1], ids[0, 1:], reduction="none")
+        assert one.loss == pytest.approx(losses.mean().item(), abs=1e-4)
+        assert "⟦" in one.text
+
+
+def test_copies_of_a_wrong_row_are_found(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (first, *_) = raylm.explain(run)
+    assert first.copies == len(WRONG)
+    assert int(first.row.partition(":")[2]) - 1 in WRONG
+    assert "kkwv" in first.text
+    steps = raylm.explain(run, row=first.row)
+    assert [one.step > 6 for one in steps] == [False, True]
+    assert main(["explain", str(run), "--step", str(steps[0].step)]) == 0
+    assert f"{first.row}  step {steps[0].step}  loss {steps[0].loss:.4g}\n" in capsys.readouterr().out
+    assert "5" in (run / "report.html").read_text().partition("Rows to look at")[2].partition("rows.jsonl")[2][:80]
+
+
+def test_questions_without_an_answer(run: Path) -> None:
+    with pytest.raises(RunDirError, match=r"has no step 13\. It has the steps 1 to 12"):
+        raylm.explain(run, step=13)
+    with pytest.raises(DataError, match=r"other.jsonl:1: is not a row of this run. Write FILE:LINE, such as rows"):
+        raylm.explain(run, row="other.jsonl:1")
+    with pytest.raises(DataError, match=r"rows\.jsonl:99: was not trained"):
+        raylm.explain(run, row="rows.jsonl:99")
+
+
+def test_a_step_can_be_repeated(run: Path) -> None:
+    repeated = replay(run, 11)
+    assert (repeated.start, repeated.difference, repeated.changes) == (9, 0, [])
+    assert repeated.before["train/loss"] > 0
+    other = replay(run, 11, {"optimizer.learning_rate": 0.02})
+    assert not other.is_same
+    assert other.changes == ["optimizer.learning_rate was 0.01 and is now 0.02"]
+
+
+def test_a_row_that_has_changed_is_named(run: Path) -> None:
+    file = run.parent / "rows.jsonl"
+    before = file.read_text()
+    file.write_text(before.replace("row number 3,", "row number three,"))
+    (one, _), (other, _) = (raylm.explain(run, row=f"rows.jsonl:{line}") for line in (4, 5))
+    file.write_text(before)
+    assert one.text == "(the file has changed: this row had other tokens)"
+    assert "row number 4" in other.text
+    assert replay(run, 11).changes == [f"{file} has changed"]
+
+
+def test_a_step_is_repeated_with_the_settings_that_it_had(run: Path, tmp_path: Path) -> None:
+    """The run is continued twice: for longer, which changes the cosine, and with another rate and moved data. The
+    checkpoints between are deleted, so the replay goes through all attempts."""
+    copy = Path(shutil.copytree(run, tmp_path / "run"))
+    resume = {"run.dir": str(copy), "training.resume": "auto", "checkpoint.keep_last": 1, "training.num_epochs": 3}
+    train(copy / "config.yaml", resume | {"training.max_steps": 13})
+    moved = shutil.copy(run.parent / "rows.jsonl", tmp_path)
+    train(
+        copy / "config.yaml", resume | {"training.max_steps": 15, "optimizer.learning_rate": 0.03, "data.train": moved}
+    )
+    for step in (4, 14):
+        repeated = replay(copy, step)
+        assert (repeated.start, repeated.difference) == (0, 0)
+    assert [row.step > 6 for row in raylm.explain(copy, row=f"{moved}:1")][:2] == [False, True]
+
+
+def test_a_row_is_named_by_its_file_and_not_by_the_end_of_a_name(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(run.parent)
+    expected = raylm.explain(run, row="rows.jsonl:3")
+    for name in ("./rows.jsonl", f"{run.parent}/rows.jsonl", f"{run.parent.name}/rows.jsonl", "run/../rows.jsonl"):
+        assert raylm.explain(run, row=f"{name}:3") == expected
+    with pytest.raises(DataError, match="is not a row of this run"):
+        raylm.explain(run, row="ows.jsonl:3")
+
+
+def test_a_row_whose_loss_is_not_finite_comes_first(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """The embedding of one token is damaged, and only one row has it."""
+    model = AutoModelForCausalLM.from_pretrained(tiny_model_dir, tie_word_embeddings=False)
+    model.lm_head.weight = torch.nn.Parameter(torch.randn_like(model.model.embed_tokens.weight))
+    model.model.embed_tokens.weight.data[250] = math.nan
+    model.save_pretrained(shutil.copytree(tiny_model_dir, tmp_path / "model"))
+    rows = [{"input_ids": [5, 250 if number == 6 else 7 + number, 9, 10]} for number in range(8)]
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    settings = (f"data.train={tmp_path}/rows.jsonl", "data.packing=false", "data.shuffle=false")
+    with pytest.raises(TrainingError, match=r"step 2: the loss is nan.*`raylm explain RUN` shows damaged rows"):
+        train(make_config(tmp_path / "model", tmp_path / "run", *settings))
+    for explained in (raylm.explain(tmp_path / "run", count=1), raylm.explain(tmp_path / "run", step=2, count=1)):
+        assert [row.row for row in explained] == ["rows.jsonl:7"]
+
+
+def test_a_changed_row_with_a_label_is_not_shown_as_trained(tiny_model_dir: Path, tmp_path: Path) -> None:
+    rows = [{"prompt": f"q {number}", "completion": f"yes {number}", "label": number % 2 == 0} for number in range(4)]
+    file = tmp_path / "rows.jsonl"
+    file.write_text("\n".join(map(json.dumps, rows)))
+    settings = (f"data.train={file}", "objective.name=kto", "training.max_steps=1", "data.max_seq_len=128")
+    train(make_config(tiny_model_dir, tmp_path / "run", *settings))
+    file.write_text(file.read_text().replace("yes 1", "never"))
+    texts = {row.row: row.text for row in raylm.explain(tmp_path / "run", step=1)}
+    assert texts.pop("rows.jsonl:2") == "(the file has changed: this row had other tokens)"
+    assert all("⟦yes" in text for text in texts.values())
+
+
+def test_steps_that_stand_out() -> None:
+    lines = [{"step": step, "train/loss": 30.0 if step == 20 else 3.0} for step in range(1, 40)]
+    assert sudden_steps(lines) == [{"step": 20, "metric": "loss", "value": 30.0, "usual": 3.0}]
+    assert loudest_rows(np.zeros(0)) == []
+
+
+@pytest.mark.slow
+def test_a_killed_run_with_fewer_workers_trains_each_row_once_per_epoch(tiny_model_dir: Path, tmp_path: Path) -> None:
+    rows = [{"text": f"this is row number {number}, which is like all others"} for number in range(200)]
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    overrides = [f"data.train={tmp_path}/rows.jsonl", "training.global_batch_size=4", "training.num_epochs=2"]
+    config = make_config(tiny_model_dir, tmp_path / "run", *overrides, "data.packing=false", "training.resume=auto")
+    (tmp_path / "run.yaml").write_text(dump_yaml(config))
+    command = [str(Path(sys.executable).parent / "raylm"), "train", str(tmp_path / "run.yaml")]
+    command += ["checkpoint.interval_steps=9"]
+    environment = {key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"}
+    run = RunDir(tmp_path / "run")
+    process = psutil.Popen([*command, "cluster.num_workers=2"], env=environment)
+    while len(trained_rows(run)) < 150:
+        assert process.poll() is None
+        time.sleep(0.02)
+    for member in [*process.children(recursive=True), process]:
+        with suppress(psutil.NoSuchProcess):  # ended with its parent
+            member.kill()
+    process.wait()
+    assert len(trained_rows(run)) < 400
+    subprocess.run(command, check=True, env=environment)
+    lines = trained_rows(run)["row"]["line"].tolist()
+    assert len({folder.name for folder in run.rows.iterdir()}) == 2
+    assert sorted(lines[:200]) == sorted(lines[200:]) == list(range(1, 201))

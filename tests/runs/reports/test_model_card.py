@@ -1,0 +1,159 @@
+"""The model card of an export."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from huggingface_hub import ModelCard
+
+from raylm.cli.entry import main
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.models.export.probe import Probe
+from raylm.models.export.save import export_model
+from raylm.models.folder import model_files
+from raylm.runs.attempts import Attempt, DatasetRecord
+from raylm.runs.checkpoints.layout import CheckpointMeta
+from raylm.runs.reports.model_card import write_card
+from raylm.runs.run_dir import RunDir, lasting_settings
+from tests.tiny import build_tiny_model
+
+SETTINGS = {
+    "model.path": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "data.train": [{"path": "https://me:secret@example.com/rows.jsonl?token=secret", "weight": 2}],
+    "training": {"method": "lora", "max_steps": 7},
+}
+
+
+def attempt(first_step: int, changes: dict[str, Any], *, code: str = "") -> Attempt:
+    config = load_config(TrainConfig, SETTINGS, changes)
+    return Attempt(
+        number=0,
+        first_step=first_step,
+        num_steps=config.training.max_steps if config.data.train else None,
+        settings=lasting_settings(config),
+        identity={"optimizer": config.optimizer.model_dump()},
+        code={"training.callbacks": code},
+        datasets=[DatasetRecord("rows.jsonl", 1200, "abc")] if config.data.train else [],
+    )
+
+
+def card_of(folder: Path, step: int, *attempts: Attempt) -> ModelCard:
+    run = RunDir(folder)
+    run.export.mkdir()
+    write_card(attempts[-1].load_config(), run, run.export, CheckpointMeta(step, {}, attempts=attempts))
+    return ModelCard.load(run.export / "README.md")
+
+
+def recipe_of(card: ModelCard) -> TrainConfig:
+    return load_config(TrainConfig, yaml.safe_load(card.text.partition("```yaml\n")[2].partition("```")[0]))
+
+
+def test_a_card_repeats_its_run_and_keeps_what_the_user_writes(tmp_path: Path) -> None:
+    (tmp_path / "metrics.jsonl").write_text('{"step": 7, "eval/loss": 1.25, "time": 1}\n')
+    card = card_of(tmp_path, 7, attempt(0, {}), attempt(3, {"cluster.num_workers": 2}))
+    assert card.data.base_model == "HuggingFaceTB/SmolLM2-135M-Instruct"
+    assert card.data.library_name == "transformers"
+    assert "secret" not in str(card)
+    for part in ("- rows.jsonl: 1,200 rows, digest `abc`", "`eval/loss`: 1.25", "- torch 2."):
+        assert part in card.text
+    assert "From the checkpoint" not in card.text, "a restart changes no step"
+    assert recipe_of(card).training == load_config(TrainConfig, SETTINGS).training
+    file = tmp_path / "export/README.md"
+    assert file in model_files(file.parent)
+    file.write_text(file.read_text().replace("# ", "# My "))
+    assert file not in model_files(file.parent)  # so an export keeps it
+
+
+def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
+    first = attempt(0, {"optimizer.weight_decay": 0.5})
+    longer = attempt(7, {"training.max_steps": 12}, code="repaired")
+    card = card_of(tmp_path, 10, first, longer)
+    assert (recipe_of(card).training.max_steps, recipe_of(card).optimizer.weight_decay) == (7, 0.5)
+    default = load_config(TrainConfig, SETTINGS).optimizer.weight_decay
+    assert (
+        f"step 7: the same with `training.resume=auto training.max_steps=12 optimizer.weight_decay={default}`"
+        in card.text
+    )
+    assert "the code of training.callbacks has changed" in card.text
+    assert "the weights after step 10 of 12" in card.text
+
+
+def test_a_card_names_another_precision(tmp_path: Path) -> None:
+    text = card_of(tmp_path, 7, attempt(0, {}), attempt(3, {"training.precision": "fp32"})).text
+    assert "step 3: the same with `training.resume=auto training.precision=fp32`" in text
+
+
+def test_the_card_of_a_session_has_no_recipe_without_data(tmp_path: Path) -> None:
+    text = card_of(tmp_path, 4, attempt(0, {"data.train": [], "training.max_steps": None})).text
+    assert "`raylm.Session`" in text
+    assert "raylm train" not in text
+    assert "data.train" not in text
+
+
+@pytest.mark.parametrize("arguments", ["--token hunter2", "-t hunter2", "hunter2", "--header 'X-Team: hunter2'"])
+def test_a_card_has_no_argument_of_an_agent(tmp_path: Path, arguments: str) -> None:
+    card = card_of(tmp_path, 7, attempt(0, {"objective.name": "grpo", "rollout.agent": f"python agent.py {arguments}"}))
+    assert "hunter2" not in card.text
+    assert "rollout.agent: python agent.py REMOVED" in card.text
+
+
+def test_a_card_has_no_setting_of_an_agents_environment(tmp_path: Path) -> None:
+    command = "TEAM=hunter2 /opt/alice/bin/python /opt/alice/agent.py"
+    card = card_of(tmp_path, 7, attempt(0, {"objective.name": "grpo", "rollout.agent": command}))
+    assert "rollout.agent: python agent.py REMOVED" in card.text
+
+
+def test_a_card_has_no_folder_of_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Paths in the working directory become relative, and others keep their name."""
+    monkeypatch.chdir(tmp_path)
+    base = build_tiny_model(tmp_path / "base")
+    settings = {
+        "model.path": str(base),
+        "run.dir": "/home/alice/runs/a",
+        "data.train": [f"{tmp_path}/data/rows.js*", "/home/alice/more.jsonl"],
+        "data.system": "/no_think",
+        "training.callbacks": ["/home/alice/hooks.py:Hook"],
+    }
+    first = replace(attempt(0, settings), datasets=[DatasetRecord("/home/alice/more.jsonl", 3, "abc")])
+    later = attempt(3, {**settings, "training.max_steps": 9, "data.eval": "/home/alice/eval.jsonl"})
+    card = card_of(tmp_path, 9, first, later)
+    assert "alice" not in str(card)
+    assert str(tmp_path) not in str(card)
+    recipe = recipe_of(card)
+    assert [source.path for source in recipe.data.train] == ["data/rows.js*", "more.jsonl"]
+    assert (recipe.model.path, recipe.data.system) == ("base", "/no_think")
+
+
+@pytest.mark.parametrize("fixture", ["tiny_model_dir", "vision_model_dir"])
+def test_no_uploaded_file_has_the_path_of_the_base(
+    fixture: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    from transformers import AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
+
+    base = request.getfixturevalue(fixture)
+    loader: Any = AutoModelForCausalLM if fixture == "tiny_model_dir" else AutoModelForImageTextToText
+    model = loader.from_pretrained(base)
+    export_model(model, AutoTokenizer.from_pretrained(base), tmp_path / "export", dtype=model.dtype, end_tokens=[])
+    assert not [file for file in model_files(tmp_path / "export") if str(base).encode() in file.read_bytes()]
+
+
+def test_a_card_has_no_digest_of_unknown_data(tmp_path: Path) -> None:
+    datasets = [DatasetRecord(f"https://example.com/{name}.jsonl", None, "") for name in "ab"]
+    text = card_of(tmp_path, 7, replace(attempt(0, {}), datasets=datasets)).text
+    assert text.count(".jsonl: read in windows, version unknown") == 2
+
+
+def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run, model = tmp_path / "runs/moved", tmp_path / "model"
+    run.mkdir(parents=True)
+    model.mkdir()
+    (run / "events.jsonl").write_text('{"phase": "starting Ray", "time": 17.5}\n')
+    Probe([], [], [], run="/former/place", started=17.5, step=3).write(model)
+    assert main(["runs", str(tmp_path / "runs"), "--of", str(model)]) == 0
+    assert capsys.readouterr().out == f"{run}  step 3\n"
+    assert main(["runs", str(model), "--of", str(model)]) == 2
+    assert "/former/place: has made" in capsys.readouterr().err
+    assert main(["runs", str(tmp_path / "runs"), "--of", str(run)]) == 2

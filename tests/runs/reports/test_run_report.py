@@ -1,0 +1,262 @@
+"""The report of a run, compared with the files of the run."""
+
+import base64
+import json
+from html.parser import HTMLParser
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raylm.config.base import flat_settings
+from raylm.config.load import dump_yaml, load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import RunDirError
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
+from raylm.runs.environment import this_host
+from raylm.runs.metrics import EventsWriter, read_metrics
+from raylm.runs.reports.html import write_page
+from raylm.runs.reports.run_report import _draw_curves, phase_seconds, summarize, write_report
+from tests.training.support import Rows, make_config, make_plan, run_in_process
+
+NASTY = "<script>alert(1)</script> | `x` & *b* [a](javascript:1) \"q' ![p](http://e/x.png) _u_"
+
+
+class Page(HTMLParser):
+    """The tables of a page as lists of cells, its text, and all tags with their attributes."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__()
+        self.tables: list[list[list[str]]] = []
+        self.text = ""
+        self._in_cell = False
+        self.tags: list[tuple[str, dict[str, str | None]]] = []
+        self.feed(text)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.tags.append((tag, dict(attrs)))
+        if tag == "table":
+            self.tables.append([])
+        elif tag == "tr":
+            self.tables[-1].append([])
+        elif tag in ("th", "td"):
+            self.tables[-1][-1].append("")
+            self._in_cell = True
+
+    def handle_data(self, data: str) -> None:
+        self.text += data
+        if self._in_cell:
+            self.tables[-1][-1][-1] += data
+
+    def handle_endtag(self, tag: str) -> None:
+        self._in_cell = self._in_cell and tag not in ("th", "td")
+
+    def rows(self) -> dict[str, list[str]]:
+        return {row[0]: row[1:] for table in self.tables for row in table}
+
+
+@pytest.fixture
+def finished(tiny_model_dir: Path, tmp_path: Path) -> Path:
+    """The directory of a finished run with two checkpoints and evaluations."""
+    run_dir = tmp_path / "run"
+    rows = Rows()
+    config = make_config(
+        tiny_model_dir,
+        run_dir,
+        "training.max_steps=6",
+        "checkpoint.interval_steps=3",
+        "data.eval=[unused.json]",
+        "training.eval_interval_steps=3",
+        "metrics.tags=['<b>bold</b>']",
+    )
+    run_dir.mkdir()
+    EventsWriter(run_dir).write("starting Ray")
+    (run_dir / ".raylm-run").touch()
+    (run_dir / "config.yaml").write_text(dump_yaml(config))
+    plan = make_plan(config, rows)
+    run_in_process(config, rows, evaluation=lambda: rows.stream(plan, 1))
+    assert plan.num_steps > 3
+    counts: dict[str, Any] = {
+        "rows": 30,
+        "used": 24,
+        "rejected": {"too_long": 4, "no_loss": 2},
+        "sequences": 24,
+        "tokens": 4000,
+        "loss_tokens": 1000,
+        "sources": [
+            {"path": "a|b<i>.json", "rows": 20, "used": 16, "tokens": 3000},
+            {"path": "c.json", "rows": 10, "used": 8, "tokens": 1000},
+        ],
+        "num_steps": plan.num_steps,
+    }
+    (run_dir / "data.json").write_text(json.dumps(counts))
+    EventsWriter(run_dir).write("done")
+    return run_dir
+
+
+def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
+    page = Page(write_report(finished).read_text())
+    rows, lines = page.rows(), list(read_metrics(finished))
+    last = [line for line in lines if "train/loss" in line][-1]
+    assert rows["state"] == ["done"]
+    assert (rows["method"], rows["strategy"], rows["workers"], rows["precision"]) == (
+        ["full"],
+        ["single"],
+        ["1"],
+        ["fp32"],
+    )
+    assert rows["steps"] == [f"{last['step']} of {last['step']}"]
+    assert rows["training loss"] == [f"{last['train/loss']:.4g}"]
+    assert rows["evaluation loss"] == [f"{lines[-1]['eval/loss']:.4g}"]
+    assert rows["tokens of the logged steps"] == [f"{sum(line.get('train/tokens', 0) for line in lines):,}"]
+    curves = next(table for table in page.tables if table[0][:3] == ["step", "loss", "learning rate"])
+    assert [row[:2] for row in curves[1:]] == [
+        [str(line["step"]), f"{line['train/loss']:.4g}"] for line in lines if "train/loss" in line
+    ]
+    assert (rows["rows rejected"], rows["reasons"]) == (["6"], ['{"too_long": 4, "no_loss": 2}'])
+    assert (rows["rows read"], rows["rows used"], rows["tokens that carry loss"]) == (["30"], ["24"], ["1,000"])
+    assert rows["a|b<i>.json"] == ["20", "16", "3,000"]
+    config = load_config(TrainConfig, finished / "config.yaml")
+    assert rows["optimizer.learning_rate"] == ["0.01"]
+    assert flat_settings(config, changed=True).keys() <= rows.keys()
+    assert dump_yaml(config) in page.text
+    metas = {meta.step: meta for meta in map(read_meta, list_checkpoints(finished / "checkpoints"))}
+    best = min(metas.values(), key=lambda meta: meta.eval_loss or 9)
+    for step, meta in metas.items():
+        assert rows[str(step)][1:] == [f"{meta.eval_loss:.4g}", "best" if meta is best else ""]
+    host = this_host()
+    assert (rows["name"], rows["cpu"], rows["torch"]) == ([host["name"]], [host["cpu"]], [host["torch"]])
+    assert {"starting Ray", "loading the model", "training", "saving", "evaluating"} <= rows.keys()
+
+
+def test_the_page_needs_nothing_from_elsewhere(finished: Path) -> None:
+    text = write_report(finished).read_text()
+    page = Page(text)
+    assert not {"script", "link", "iframe", "object", "i", "b", "a"} & {tag for tag, _ in page.tags}
+    (picture,) = [attributes["src"] or "" for tag, attributes in page.tags if tag == "img"]
+    assert (finished / "curves.png").read_bytes() == base64.b64decode(picture.removeprefix("data:image/png;base64,"))
+    assert (finished / "curves.png").read_bytes().startswith(b"\x89PNG")
+    assert "://" not in text  # base64 has no colon, but any four letters
+
+
+def test_text_of_users_is_shown_as_it_was_written(tmp_path: Path) -> None:
+    template = tmp_path / "test.html.jinja"
+    template.write_text(
+        '{% from "page.html.jinja" import page, facts, table, picture %}{% call page(nasty) %}'
+        "{{ facts({nasty: nasty}) }}{{ table([{nasty: nasty}]) }}{{ picture('', nasty) }}{{ nasty }}{% endcall %}"
+    )
+    page = Page(write_page(tmp_path, template, {}, nasty=NASTY).read_text())
+    assert page.text.count(NASTY) == 7
+    assert {tag for tag, _ in page.tags} <= {
+        *("html", "head", "meta", "title", "style", "body", "h1", "h2", "table", "tr", "th", "td", "p", "pre", "img")
+    }
+    assert next(attributes for tag, attributes in page.tags if tag == "img")["alt"] == NASTY
+
+
+def test_a_run_that_died_is_reported_as_far_as_it_got(tmp_path: Path) -> None:
+    base = {"model": {"path": "m"}, "data": {"train": "d"}, "metrics": {"run_name": "a <name>"}}
+    (tmp_path / ".raylm-run").touch()
+    (tmp_path / "config.yaml").write_text(dump_yaml(load_config(TrainConfig, base)))
+    page = Page(write_report(tmp_path).read_text())
+    assert page.rows()["state"] == ["not finished; its last phase: not started"]
+    assert "Run a <name>" in page.text
+    events = EventsWriter(tmp_path)
+    events.write("tokenizing")
+    (tmp_path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 2.0}\n{"step": 2, "tra')
+    page = Page(write_report(tmp_path).read_text())
+    assert page.rows()["state"] == ["not finished; its last phase: tokenizing"]
+    assert page.rows()["training loss"] == ["2"]
+    (tmp_path / "failure.txt").write_text("step 3: is nan")
+    assert Page(write_report(tmp_path).read_text()).rows()["state"] == ["failed: step 3: is nan"]
+    (tmp_path / "config.yaml").write_text("model: {path: m}\nof_the_future: 1\n")
+    page = Page(write_report(tmp_path).read_text())
+    assert "of_the_future: 1" in page.text
+    with pytest.raises(RunDirError, match="contains no run"):
+        write_report(tmp_path / "hosts")
+
+
+def test_a_report_of_online_training_has_rewards_and_answers(tmp_path: Path) -> None:
+    import pyarrow as pa
+    from pyarrow import feather
+
+    base = {"model": {"path": "m"}, "data": {"train": "d"}}
+    (tmp_path / ".raylm-run").touch()
+    (tmp_path / "config.yaml").write_text(dump_yaml(load_config(TrainConfig, base)))
+    lines = [{"step": n, "train/loss": 0.1, "train/accuracy": 1.0, "train/reward": n / 4} for n in (1, 2)]
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    (tmp_path / "rounds").mkdir()
+    prompt = json.dumps({"prompt": "Say yes.", "columns": {}})
+    rows = [
+        {"step": 0, "group": 0, "prompt": prompt, "text": text, "reward": r}
+        for text, r in (("No.", 0.0), ("Yes.", 1.0), ("Failed.", float("nan")))
+    ]
+    feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rounds/round-000000.feather")
+    page = Page(write_report(tmp_path).read_text())
+    assert "The mean reward went from 0.25 to 0.5." in page.text
+    assert ["1", "Say yes.", "Yes.", "1"] in [row for table in page.tables for row in table]
+
+
+def test_the_report_of_another_program_is_not_replaced(tmp_path: Path) -> None:
+    for name in ("config.yaml", "report.html"):
+        (tmp_path / name).write_text("by hand")
+    with pytest.raises(RunDirError, match="contains no run"):
+        write_report(tmp_path)
+    assert (tmp_path / "report.html").read_text() == "by hand"
+
+
+def test_wall_time_leaves_out_the_time_between_sessions() -> None:
+    def event(phase: str, time: float) -> dict[str, Any]:
+        return {"phase": phase, "time": time}
+
+    events = [
+        event("starting Ray", 0),
+        event("training", 10),
+        event("saving", 30),
+        event("training", 32),
+        event("starting Ray", 1000),
+        event("training", 1005),
+        event("done", 1025),
+        event("starting Ray", 2000),
+        event("training", 2001),
+    ]
+    steps = [{"step": 1, "time": 20.0}, {"step": 2, "time": 40.0}, {"step": 3, "time": 2004.0}]
+    assert phase_seconds(events, steps) == {"starting Ray": 16.0, "training": 20 + 8 + 20 + 3, "saving": 2.0}
+
+
+def test_settings_as_a_list(tmp_path: Path) -> None:
+    sources = ["d", {"path": "e", "weight": 2}]
+    base = {"model": {"path": "m"}, "data": {"train": sources}, "training": {"method": "lora"}, "lora": {"rank": 16}}
+    config = load_config(TrainConfig, base, ["optimizer.learning_rates={head: 0.1}", "training.micro_batch_size=1"])
+    assert flat_settings(config, changed=True) == {
+        "model.path": "m",
+        "data.train": [{"path": "d"}, {"path": "e", "weight": 2.0}],
+        "training.method": "lora",
+        "optimizer.learning_rates": {"head": 0.1},
+    }
+    flat = flat_settings(config)
+    assert (flat["lora.rank"], flat["lisa"], flat["optimizer.learning_rates"]) == (16, None, {"head": 0.1})
+
+
+@pytest.mark.parametrize(
+    ("losses", "text"),
+    [
+        ([3.0, 2.0, 1.9], "The evaluation loss went from 3 to 1.9."),
+        ([3.0, 1.0, 2.0], "The evaluation loss went from 3 to 2. It was lowest after step 1 (1)."),
+        ([1.0], ""),
+    ],
+)
+def test_the_summary_says_how_the_loss_has_changed(losses: list[float], text: str) -> None:
+    assert summarize([{"step": step, "eval/loss": loss} for step, loss in enumerate(losses)]) == text
+
+
+@pytest.mark.parametrize(
+    ("keys", "titles"),
+    [
+        (["train/learning_rate", "train/loss"], ["loss", "learning rate"]),
+        (["train/loss", "train/chosen_reward", "train/accuracy"], ["accuracy", "loss", "rewards"]),
+        (["train/loss", "train/answer_tokens", "train/reward"], ["reward", "length of answers (tokens)", "loss"]),
+    ],
+)
+def test_the_main_curves_of_an_objective_come_first(keys: list[str], titles: list[str]) -> None:
+    figure = _draw_curves([{"step": 1, **dict.fromkeys(keys, 1.0)}])
+    assert [axes.get_title() for axes in figure.axes if axes.get_title()] == titles

@@ -1,0 +1,357 @@
+"""A name is not its content: whatever a setting names, other content gives the command another identity."""
+
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+from safetensors.torch import load_file, save_file
+
+import raylm
+from raylm.config.base import Section, types_in
+from raylm.config.load import load_config, section_type
+from raylm.config.reference import TREES
+from raylm.config.serving import ServeConfig
+from raylm.config.train import TrainConfig
+from raylm.data.sources.readers import ReadOptions
+from raylm.data.sources.resolve import SourceFile
+from raylm.errors import RunDirError
+from raylm.inference.fingerprint import describe
+from raylm.inference.result_log import ResultLog
+from raylm.runs.fingerprint import File, Model, identify
+from raylm.serving.lora.checks import open_adapters
+from raylm.serving.plan import plan_server
+from tests.serving.lora.support import build_adapter
+
+COMMIT = "a" * 40
+CODE = """
+import identity_helper
+from raylm.training.callbacks.base import Callback
+
+def run(completions=(), **_):
+    return completions
+
+class Hook(Callback):
+    pass
+"""
+FILES = {
+    "identity_code.py": CODE,
+    "identity_helper.py": "LIMIT = 1\n",
+    "rows.jsonl": '{"prompt": "a 1", "completion": "b"}\n',
+    "other.jsonl": '{"prompt": "a 1", "completion": "c"}\n',
+    "pairs.jsonl": '{"prompt": "a 1", "chosen": "b", "rejected": "c"}\n',
+    "template.yaml": 'user: "U1 {content}"\nheader: "A "\nend: "{eos}"\n',
+    "chat.jinja": "1 {{ messages }}",
+    "key": "secret-1",
+    "zero.json": '{"zero_optimization": {"stage": 1}}',
+    "tasks.yaml": 'tasks: {own: {data: rows.jsonl, prompt: "1 {{ prompt }}", answer: completion}}',
+    "folder.yaml": 'tasks: {own: {data: rows.jsonl, prompt: "{{ prompt }}", answer: completion}}',
+}
+
+
+@dataclass(frozen=True)
+class Row:
+    """A setting of a command, a value, and the file that changes. others: further settings that the case needs."""
+
+    command: str
+    setting: str
+    value: Any
+    changed: str
+    others: dict[str, Any] = field(default_factory=dict)
+
+
+WEIGHTS = "model/model.safetensors"
+SECOND = "second/model.safetensors"
+ADAPTER = "adapters/polite/adapter_model.safetensors"
+HELPER = "identity_helper.py"
+FUNCTION = "identity_code.py:run"
+HUB = "hub/models--org--tiny/refs/main"
+GRPO = {"objective.name": "grpo", "rollout.rewards": "second"}
+WITH_TEMPLATE = [{"path": "rows.jsonl", "template": "template.yaml"}]
+ROWS = [
+    Row("train", "model.path", "model", WEIGHTS, {"training.method": "lora"}),
+    Row("train", "model.path", "org/tiny", HUB, {"training.method": "lora"}),
+    Row("train", "data.train", "rows.json*", "rows.jsonl"),
+    Row("train", "data.train", WITH_TEMPLATE, "template.yaml"),
+    Row("train", "data.eval", "other.jsonl", "other.jsonl"),
+    Row("train", "data.template", "template.yaml", "template.yaml"),
+    Row("train", "training.callbacks", ["identity_code.py:Hook"], HELPER),
+    Row("train", "objective.function", FUNCTION, HELPER),
+    Row("train", "objective.teacher", "second", SECOND, {"objective.name": "distill"}),
+    Row("train", "rollout.rewards", FUNCTION, HELPER, GRPO),
+    Row("train", "rollout.rewards", "second", SECOND, GRPO),
+    Row("train", "rollout.environment", FUNCTION, HELPER, GRPO),
+    Row("train", "rollout.agent", "python identity_code.py", HELPER, GRPO),
+    Row(
+        "train",
+        "lora.adapter",
+        "adapters/polite",
+        ADAPTER,
+        {"training.method": "lora", "objective.name": "dpo", "data.train": "pairs.jsonl"},
+    ),
+    Row("train", "deepspeed.config", "zero.json", "zero.json", {"training.strategy": "deepspeed"}),
+    Row("serve", "model", "model", WEIGHTS),
+    Row("serve", "model", "org/tiny", HUB),
+    Row("serve", "speculation.model", "second", SECOND, {"speculation.method": "draft_model"}),
+    Row("serve", "adapter", "adapters/polite", ADAPTER),
+    Row("serve", "adapters", "adapters", ADAPTER),
+    Row("serve", "record_filter", FUNCTION, "identity_code.py", {"record": "traffic"}),
+    Row("serve", "record_filter", FUNCTION, HELPER, {"record": "traffic", "gateway": "always"}),
+    Row("serve", "api_key_file", "key", "key"),
+    Row("serve", "engine", {"chat_template": "chat.jinja"}, "chat.jinja"),
+    Row("serve", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json"),
+    Row("serve", "engine", {"speculative_config": {"model": "second"}}, SECOND),
+    Row("serve", "engine", {"middleware": ["identity_code.run"]}, HELPER),
+    Row("generate", "model", "model", WEIGHTS),
+    Row("generate", "model", "org/tiny", HUB),
+    Row("generate", "adapter", "adapters/polite", ADAPTER),
+    Row("generate", "data", "rows.json*", "rows.jsonl"),
+    Row("generate", "data", WITH_TEMPLATE, "template.yaml"),
+    Row("generate", "template", "template.yaml", "template.yaml"),
+    Row("generate", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json"),
+    Row("score", "model", "second", SECOND),
+    Row("score", "data", "rows.jsonl", "rows.jsonl"),
+    Row("score", "template", "template.yaml", "template.yaml"),
+    Row("evaluate", "model", "model", WEIGHTS),
+    Row("evaluate", "model", "org/tiny", HUB),
+    Row("evaluate", "against", "second", SECOND),
+    Row("evaluate", "data", "rows.jsonl", "rows.jsonl"),
+    Row("evaluate", "template", "template.yaml", "template.yaml"),
+    Row("evaluate", "tasks", "tasks.yaml", "tasks.yaml", {"data": []}),
+    Row("evaluate", "task_data", ".", "rows.jsonl", {"data": [], "tasks": "folder.yaml"}),
+    Row("evaluate", "rewards", FUNCTION, HELPER),
+    Row("evaluate", "rewards", "second", SECOND),
+    Row("judge", "old", "answers.jsonl", "answers.jsonl"),
+    Row("judge", "new", "newer.jsonl", "newer.jsonl"),
+]
+WITHOUT_ROW = {
+    "is written": "run.dir run.storage_path checkpoint.mirror data.cache record output metrics.mlflow.tracking_uri",
+    "names no content": "cluster.address cluster_address host proxy api_key_env data.on_bad_row metrics.sinks",
+    "belongs to another setting": "model.revision objective.teacher_revision",
+    "is compared with the identity of the run that it names": "training.resume rollout.replay",
+    "is read at every start, and no result is reused": "evaluation.tasks evaluation.task_data",
+    "is read by the proxy, which has no version": "tls_cert_file tls_key_file",
+    "is a server, see tests/evaluation/test_judge.py": "url",
+    "has the settings of a single model": "models",
+}
+"""Reason -> settings that look as if they named content, and need no row."""
+SETTINGS: dict[str, dict[str, Any]] = {
+    "train": {"model.path": "model", "data.train": "rows.jsonl"},
+    "serve": {"model": "model"},
+    "generate": {"model": "model", "data": "rows.jsonl", "max_tokens": 4},
+    "score": {"model": "second", "data": "rows.jsonl"},
+    "evaluate": {"model": "model", "data": "rows.jsonl"},
+    "judge": {"old": "answers.jsonl", "new": "newer.jsonl", "model": "judge"},
+}
+
+
+@pytest.fixture(scope="module")
+def originals(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with everything that the rows name. `second` is a reward model if a row needs one."""
+    folder = tmp_path_factory.mktemp("originals")
+    for name in ("model", "second", *(f"hub/models--org--tiny/snapshots/{c}" for c in (COMMIT, "b" * 40))):
+        shutil.copytree(tiny_model_dir, folder / name)
+    build_adapter(folder / "adapters/polite", tiny_model_dir, seed=1)
+    answer = json.dumps({"id": 0, "messages": [{"role": "user", "content": "a"}], "answer": "b 1"})
+    for name, text in {**FILES, HUB: COMMIT, "answers.jsonl": answer, "newer.jsonl": answer}.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
+    return folder
+
+
+class _Opened(BaseException):
+    """Ends a command when it has its identity."""
+
+
+def identity_of_results(command: str, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Returns the identity with which a command opens its results. With `against`, that of this model."""
+
+    def stop(_: ResultLog, output: str, run: dict[str, Any], **__: Any) -> None:
+        raise _Opened(run)
+
+    monkeypatch.setattr(ResultLog, "__init__", stop)
+    run: Callable[..., Any] = getattr(raylm, command)
+    with pytest.raises(_Opened) as opened:
+        run(load_config(TREES[command], settings))
+    return opened.value.args[0]
+
+
+def identity_of_training(settings: dict[str, Any]) -> Any:
+    from raylm.training.fingerprint import settings_identity
+    from raylm.training.resolve import resolve
+
+    run = resolve(load_config(TrainConfig, settings))
+    files = [identify(file) for file in (*run.train_files, *run.eval_files)]
+    return settings_identity(run.config), run.code, files, run.config.deepspeed
+
+
+def identity_of_server(settings: dict[str, Any]) -> Any:
+    """A replica loads another version of an adapter without a restart."""
+    [model] = plan_server(load_config(ServeConfig, settings), [{"CPU": 2}]).models
+    root = open_adapters(model.args)
+    return model.version, root and root.version("polite")
+
+
+def change(file: Path, *, everywhere: bool) -> None:
+    """Changes a file as little as possible. It keeps its size and, unless it is an adapter, its time. everywhere:
+    whether all weights change, as in a training, or only the last number of one."""
+    before = file.stat()
+    if file.suffix == ".safetensors":
+        tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}
+        largest = max(tensors.values(), key=lambda tensor: tensor.numel())
+        for tensor in tensors.values() if everywhere else [largest.view(-1)[-1:]]:
+            tensor += 1
+        save_file(tensors, file, {"format": "pt"})
+    elif file.name == "main":
+        file.write_text("b" * 40)
+    elif "1" in file.read_text():
+        file.write_text(file.read_text().replace("1", "2", 1))
+    else:
+        file.write_text(file.read_text() + "\n")
+    seconds_later = 1 if file.name.startswith("adapter") else 0
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns + seconds_later * 10**9))
+
+
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row.command}-{row.setting}-{row.changed}")
+def test_other_content_has_another_identity(
+    row: Row, originals: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from huggingface_hub import constants
+
+    shutil.copytree(originals, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+    if row.command == "score" or row.setting == "rewards":
+        config = json.loads(Path("second/config.json").read_text())
+        config |= {"architectures": ["LlamaForSequenceClassification"], "num_labels": 1}
+        Path("second/config.json").write_text(json.dumps(config))
+    settings = {**SETTINGS[row.command], **row.others, row.setting: row.value}
+
+    def identity() -> Any:
+        if row.command == "train":
+            return identity_of_training(settings)
+        if row.command == "serve":
+            return identity_of_server(settings)
+        return identity_of_results(row.command, settings, monkeypatch)
+
+    before = identity()
+    assert identity() == before
+    change(Path(row.changed), everywhere=row.command == "train")
+    assert identity() != before
+
+
+@pytest.fixture
+def commits(monkeypatch: pytest.MonkeyPatch) -> list[str | None]:
+    """The hub reports the last item as the commit of every dataset. None: it does not answer."""
+    from huggingface_hub import DatasetInfo, HfApi
+
+    commits: list[str | None] = []
+
+    def dataset_info(_: HfApi, name: str, **__: Any) -> DatasetInfo:
+        if commits[-1] is None:
+            raise TimeoutError
+        return DatasetInfo(id=name, sha=commits[-1])
+
+    monkeypatch.setattr(HfApi, "dataset_info", dataset_info)
+    return commits
+
+
+@pytest.mark.parametrize(("first", "second"), [(COMMIT, None), (None, COMMIT)])
+def test_a_hub_that_does_not_answer_is_no_change(
+    commits: list[str | None], tmp_path: Path, first: str | None, second: str | None
+) -> None:
+    def open_results(commit: str | None, split: str = "train") -> ResultLog:
+        commits.append(commit)
+        file = SourceFile("hf://org/rows", options=ReadOptions(split=split))
+        return ResultLog(str(tmp_path / "answers.jsonl"), describe(Section(), [], [file]))
+
+    with open_results(first) as results:
+        results.add_lines(0, [{"id": 0}], 2)
+    with pytest.raises(RunDirError, match="rows has changed"):
+        open_results(second, split="test")
+    with open_results(second) as results:
+        assert results.done(0) == [(0, 1)]
+        results.add_lines(1, [{"id": 1}], 2)
+        results.finish([0])
+    with open_results(COMMIT) as results:
+        assert results.is_finished == (first == COMMIT)
+        if not results.is_finished:
+            results.add_lines(0, [{"id": 0}], 2)
+    with pytest.raises(RunDirError, match="rows has changed"):
+        open_results("b" * 40)
+
+
+def test_an_evaluation_identifies_a_hub_dataset_by_its_rows(
+    commits: list[str | None], tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    rows = [{"prompt": "a", "completion": "b"}]
+    monkeypatch.setattr("datasets.load_dataset", lambda *_, **__: rows)
+    monkeypatch.chdir(tmp_path)
+
+    def identity(commit: str | None) -> Any:
+        commits.append(commit)
+        return identity_of_results("evaluate", {"model": str(tiny_model_dir), "data": "hf://org/rows"}, monkeypatch)
+
+    before = identity(COMMIT)
+    assert identity(None) == identity("b" * 40) == before
+    rows[0]["completion"] = "c"
+    assert identity(None) != before
+
+
+@pytest.mark.parametrize("name", ["tekken.json", "params.json", "pytorch_model.bin", "2_Dense/model.safetensors"])
+def test_files_of_other_formats_belong_to_a_model(name: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(tiny_model_dir, tmp_path / "model")
+    (folder / name).parent.mkdir(exist_ok=True)
+    (folder / name).write_text("1")
+    before = identify(Model(str(folder)))
+    (folder / "notes.json").write_text("1")
+    assert identify(Model(str(folder))) == before
+    (folder / name).write_text("2")
+    assert identify(Model(str(folder))) != before
+
+
+def test_a_large_file_is_read_again_if_a_copy_has_kept_its_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    file = tmp_path / "large"
+    with file.open("wb") as stream:
+        stream.truncate(40 * 2**20)
+    before = identify(File(str(file)))
+    status = file.stat()
+    with file.open("r+b") as stream:
+        stream.write(b"1")
+    os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+    assert identify(File(str(file))) != before
+
+
+def settings_that_name_content(section: type[BaseModel], prefix: str = "") -> Iterator[str]:
+    """Yields the dotted keys whose type or description is that of a file, folder or address."""
+    for name, setting in section.model_fields.items():
+        inner = section_type(setting.annotation)
+        types = types_in(setting.annotation)
+        words = f"{name.replace('_', ' ')} {setting.description}"
+        is_location = "_expand" in f"{setting.annotation} {setting.metadata}"
+        if inner and types.isdisjoint((list, tuple)):
+            yield from settings_that_name_content(inner, f"{prefix}{name}.")
+        elif inner:
+            yield from [prefix + name] if any(settings_that_name_content(inner)) else []
+        elif is_location or (str in types and re.search(r"(?i)\b(file|folder|director|path|hub|address|url)", words)):
+            yield prefix + name
+
+
+@pytest.mark.parametrize("command", SETTINGS)
+def test_each_setting_that_names_content_has_a_row(command: str) -> None:
+    known = {row.setting for row in ROWS if row.command == command}
+    known |= {setting for settings in WITHOUT_ROW.values() for setting in settings.split()}
+    missing = set(settings_that_name_content(TREES[command])) - known
+    assert not missing, (
+        "Pass them to raylm.runs.fingerprint.identify, and add them to ROWS. Or add them to WITHOUT_ROW."
+    )

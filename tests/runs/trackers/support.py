@@ -1,0 +1,47 @@
+"""Writes the metrics of runs without training, for tests of trackers."""
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.runs.metrics import MetricsWriter
+from raylm.runs.run_dir import begin_run, open_run_dir
+from tests.waiting import wait_until
+
+SECRET = "0123456789abcdef0123planted-secret-4567abc"
+
+
+def make_run(run_dir: Path, *overrides: str) -> TrainConfig:
+    base = {"model": {"path": "some/model"}, "data": {"train": "d.json"}, "run": {"dir": str(run_dir)}}
+    config = load_config(TrainConfig, base, overrides)
+    with open_run_dir(config) as run:
+        begin_run(config, run)
+        return config
+
+
+def take_steps(run_dir: Path, start: int, end: int, *, evaluate_at: int = 0) -> None:
+    writer = MetricsWriter(run_dir, start_step=start)
+    for step in range(start + 1, end + 1):
+        writer.write(step, {"train/loss": 1 / step, "train/tokens": 100 * step})
+        if step == evaluate_at:
+            writer.write(step, {"eval/loss": 2 / step})
+    writer.close()
+
+
+def recorded(run_dir: Path, sink: str) -> dict[str, Any]:
+    return dict(json.loads((run_dir / "tracking" / f"{sink}.json").read_text()))
+
+
+def wait_for(condition: Callable[[], Any]) -> None:
+    """Waits for a condition that raises an error as long as a file, a key or a server does not exist."""
+
+    def holds() -> bool:
+        with suppress(OSError, KeyError):
+            return bool(condition())
+        return False
+
+    wait_until(holds, "the tracker has the expected state", interval_s=0.02)

@@ -1,0 +1,261 @@
+"""Metrics in real trackers without a server: event files, a W&B log and an MLflow database."""
+
+import contextlib
+import importlib.util
+import json
+import logging
+import sys
+import time
+import typing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.config.load import load_config
+from raylm.config.metrics import SinkName
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.runs.metrics import EventsWriter, read_metrics
+from raylm.runs.reports.run_report import write_report
+from raylm.runs.trackers import uploader
+from raylm.runs.trackers.secrets import without_secrets
+from raylm.runs.trackers.uploader import check_sinks, send_metrics, tracker_class
+from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
+
+pytestmark = pytest.mark.usefixtures("own_trackers")
+
+
+def wandb_records(run_dir: Path) -> list[Any]:
+    """Returns the records of all sessions of a run. W&B's service may write the last ones after the session was
+    closed."""
+    found: list[list[Any]] = []
+
+    def are_complete() -> bool:
+        found[:] = map(_records_of, sorted((run_dir / "wandb").glob("offline-run-*/run-*.wandb")))
+        return all(records and records[-1].WhichOneof("record_type") == "exit" for records in found)
+
+    wait_for(are_complete)
+    return [record for records in found for record in records]
+
+
+def _records_of(path: Path) -> list[Any]:
+    """Returns the complete records of a W&B log. As in LevelDB, it consists of blocks of 32 KiB, and each record has a
+    header of 7 bytes."""
+    from wandb.proto import wandb_internal_pb2 as protocol
+
+    records = []
+    log, place, whole = path.read_bytes(), 7, b""
+    while place + 7 <= len(log):
+        if 32768 - place % 32768 < 7:
+            place += 32768 - place % 32768
+            continue
+        length, kind = int.from_bytes(log[place + 4 : place + 6], "little"), log[place + 6]
+        if place + 7 + length > len(log):
+            break
+        whole = (b"" if kind in (1, 2) else whole) + log[place + 7 : place + 7 + length]
+        place += 7 + length
+        if kind in (1, 4):
+            record = protocol.Record()
+            record.ParseFromString(whole)
+            records.append(record)
+    return records
+
+
+def wandb_history(run_dir: Path) -> list[dict[str, Any]]:
+    rows = [record.history for record in wandb_records(run_dir) if record.WhichOneof("record_type") == "history"]
+    return [{".".join(item.nested_key) or item.key: json.loads(item.value_json) for item in row.item} for row in rows]
+
+
+def mlflow_client(run_dir: Path) -> Any:
+    from mlflow import MlflowClient
+
+    uri = f"sqlite:///{run_dir / 'mlflow.db'}"
+    return MlflowClient(tracking_uri=uri, registry_uri=uri)
+
+
+def tensorboard_steps(run_dir: Path) -> tuple[list[int], list[int]]:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    board = EventAccumulator(str(run_dir / "tensorboard")).Reload()
+    training, evaluation = ([point.step for point in board.Scalars(name)] for name in ("train/loss", "eval/loss"))
+    return training, evaluation
+
+
+def test_every_name_of_the_configuration_has_a_tracker() -> None:
+    assert all(map(tracker_class, typing.get_args(SinkName)))
+
+
+def test_tensorboard_gets_each_figure_once_over_sessions(tmp_path: Path) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    config = make_run(tmp_path)
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 0, 5, evaluate_at=5)
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 3, 7)  # killed after step 5, gone on with from the checkpoint of step 3
+    board = EventAccumulator(str(tmp_path / "tensorboard")).Reload()
+    assert [(point.step, pytest.approx(1 / point.step)) for point in board.Scalars("train/loss")] == [
+        (step, point.value) for step, point in zip(range(1, 8), board.Scalars("train/loss"), strict=True)
+    ]
+    assert [point.step for point in board.Scalars("eval/loss")] == [5]
+
+
+@pytest.mark.integration
+def test_wandb_offline_goes_on_with_the_same_run(tmp_path: Path) -> None:
+    settings = [
+        "metrics.sinks=[wandb]",
+        "metrics.wandb.mode=offline",
+        "metrics.project=shapes",
+        "metrics.run_name=first try",
+        "metrics.group=sweep",
+        "metrics.tags=[baseline, team=nlp]",
+    ]
+    config = make_run(tmp_path, *settings)
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 0, 4, evaluate_at=4)
+    time.sleep(1.1)  # wandb names the folder of a session by the second
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 2, 6)
+    history = wandb_history(tmp_path)
+    assert [row["_step"] for row in history] == [1, 2, 3, 4, 5, 6]
+    assert [row["train/loss"] for row in history] == pytest.approx([1 / step for step in range(1, 7)])
+    assert [row["eval/loss"] for row in history if "eval/loss" in row] == [0.5]
+    lines = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
+    assert history[4]["_timestamp"] == pytest.approx(
+        next(line["time"] for line in lines if line["step"] == 5), abs=0.01
+    )
+    runs = [record.run for record in wandb_records(tmp_path) if record.WhichOneof("record_type") == "run"]
+    assert {(run.run_id, run.project, run.display_name, run.run_group, tuple(run.tags)) for run in runs} == {
+        (recorded(tmp_path, "wandb")["run_id"], "shapes", "first try", "sweep", ("baseline", "team=nlp"))
+    }
+    config_items = {item.key: json.loads(item.value_json) for item in runs[0].config.update}
+    assert config_items["model"]["path"] == "some/model"
+
+
+def test_mlflow_writes_a_database_of_the_run(tmp_path: Path) -> None:
+    settings = [
+        "metrics.sinks=[mlflow]",
+        "metrics.run_name=one",
+        "metrics.group=g",
+        "metrics.tags=[baseline, team=nlp]",
+    ]
+    config = make_run(tmp_path, *settings)
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 0, 4, evaluate_at=4)
+    client, run_id = mlflow_client(tmp_path), recorded(tmp_path, "mlflow")["run_id"]
+    assert client.get_run(run_id).info.status == "FINISHED"
+    changed = make_run(tmp_path, *settings, "training.resume=auto", "training.max_steps=6")
+    with contextlib.suppress(KeyboardInterrupt), send_metrics(changed, tmp_path):
+        take_steps(tmp_path, 2, 6)
+        raise KeyboardInterrupt
+    (experiment,) = [found for found in client.search_experiments() if found.name == "raylm"]
+    (run,) = client.search_runs([experiment.experiment_id])
+    assert (run.info.run_id, run.info.run_name, run.info.status) == (run_id, "one", "FAILED")
+    points = client.get_metric_history(run_id, "train/loss")
+    assert [(point.step, point.value) for point in points] == [(step, 1 / step) for step in range(1, 7)]
+    assert [point.step for point in client.get_metric_history(run_id, "eval/loss")] == [4]
+    times = {line["step"]: line["time"] for line in read_metrics(tmp_path)}
+    assert points[5].timestamp == round(times[6] * 1000)
+    assert run.data.params["model.path"] == "some/model"
+    assert run.data.params["training.max_steps"] == "null", "a parameter of MLflow never changes"
+    assert {name: run.data.tags[name] for name in ("baseline", "team", "group")} == {
+        "baseline": "true",
+        "team": "nlp",
+        "group": "g",
+    }
+
+
+def test_a_restarted_worker_sends_nothing_twice(tmp_path: Path) -> None:
+    """metrics.jsonl is rewritten without the steps after the checkpoint while the tracker reads it."""
+    with send_metrics(make_run(tmp_path), tmp_path):
+        take_steps(tmp_path, 0, 6)
+        wait_for(lambda: recorded(tmp_path, "tensorboard")["sent"]["train/loss"] == 6)
+        take_steps(tmp_path, 3, 9, evaluate_at=4)
+    assert tensorboard_steps(tmp_path) == (list(range(1, 10)), [4])
+
+
+def test_a_run_without_steps_leaves_nothing_in_trackers(tmp_path: Path) -> None:
+    config = make_run(tmp_path, "metrics.sinks=[mlflow, wandb, tensorboard]", "metrics.wandb.mode=offline")
+    with send_metrics(config, tmp_path):
+        pass
+    assert {path.name for path in tmp_path.iterdir()} - {"home"} == {".raylm-run", "config.yaml", "ranks"}
+
+
+def test_no_secret_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, capfd: Any
+) -> None:
+    """The test puts a secret into every place for credentials, with trackers that work and that fail."""
+    monkeypatch.setenv("WANDB_API_KEY", SECRET)
+    monkeypatch.setenv("MLFLOW_TRACKING_TOKEN", SECRET)
+    monkeypatch.setenv("MLFLOW_TRACKING_PASSWORD", SECRET)
+    monkeypatch.setenv("HF_TOKEN", SECRET)
+    monkeypatch.setattr(sys, "argv", ["train.py", f"--token={SECRET}"])
+    caplog.set_level(logging.DEBUG, "raylm")
+    run_dir = tmp_path / "runs" / "one"
+    sinks = "metrics.sinks=[mlflow, wandb, tensorboard]"
+    works = make_run(run_dir, sinks, "metrics.wandb.mode=offline", f"data.train=https://host/a.json?signature={SECRET}")
+    with send_metrics(works, run_dir):
+        take_steps(run_dir, 0, 3)
+        EventsWriter(run_dir).write("done")
+    write_report(run_dir)
+    assert len(wandb_history(run_dir)) == 3
+    monkeypatch.setattr("raylm.runs.trackers.wandb.INIT_TIMEOUT_S", 2.0)
+    monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", f"http://me:{SECRET}@127.0.0.1:9")
+    fails = make_run(run_dir, "metrics.sinks=[mlflow, wandb]", "training.resume=auto", "metrics.project=other")
+    with send_metrics(fails, run_dir):
+        take_steps(run_dir, 3, 5)
+    assert {name for name in ("mlflow", "wandb") if f"{name} lacks metrics" in caplog.text} == {"mlflow", "wandb"}
+    holding = [path for path in tmp_path.rglob("*") if path.is_file() and SECRET.encode() in path.read_bytes()]
+    assert holding == []
+    said = capfd.readouterr()
+    assert SECRET not in caplog.text + said.out + said.err
+    with pytest.raises(ConfigError) as refused:
+        make_run(tmp_path / "two", "metrics.sinks=[mlflow]", f"metrics.mlflow.tracking_uri=http://me:{SECRET}@host")
+    assert "contains credentials" in str(refused.value)
+    assert SECRET not in str(refused.value)
+    assert not (tmp_path / "two").exists()
+
+
+def test_addresses_in_messages_lose_their_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SOME_TOKEN", "abcdefgh")
+    monkeypatch.setenv("SHORT_KEY", "a")
+    assert without_secrets("at http://me:p%40ss@host:5/x with abcdefgh") == "at http://host:5/x with ***"
+
+
+def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def section(*overrides: str) -> Any:
+        base = {"model": {"path": "m"}, "data": {"train": "d"}}
+        return load_config(TrainConfig, base, overrides).metrics
+
+    check_sinks(section("metrics.sinks=[tensorboard, wandb, mlflow]", "metrics.wandb.mode=offline"))
+    with pytest.raises(ConfigError, match=r"wandb has no API key\. Set WANDB_API_KEY, call `wandb login`, or set"):
+        check_sinks(section("metrics.sinks=[wandb]"))
+    real = importlib.util.find_spec
+    monkeypatch.setattr(uploader, "find_spec", lambda name: None if name in ("wandb", "sqlalchemy") else real(name))
+    with pytest.raises(ConfigError, match=r"wandb is not installed\. Install it: pip install 'raylm\[tracking\]'"):
+        check_sinks(section("metrics.sinks=[wandb]"))
+    with pytest.raises(ConfigError, match=r"sqlalchemy is not installed\. Install it"):
+        check_sinks(section("metrics.sinks=[mlflow]"))
+    check_sinks(section("metrics.sinks=[mlflow]", "metrics.mlflow.tracking_uri=https://tracking.example"))
+    settings = {"model.path": "m", "data.train": "d", "run.dir": str(tmp_path / "run"), "metrics.sinks": ["wandb"]}
+    with pytest.raises(ConfigError, match="wandb is not installed"):
+        raylm.train(settings)
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("override", "message"),
+    [
+        ("metrics.sinks=[comet]", "metrics.sinks.0='comet' is not valid"),
+        ("metrics.sinks=[wandb, wandb]", "metrics.sinks: has a duplicate entry"),
+        ("metrics.wandb.mode=offline", r"section metrics.wandb needs wandb in metrics.sinks. Add it"),
+        ("metrics.tensorboard=false", "unknown key metrics.tensorboard"),
+        ("metrics.project=a/b", "the name of a project cannot contain '/'"),
+    ],
+)
+def test_settings_that_do_not_fit_are_refused(tmp_path: Path, override: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        make_run(tmp_path, override)

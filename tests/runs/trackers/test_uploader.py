@@ -1,0 +1,183 @@
+"""Trackers that reject metrics or cannot be reached get the missing metrics later."""
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import typing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raylm.runs.metrics import MetricsWriter, read_metrics
+from raylm.runs.trackers import uploader
+from raylm.runs.trackers.uploader import send_metrics
+from tests.ports import free_port
+from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
+
+pytestmark = pytest.mark.usefixtures("own_trackers")
+
+
+class Unreliable:
+    """A tracker that fails a given number of times, and stores the metrics that it accepts."""
+
+    refusals = 0
+    steps: typing.ClassVar[list[int]] = []
+    ends: typing.ClassVar[list[str]] = []
+
+    def __init__(self, config: Any, run_dir: Path, run_id: str | None) -> None:
+        self.run_id = run_id or "new"
+
+    def write(self, lines: list[dict[str, Any]]) -> None:
+        if Unreliable.refusals > 0:
+            Unreliable.refusals -= 1
+            raise ConnectionError(f"http://me:{SECRET}@host is away\nfor long")
+        Unreliable.steps += [line["step"] for line in lines]
+
+    def close(self, status: str) -> None:
+        if Unreliable.refusals > 0:
+            raise ConnectionError("away at the end")
+        Unreliable.ends.append(status)
+
+
+@pytest.fixture
+def unreliable(monkeypatch: pytest.MonkeyPatch) -> type[Unreliable]:
+    monkeypatch.setattr(uploader, "tracker_class", lambda name: Unreliable)
+    monkeypatch.setattr(uploader, "RETRY_S", 0.05)
+    Unreliable.refusals, Unreliable.steps, Unreliable.ends = 0, [], []
+    return Unreliable
+
+
+def test_what_a_sink_refuses_it_gets_later(
+    tmp_path: Path, unreliable: type[Unreliable], caplog: pytest.LogCaptureFixture
+) -> None:
+    config = make_run(tmp_path)
+    unreliable.refusals = 3
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 0, 2)
+        wait_for(lambda: unreliable.refusals == 0)
+        take_steps(tmp_path, 2, 4)
+    assert unreliable.steps == [1, 2, 3, 4]
+    assert unreliable.ends == ["finished"]
+    (message,) = caplog.messages
+    assert message == (
+        "metrics.sinks: tensorboard failed: ConnectionError: http://host is away. "
+        "Training continues; missing metrics are sent once it works again"
+    )
+
+
+def test_a_resumed_run_sends_what_a_tracker_lacks(
+    tmp_path: Path, unreliable: type[Unreliable], caplog: pytest.LogCaptureFixture
+) -> None:
+    config = make_run(tmp_path)
+    unreliable.refusals = 1000
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 0, 3)
+    assert unreliable.ends == []
+    assert f"metrics.sinks: tensorboard lacks metrics of {tmp_path}. To send them, continue" in caplog.text
+    unreliable.refusals = 0
+    for _ in range(2):
+        with send_metrics(config, tmp_path):
+            pass
+    assert unreliable.steps == [1, 2, 3]
+
+
+def test_a_step_may_have_several_lines(tmp_path: Path, unreliable: type[Unreliable]) -> None:
+    """Metrics of the training, of a callback and of an evaluation. They may be written at different times."""
+    with send_metrics(make_run(tmp_path), tmp_path):
+        writer = MetricsWriter(tmp_path, start_step=0)
+        for number, name in enumerate(("my/accuracy", "train/loss", "my/reward", "eval/loss"), 1):
+            writer.write(1, {name: 0.5})
+            wait_for(lambda number=number: len(unreliable.steps) == number)  # type: ignore[misc]
+        writer.close()
+    assert unreliable.steps == [1, 1, 1, 1]
+
+
+def test_another_place_is_another_run(tmp_path: Path, unreliable: type[Unreliable]) -> None:
+    """If a run was tracked offline and then uses a server, the server gets all metrics."""
+    config = make_run(tmp_path)
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 0, 2)
+    with send_metrics(make_run(tmp_path, "training.resume=auto", "metrics.project=elsewhere"), tmp_path):
+        pass
+    assert unreliable.steps == [1, 2, 1, 2]
+
+
+def test_a_run_does_not_wait_for_a_tracker_that_hangs(
+    tmp_path: Path, unreliable: type[Unreliable], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    hangs = threading.Event()
+    monkeypatch.setattr(unreliable, "write", lambda self, lines: hangs.wait())
+    monkeypatch.setattr(uploader, "CLOSING_S", 0.2)
+    try:
+        with send_metrics(make_run(tmp_path), tmp_path):
+            take_steps(tmp_path, 0, 2)
+    finally:
+        hangs.set()
+    assert "tensorboard lacks metrics" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_server_that_goes_away_and_comes_back_misses_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """MLflow's server is killed in the middle of a run, and started again with the same database."""
+    from mlflow import MlflowClient
+
+    port = free_port()
+    monkeypatch.setattr(uploader, "RETRY_S", 0.5)
+    uri = f"http://127.0.0.1:{port}"
+    run_dir = tmp_path / "run"
+    config = make_run(run_dir, "metrics.sinks=[mlflow]", f"metrics.mlflow.tracking_uri={uri}")
+    server = _mlflow_server(tmp_path, port)
+    try:
+        with send_metrics(config, run_dir):
+            take_steps(run_dir, 0, 3)
+            wait_for(lambda: recorded(run_dir, "mlflow")["sent"]["train/loss"] == 3)
+            _kill(server)
+            take_steps(run_dir, 3, 6)  # returns at once
+            wait_for(lambda: bool(caplog.messages))
+            server = _mlflow_server(tmp_path, port)
+            take_steps(run_dir, 6, 8)
+        client = MlflowClient(tracking_uri=uri)
+        run = client.get_run(recorded(run_dir, "mlflow")["run_id"])
+        points = client.get_metric_history(run.info.run_id, "train/loss")
+    finally:
+        _kill(server)
+    assert run.info.status == "FINISHED"
+    assert [point.step for point in points] == list(range(1, 9))
+    times = {line["step"]: line["time"] for line in read_metrics(run_dir)}
+    assert [point.timestamp for point in points] == [round(times[step] * 1000) for step in range(1, 9)]
+    (message,) = caplog.messages
+    assert message.startswith("metrics.sinks: mlflow failed: MlflowException: API request to")
+
+
+def _mlflow_server(folder: Path, port: int) -> subprocess.Popen[bytes]:
+    database = ["--backend-store-uri", f"sqlite:///{folder / 'server.db'}"]
+    command = [sys.executable, "-m", "mlflow", "server", *database, "--port", str(port), "--workers", "1"]
+    server = subprocess.Popen(
+        command,
+        cwd=folder,
+        env={**os.environ, "MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false"},
+        stdout=(folder / "server.log").open("ab"),
+        stderr=subprocess.STDOUT,
+        start_new_session=True,
+    )
+
+    def answers() -> bool:
+        assert server.poll() is None, (folder / "server.log").read_text()
+        with socket.create_connection(("127.0.0.1", port), timeout=1):
+            return True
+
+    wait_for(answers)
+    return server
+
+
+def _kill(server: subprocess.Popen[bytes]) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(server.pid, signal.SIGKILL)
+    server.wait()

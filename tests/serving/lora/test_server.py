@@ -1,0 +1,318 @@
+"""Adapters over HTTP: answers are compared with those of PEFT's merged model in fp32.
+
+The server of this module is a replica without Ray Serve.
+"""
+
+import io
+import json
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from transformers import AutoTokenizer
+
+from raylm.cli.chat import chat_in_terminal
+from raylm.config.generate import GenerateConfig
+from raylm.errors import ServingError
+from raylm.inference.generate import run_generation
+from raylm.weights.merge import run_merge
+from tests.ports import free_port
+from tests.serving.admission_support import logged
+from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
+from tests.serving.servers import KEY, PLAIN, Running, replica_process, server_process, set_default_sampling
+from tests.tiny import build_tiny_model
+from tests.vllm_programs import VllmPrograms
+from tests.waiting import wait_until
+
+BASE = "tiny-llama"
+TOKENS = 12
+COMMON = [3 + (17 * number) % 250 for number in range(150)]
+"""A prompt of four blocks and more, the same for all."""
+Answer = tuple[list[int], list[float]]
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The tiny model with a longer context."""
+    folder = tmp_path_factory.mktemp("base") / BASE
+    return set_default_sampling(build_tiny_model(folder, hidden_size=128, max_position_embeddings=2048))
+
+
+@pytest.fixture(scope="module")
+def made(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("made")
+    for seed, name in enumerate(("one", "two", "three", "one-v2", "one-v3"), start=1):
+        options = {"r": 3, "use_rslora": True} if name == "two" else {}
+        build_adapter(folder / name, base, seed=seed, **options)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def expected(base: Path, made: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Answer]:
+    """Returns a function that gives the answer of the base model merged with an adapter. None: of the base model."""
+
+    @cache
+    def answer(name: str | None) -> Answer:
+        return greedy(merged_model(base, made / name if name else None), COMMON, TOKENS)
+
+    return answer
+
+
+def settings_of(folder: Path, *options: str) -> list[str]:
+    """Returns the settings that all servers of this module have."""
+    (folder / "key").write_text(KEY + "\n")
+    settings = [f"api_key_file={folder / 'key'}", "kv_cache_gib=0.2", "dtype=float32", "engine.block_size=32"]
+    return [*settings, "engine.enable_prompt_tokens_details=true", *options]
+
+
+def make_root(folder: Path, made: Path, *names: str) -> Path:
+    import shutil
+
+    for name in names:
+        shutil.copytree(made / name, folder / name)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def root(made: Path, base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with three adapters that can be served, and two that cannot."""
+    folder = make_root(tmp_path_factory.mktemp("root") / "adapters", made, "one", "two", "three")
+    build_adapter(folder / "wide", base, seed=9, r=12)
+    build_adapter(folder / "dora", base, seed=9, use_dora=True)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def server(vllm: VllmPrograms, base: Path, root: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    folder = tmp_path_factory.mktemp("server")
+    options = settings_of(folder, f"model={base}", f"adapters={root}", "max_adapters=2", "max_adapter_rank=8")
+    with replica_process(vllm, options, folder, VLLM_ALLOW_RUNTIME_LORA_UPDATING="1") as found:
+        yield found
+
+
+def ask(server: Running, model: str, prompt: list[int] = COMMON, count: int = TOKENS) -> tuple[Answer, Any]:
+    request = {"model": model, "prompt": prompt, "max_tokens": count, "temperature": 0, "logprobs": 1}
+    response = server.get("/v1/completions", "POST", json={**request, "ignore_eos": True, "return_token_ids": True})
+    assert response.status_code == 200, response.text
+    body = response.json()
+    [choice] = body["choices"]
+    return (choice["token_ids"], choice["logprobs"]["token_logprobs"]), body
+
+
+def stream(server: Running, body: dict[str, Any]) -> Iterator[Any]:
+    """Yields the events of a streamed completion. The request ends with the loop over them."""
+    options: dict[str, Any] = {"headers": {"authorization": f"Bearer {KEY}"}, "timeout": 60, **PLAIN}
+    with httpx.stream("POST", f"{server.url}/v1/completions", json={**body, "stream": True}, **options) as answer:
+        for line in answer.iter_lines():
+            if line.startswith("data: {"):
+                yield json.loads(line.removeprefix("data: "))
+
+
+def agree(found: Answer, wanted: Answer) -> bool:
+    return found[0] == wanted[0] and found[1] == pytest.approx(wanted[1], abs=2e-3)
+
+
+def test_the_adapters_change_the_answers(expected: Callable[..., Answer]) -> None:
+    """The other tests of this module depend on it."""
+    assert len({tuple(expected(name)[0]) for name in (None, "one", "two", "three", "one-v2", "one-v3")}) == 6
+
+
+def test_an_adapter_answers_as_the_merged_model(
+    server: Running, made: Path, base: Path, expected: Callable[..., Answer], tmp_path: Path
+) -> None:
+    for name in ("one", "two"):
+        for model in (f"{BASE}:{name}", name):
+            found, body = ask(server, model)
+            assert agree(found, expected(name)), (found, expected(name))
+            assert body["model"] == f"{BASE}:{name}"
+        assert agree(ask(server, BASE)[0], expected(None))
+    run_merge(made / "one", tmp_path / "merged", str(base))
+    assert agree(ask(server, "one")[0], greedy(merged_model(tmp_path / "merged", None), COMMON, TOKENS))
+
+
+def test_base_and_adapters_share_a_batch(server: Running, expected: Callable[..., Answer]) -> None:
+    names = [None, "one", "two"] * 4
+    with ThreadPoolExecutor(len(names)) as threads:
+        found = list(threads.map(lambda name: ask(server, f"{BASE}:{name}" if name else BASE)[0], names))
+    assert all(agree(answer, expected(name)) for answer, name in zip(found, names, strict=True))
+
+
+def test_the_list_names_all_adapters_and_the_log_those_that_cannot_be_served(server: Running) -> None:
+    cards = {model["id"]: model for model in server.get("/v1/models").json()["data"]}
+    assert list(cards) == [BASE, *(f"{BASE}:{name}" for name in ("dora", "one", "three", "two", "wide"))]
+    assert {card["parent"] for card in cards.values()} == {None, BASE}
+    assert cards[f"{BASE}:one"]["max_model_len"] == 2048
+    text = server.log.read_text()
+    assert "adapter dora: uses DoRA" in text
+    assert "adapter wide: its rank 12" in text
+
+
+def test_three_adapters_are_served_by_an_engine_that_holds_two(
+    server: Running, expected: Callable[..., Answer]
+) -> None:
+    for name in ("one", "two", "three", "one"):
+        assert agree(ask(server, name)[0], expected(name))
+    with ThreadPoolExecutor(9) as threads:
+        names = ["one", "two", "three"] * 3
+        found = list(threads.map(lambda name: ask(server, name)[0], names))
+    assert all(agree(answer, expected(name)) for answer, name in zip(found, names, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("model", "status", "message"),
+    [
+        ("dora", 400, "adapter dora: uses DoRA"),
+        (f"{BASE}:wide", 400, "its rank 12 is above the 8 that the server was started with"),
+        (f"{BASE}:nobody", 404, f"`{BASE}:nobody` does not exist"),
+        ("other:one", 404, "does not exist"),
+        (f"{BASE}:../one", 404, "does not exist"),
+        ("../adapters/one", 404, "does not exist"),
+        (f"{BASE}:", 404, "does not exist"),
+        ("one/", 404, "does not exist"),
+        ("one\0", 404, "does not exist"),
+    ],
+)
+def test_what_is_not_served_is_said_with_the_reason(server: Running, model: str, status: int, message: str) -> None:
+    """On every route, a request for a wrong adapter gets a 4xx, and others are not affected."""
+    for path, body in (
+        ("/v1/completions", {"prompt": "x", "max_tokens": 1}),
+        ("/v1/chat/completions", {"messages": [{"role": "user", "content": "x"}], "max_tokens": 1}),
+        ("/tokenize", {"prompt": "x"}),
+    ):
+        response = server.get(path, "POST", json={"model": model, **body})
+        assert response.status_code == status, response.text
+        assert message in response.json()["error"]["message"]
+    assert ask(server, "two")[1]["model"] == f"{BASE}:two"
+
+
+def test_a_new_version_gets_neither_weights_nor_blocks_of_the_old_one(
+    server: Running, root: Path, made: Path, base: Path, expected: Callable[..., Answer]
+) -> None:
+    """After the files of an adapter are replaced, new requests use the new version. Requests that have begun
+    end with the old one."""
+    assert agree(ask(server, "one")[0], expected("one"))
+    assert ask(server, f"{BASE}:one")[1]["usage"]["prompt_tokens_details"]["cached_tokens"] >= 128
+    started: list[int] = []
+    enough = [1800]
+
+    def read_long_answer() -> None:
+        body = {"model": "one", "prompt": COMMON, "max_tokens": enough[0], "temperature": 0, "ignore_eos": True}
+        for piece in stream(server, {**body, "return_token_ids": True}):
+            started.extend(piece["choices"][0]["token_ids"] if piece["choices"] else [])
+            if len(started) >= enough[0]:
+                break
+
+    with ThreadPoolExecutor(1) as threads:
+        long = threads.submit(read_long_answer)
+        wait_until(lambda: started, "the long answer has begun")
+        replace_adapter(root / "one", made / "one-v2")
+        time.sleep(1.05)  # the rule: replicas check the files once a second
+        found, body = ask(server, "one")
+        enough[0] = len(started) + 50
+        long.result()
+    assert enough[0] <= len(started) < 1800, "the long answer ended too early to show anything"
+    assert agree(found, expected("one-v2")), found
+    assert not (body["usage"]["prompt_tokens_details"] or {}).get("cached_tokens")
+    assert is_greedy(merged_model(base, made / "one"), COMMON, started)
+    again, body = ask(server, "one")
+    assert agree(again, expected("one-v2"))
+    assert body["usage"]["prompt_tokens_details"]["cached_tokens"] >= 128
+
+
+def test_no_client_loads_a_path(server: Running, made: Path) -> None:
+    """vLLM's own routes could load any folder. They are disabled even if vLLM's variable is set."""
+    body = {"lora_name": "x", "lora_path": str(made / "three")}
+    assert server.get("/v1/load_lora_adapter", "POST", json=body).status_code == 404
+    assert server.get("/v1/unload_lora_adapter", "POST", json=body).status_code == 404
+
+
+def test_usage_of_an_adapter_comes_once_at_the_end(server: Running) -> None:
+    request: dict[str, Any] = {"model": "two", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 4}
+    chunks = list(
+        server.client().chat.completions.create(**request, stream=True, stream_options={"include_usage": True})
+    )
+    assert [bool(chunk.usage) for chunk in chunks] == [False] * (len(chunks) - 1) + [True]
+    assert {chunk.model for chunk in chunks} == {f"{BASE}:two"}
+    assert not any(chunk.usage for chunk in server.client().chat.completions.create(**request, stream=True))
+
+
+def test_the_terminal_talks_to_an_adapter(server: Running) -> None:
+    def said(model: str | None) -> str:
+        lines, out = iter(["why", "/quit"]), io.StringIO()
+        chat_in_terminal(
+            server.url, api_key=KEY, max_tokens=8, model=model, read=lambda _: next(lines), write=out.write
+        )
+        return out.getvalue()
+
+    messages: Any = [{"role": "user", "content": "why"}]
+    for model, asked in ((None, BASE), ("two", f"{BASE}:two")):
+        request: dict[str, Any] = {"model": asked, "messages": messages, "temperature": 0, "max_tokens": 8}
+        chunks = server.client().chat.completions.create(**request, stream=True)
+        answer = "".join(chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices)
+        assert said(model).startswith(f"{asked} at ")
+        assert answer
+        assert answer in said(model)
+    with pytest.raises(ServingError, match="does not serve nobody"):
+        said("nobody")
+
+
+def test_the_access_log_names_adapters(server: Running) -> None:
+    """As clients do, and as the token counters do."""
+    for model, named in (("two", f"{BASE}:two"), (f"{BASE}:two", f"{BASE}:two"), (BASE, BASE)):
+        body = {"model": model, "prompt": COMMON, "max_tokens": 2, "ignore_eos": True}
+        request_id = f"named-{model.replace(':', '-')}"
+        answer = server.get("/v1/completions", "POST", json=body, headers={"x-request-id": request_id})
+        assert answer.status_code == 200
+        line = logged(server, request_id)
+        assert (line["model"], line["prompt_tokens"], line["completion_tokens"]) == (named, len(COMMON), 2)
+
+
+# ---- on Ray: object storage, offline generation
+
+
+@pytest.mark.slow
+def test_a_bucket_of_adapters_behind_the_python_proxy(
+    base: Path, made: Path, expected: Callable[..., Answer], tmp_path: Path, bucket: Any
+) -> None:
+    def upload(source: str, name: str) -> None:
+        for file in ("adapter_config.json", "adapter_model.safetensors"):
+            bucket.upload_file(str(made / source / file), f"adapters/{name}/{file}")
+
+    upload("one", "one")
+    upload("two", "two")
+    options = (f"port={free_port()}", f"model={base}", "adapters=s3://data/adapters", "proxy=python")
+    with server_process(settings_of(tmp_path, *options), tmp_path / "log") as server:
+        assert agree(ask(server, "one")[0], expected("one"))
+        assert agree(ask(server, "two")[0], expected("two"))
+        upload("three", "one")
+        time.sleep(5.1)  # the rule: replicas check a bucket every five seconds
+        assert agree(ask(server, "one")[0], expected("three"))
+
+
+@pytest.mark.slow
+def test_generation_answers_with_an_adapter(base: Path, made: Path, tmp_path: Path, ray_cluster: Any) -> None:
+
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    ends = {tokenizer.eos_token_id, tokenizer.pad_token_id}  # the second is the model's
+    questions = ("why", "the answer")
+    answers: dict[str | None, list[str]] = {}
+    for name in (None, "one"):
+        out, adapter = tmp_path / f"{name}.jsonl", {"adapter": str(made / name)} if name else {}
+        settings: dict[str, Any] = {"model": str(base), "prompts": questions, "output": str(out), "max_tokens": 12}
+        run_generation(GenerateConfig.model_validate({**settings, "dtype": "float32", **adapter}))
+        rows = [json.loads(line) for line in out.read_text().splitlines()]
+        answers[name] = [row["answer"].replace("\ufffd", "") for row in rows]
+        model = merged_model(base, made / name if name else None)
+        for question, answer in zip(questions, answers[name], strict=True):
+            messages = [{"role": "user", "content": question}]
+            prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
+            wanted = list(takewhile(lambda token: token not in ends, greedy(model, prompt, 12)[0]))
+            assert answer == tokenizer.decode(wanted).replace("\ufffd", "")
+    assert "333" in answers[None][0]
+    assert not set(answers[None]) & set(answers["one"])

@@ -1,0 +1,238 @@
+"""Token counts and aborts with vLLM's own output processor, but without an engine.
+
+tests/serving/test_server.py compares the counts with the usage that vLLM reports.
+"""
+
+import asyncio
+import copy
+from typing import Any
+
+import pytest
+from fastapi import FastAPI, Request
+
+from raylm.config.limits import LimitsSection
+from raylm.serving.middleware.admission import Guard, GuardSettings
+from raylm.serving.middleware.usage import Metered, watch
+from tests.waiting import run_in_virtual_time
+
+
+class Engine:
+    """The attributes of AsyncLLM that `Metered` uses."""
+
+    def __init__(self, tokenizer: Any) -> None:
+        from vllm.v1.engine.output_processor import OutputProcessor
+
+        self.output_processor = OutputProcessor(tokenizer, log_stats=False)
+        self.aborted: list[str] = []
+
+    async def abort(self, ids: list[str], *, internal: bool) -> None:
+        self.aborted += self.output_processor.abort_requests(ids, internal)
+
+    def add(self, name: str, *, n: int = 1, lora: Any = None, **fields: Any) -> Any:
+        """Adds a request as AsyncLLM does: with several answers, each one is a child request. Returns the queue of
+        its outputs. fields: of the EngineCoreRequest."""
+        from vllm import SamplingParams
+        from vllm.sampling_params import RequestOutputKind
+        from vllm.v1.engine import EngineCoreRequest
+        from vllm.v1.engine.output_processor import RequestOutputCollector
+        from vllm.v1.engine.parallel_sampling import ParentRequest
+
+        kind = RequestOutputKind.FINAL_ONLY  # a whole answer: no output tells how far it is
+        request = EngineCoreRequest(
+            request_id=name,
+            prompt_token_ids=[5, 6, 7],
+            mm_features=None,
+            sampling_params=SamplingParams(max_tokens=20, n=n, output_kind=kind),
+            pooling_params=None,
+            arrival_time=0.0,
+            lora_request=lora,
+            cache_salt=None,
+            data_parallel_rank=None,
+            external_req_id=f"client's {name}",
+        )
+        for field, value in fields.items():
+            setattr(request, field, value)
+        self.last_request = request
+        queue = RequestOutputCollector(kind, name)
+        if n == 1:
+            self.output_processor.add_request(request, "x", None, 0, queue)
+            return queue
+        parent = ParentRequest(request)
+        for index in range(n):
+            child = request if index == n - 1 else copy.copy(request)
+            child.request_id, child.sampling_params = parent.get_child_info(index)
+            self.output_processor.add_request(child, "x", parent, index, queue)
+        return queue
+
+    def generate(self, name: str, tokens: int, *, last: bool = False) -> None:
+        from vllm.v1.engine import EngineCoreOutput, FinishReason
+
+        reason = FinishReason.LENGTH if last else None
+        output = EngineCoreOutput(request_id=name, new_token_ids=[40] * tokens, finish_reason=reason)
+        self.output_processor.process_outputs([output])
+
+
+def total(sent: list[Any]) -> tuple[int, int]:
+    """Returns the prompt and completion tokens of all messages, which must have the same model."""
+    assert {(message["type"], message["model"]) for message in sent} == {("raylm.usage", "m")}
+    return sum(m["prompt_tokens"] for m in sent), sum(m["completion_tokens"] for m in sent)
+
+
+@pytest.fixture
+def engine(tokenizer: Any) -> Engine:
+    engine = Engine(tokenizer)
+    watch(engine)
+    return engine
+
+
+def test_a_cancelled_request_is_counted_and_ends_in_the_engine(engine: Engine) -> None:
+    """One answer is complete, two others are in progress, and a third request is sent later."""
+    left_behind: list[asyncio.Task[None]] = []
+    sent: list[Any] = []
+
+    async def app(_scope: Any, _receive: Any, _send: Any) -> None:
+        engine.add("a")
+        engine.add("b", n=2)
+        engine.generate("a", 3)
+        engine.generate("0_b", 1)
+        engine.generate("a", 1, last=True)
+
+        async def handler() -> None:
+            await asyncio.sleep(0.1)
+            engine.add("late")
+
+        left_behind.append(asyncio.create_task(handler()))
+        await asyncio.sleep(60)
+
+    async def send(message: Any) -> None:
+        sent.append(message)
+
+    async def test() -> None:
+        request = asyncio.create_task(Metered(app, engine, "m")({"type": "http"}, None, send))  # type: ignore[arg-type]
+        await asyncio.sleep(0.05)
+        request.cancel()
+        await asyncio.wait([request])
+        assert request.cancelled()
+        await asyncio.wait(left_behind)
+        assert left_behind[0].cancelled()
+
+    run_in_virtual_time(test())
+    assert total(sent) == (6, 5)
+    assert sorted(engine.aborted) == ["0_b", "1_b"]
+    processor = engine.output_processor
+    assert (processor.request_states, processor.parent_requests, dict(processor.external_req_ids)) == ({}, {}, {})
+
+
+@pytest.mark.parametrize("how", ["late", "disconnect", "cancelled"])
+def test_a_route_of_vllm_that_ends_early_ends_in_the_engine(engine: Engine, how: str) -> None:
+    """With the decorator of vLLM's routes, whose handler continues when the route is cancelled."""
+    from vllm.entrypoints.serve.utils.api_utils import with_cancellation
+
+    app = FastAPI()
+    handlers: list[asyncio.Task[Any]] = []
+
+    @app.post("/")
+    @with_cancellation
+    async def route(body: dict[str, Any], raw_request: Request) -> Any:
+        handlers.append(asyncio.current_task())  # type: ignore[arg-type]
+        output = await engine.add(body["name"], n=2).get()
+        return {"finished": output.finished}
+
+    limits = LimitsSection(request_timeout_s=0.3 if how == "late" else 60)
+    app.middleware_stack = Guard(
+        Metered(app.build_middleware_stack(), engine, "m"), GuardSettings(limits=limits, access_log=False)
+    )
+
+    async def test() -> None:
+        sent: list[Any] = []
+        gone = asyncio.Event()
+        body = [{"type": "http.request", "body": b'{"name": "a"}', "more_body": False}]
+
+        async def receive() -> Any:
+            if body:
+                return body.pop()
+            await gone.wait()
+            return {"type": "http.disconnect"}
+
+        async def send(message: Any) -> None:
+            sent.append(message)
+            gone.set()  # as uvicorn does after a response
+
+        headers = [(b"content-type", b"application/json"), (b"content-length", b"13")]
+        scope = {"type": "http", "path": "/", "method": "POST", "headers": headers, "query_string": b""}
+        request = asyncio.create_task(app(scope, receive, send))
+        await asyncio.sleep(0.1)
+        assert len(engine.output_processor.request_states) == 2
+        if how == "disconnect":
+            gone.set()
+        elif how == "cancelled":
+            request.cancel()
+        await asyncio.wait([request], timeout=5)
+        gone.set()
+        await asyncio.wait(handlers, timeout=5)
+        await asyncio.sleep(0.05)
+        assert request.done()
+        if how == "late":
+            assert sent[0]["status"] == 504
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        assert not others  # nothing listens or works for a request that is over
+
+    run_in_virtual_time(test())
+    if how == "disconnect":  # vLLM's own way: the handler is cancelled, and AsyncLLM.generate aborts
+        assert handlers[0].cancelled()
+    else:
+        assert sorted(engine.aborted) == ["0_a", "1_a"]
+        assert engine.output_processor.request_states == {}
+
+
+def test_requests_beside_each_other_are_counted_apart(engine: Engine) -> None:
+    async def app(scope: Any, _receive: Any, _send: Any) -> None:
+        name, tokens = scope["name"], scope["tokens"]
+
+        async def handler() -> None:  # vLLM's routes work in a task of their own
+            engine.add(name)
+            await asyncio.sleep(0.01)
+            engine.generate(name, tokens, last=True)
+
+        await asyncio.create_task(handler())
+
+    async def one(number: int) -> int:
+        sent: list[Any] = []
+
+        async def send(message: Any) -> None:
+            sent.append(message)
+
+        await Metered(app, engine, "m")({"type": "http", "name": f"r{number}", "tokens": number}, None, send)  # type: ignore[arg-type]
+        return total(sent)[1]
+
+    async def test() -> list[int]:
+        return await asyncio.gather(*(one(number) for number in range(1, 20)))
+
+    assert run_in_virtual_time(test()) == list(range(1, 20))
+
+
+@pytest.mark.parametrize(("lora", "model"), [(None, "base"), ("law@2024@abc", "base:law@2024")])
+def test_usage_names_the_model_as_clients_do(engine: Engine, lora: str | None, model: str) -> None:
+    from vllm.lora.request import LoRARequest
+
+    sent: list[Any] = []
+
+    async def app(_scope: Any, _receive: Any, _send: Any) -> None:
+        engine.add("a", lora=LoRARequest(lora, 7, "/nowhere") if lora else None)
+        engine.generate("a", 4, last=True)
+
+    async def send(message: Any) -> None:
+        sent.append(message)
+
+    asyncio.run(Metered(app, engine, "base")({"type": "http"}, None, send))  # type: ignore[arg-type]
+    assert sent == [{"type": "raylm.usage", "model": model, "prompt_tokens": 3, "completion_tokens": 4}]
+
+
+def test_what_has_no_tokens_says_nothing(engine: Engine) -> None:
+    sent: list[Any] = []
+
+    async def app(_scope: Any, _receive: Any, _send: Any) -> None:
+        pass
+
+    asyncio.run(Metered(app, engine, "m")({"type": "http"}, None, sent.append))  # type: ignore[arg-type]
+    assert sent == []

@@ -1,0 +1,150 @@
+"""`raylm deploy` asks the application that runs, also if another program has started it."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from raylm.config.serving import ServeArgs, ServeConfig, load_server
+from raylm.errors import ServingError
+from raylm.serving import build_app, revisions
+from raylm.serving.application import _deployment, build_application
+from raylm.serving.deploy import _replace, deploy_app, deployed, plan_deployment, roll_back
+from raylm.serving.plan import ServePlan, plan_server
+from raylm.serving.proxy import http_proxy
+from raylm.serving.running_plan import read_running_options
+from raylm.serving.status import APP_NAME, find_application
+from tests.ports import free_port
+from tests.waiting import wait_until
+
+
+@pytest.fixture(scope="module")
+def serve_url(ray_cluster: Any) -> Iterator[str]:
+    with http_proxy(ServeConfig(model="m", port=free_port(), proxy="python")) as proxy:
+        yield proxy.url
+
+
+@pytest.fixture
+def url(serve_url: str) -> Iterator[str]:
+    """Address of a Serve without applications."""
+    from ray import serve
+
+    yield serve_url
+    for name in serve.status().applications:
+        serve.delete(name)
+    revisions.store([])
+
+
+@pytest.fixture
+def key_file(tmp_path: Path) -> str:
+    (tmp_path / "key").write_text("s3cret")
+    return str(tmp_path / "key")
+
+
+def start(app: Any, status: str, name: str = APP_NAME) -> None:
+    """Starts an application without `raylm deploy`, and waits until it has deployments and this status."""
+    from ray import serve
+
+    def has_status() -> bool:
+        application = serve.status().applications.get(name)
+        return bool(application and application.deployments and application.status == status)
+
+    serve.run_many([serve.RunTarget(app, name=name, route_prefix="/")], wait_for_applications_running=False)
+    wait_until(has_status, f"the application is {status}", interval_s=0.2)
+
+
+def test_an_application_without_history_keeps_its_key(url: str, served_model_dir: Path, key_file: str) -> None:
+    """Its engines wait for CPUs, so only Serve knows their arguments. The history is that of a former application."""
+    model = str(served_model_dir)
+    for _ in range(2):
+        revisions.append(plan_server(ServeConfig(model=model, name="m", api_key_file="none")))
+    stored = revisions.revisions()
+    models = [{"model": model, "name": "m"}, {"model": model, "name": "other"}]
+    start(
+        build_app(
+            ServeArgs.model_validate({"models": models, "api_key_file": key_file, "num_cpus": 99, "drain_timeout_s": 0})
+        ),
+        "DEPLOYING",
+    )
+    with pytest.raises(ServingError, match=r"(?s)its API keys.*the model other"):
+        deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
+    with pytest.raises(ServingError, match="its API keys"):
+        roll_back()
+    assert revisions.revisions() == stored
+    assert deployed().models == [["m"], ["other"]]
+    plan_deployment(load_server(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
+
+
+def test_after_a_failed_upgrade_the_replicas_that_answer_count(url: str, served_model_dir: Path, key_file: str) -> None:
+    class Keyed:
+        """A replica without an engine, which starts only with a key."""
+
+        def __init__(self, plan: ServePlan) -> None:
+            assert plan.guard.keys
+            self._plan = plan
+
+        def read_plan(self) -> ServePlan:
+            return self._plan
+
+    open_server = ServeConfig(model=str(served_model_dir))
+    keyed = open_server.model_copy(update={"api_key_file": key_file})
+    for config, status in ((keyed, "RUNNING"), (open_server, "DEPLOY_FAILED")):
+        plan = plan_server(config)
+        start(_deployment(Keyed, plan.models[0]).bind(plan=plan), status)
+        with pytest.raises(ServingError, match="its API keys"):
+            plan_deployment(open_server)
+
+
+def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, served_model_dir: Path) -> None:
+    """No engine gets its CPUs. The version and the environment are those that `serve deploy` could have set."""
+    config = ServeConfig(model=str(served_model_dir), start_timeout_s=1)
+    actor_options = {"num_cpus": 99, "runtime_env": {"env_vars": {"VLLM_API_KEY": "s3cret"}}}
+    options = {"engine": {"version": "of the YAML file", "ray_actor_options": actor_options}}
+    previous = plan_server(config)
+    start(build_application(previous, options=options), "DEPLOYING")
+    before = read_running_options(previous)
+    assert before["engine"].items() >= options["engine"].items()
+    with pytest.raises(ServingError, match="its API key"):
+        plan_deployment(config)
+    with pytest.raises(ServingError, match="did not answer within"):
+        _replace(plan_server(config.model_copy(update={"num_cpus": 98}), may_grow=True), previous, lambda _: None)
+    wait_until(lambda: read_running_options(previous) == before, "Serve has the previous options", interval_s=0.2)
+
+
+@pytest.mark.parametrize(
+    ("name", "message"), [(APP_NAME, "cannot find out what"), ("default", "application 'default'")]
+)
+def test_an_unknown_application_is_not_replaced(url: str, served_model_dir: Path, name: str, message: str) -> None:
+    from ray import serve
+
+    waiting = serve.deployment(name="engine", ray_actor_options={"num_cpus": 99}, graceful_shutdown_timeout_s=0)
+    start(waiting(lambda: None).bind(), "DEPLOYING", name)
+    with pytest.raises(ServingError, match=message):
+        deploy_app(ServeConfig(model=str(served_model_dir), start_timeout_s=1))
+
+
+@pytest.mark.slow
+def test_new_replicas_run_the_changed_filter(url: str, served_model_dir: Path, tmp_path: Path) -> None:
+    """The change is in a module that the filter imports, and Serve's own interface has started the first version."""
+    rules = tmp_path / "privacy_rules.py"
+    rules.write_text("WORD = 'Ann'\n")
+    (tmp_path / "privacy.py").write_text(
+        "import json\nfrom privacy_rules import WORD\n"
+        "def clean(record):\n    return None if WORD in json.dumps(record['request']) else record\n"
+    )
+    traffic = tmp_path / "traffic"
+    settings = {"model": str(served_model_dir), "name": "m", "kv_cache_gib": 0.1, "engine": {"enforce_eager": True}}
+    settings |= {"record": str(traffic), "record_filter": f"{tmp_path}/privacy.py:clean"}
+    config = load_server(settings)
+    start(build_app(ServeArgs.model_validate(settings)), "DEPLOYING")
+    wait_until(lambda: find_application().status == "RUNNING", "the engine answers", timeout_s=300, interval_s=0.5)
+    rules.write_text("WORD = 'Bob'\n")
+    assert deploy_app(config).before == [1]
+    for name in ("Ann", "Bob"):
+        body = {"model": "m", "messages": [{"role": "user", "content": name}], "max_tokens": 2}
+        httpx.post(f"{url}/v1/chat/completions", json=body, trust_env=False, timeout=60).raise_for_status()
+    records = [json.loads(line) for file in traffic.iterdir() for line in file.read_text().splitlines()]
+    assert [record["request"]["messages"][0]["content"] for record in records] == ["Ann"]

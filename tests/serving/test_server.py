@@ -1,0 +1,254 @@
+"""A server behind HAProxy in a separate process, started like `raylm serve` and stopped with ctrl-c.
+
+test_python_proxy.py tests the other proxy.
+"""
+
+import copy
+import json
+import os
+import re
+import signal
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from openai import OpenAI
+
+from raylm.cli.chat import HELP, chat_in_terminal
+from raylm.config.serving import ServeConfig
+from raylm.data.schema import RowProblem
+from raylm.data.templates.presets import PRESETS
+from raylm.data.templates.resolve import chat_template
+from raylm.data.tokenization.encoder import Encoder, Tokens
+from raylm.errors import ServingError
+from raylm.serving.server import serve
+from tests.conftest import command_line, is_running
+from tests.data.support import bot, call, chat, result
+from tests.ports import free_port
+from tests.serving.admission_support import LIMITED_KEY, SENTINEL, self_signed
+from tests.serving.servers import KEY, Running
+
+MESSAGES: list[Any] = [{"role": "user", "content": "hello, who are you? ✓ 你好"}]
+
+
+def greedy_chat(client: OpenAI, model: str, tokenizer: Any, *, stream: bool) -> str:
+    """Returns an answer of 24 printable tokens, because random weights prefer bytes that are not text."""
+    printable = [token for token in range(3, len(tokenizer)) if tokenizer.decode([token]).isascii()]
+    request: dict[str, Any] = {"model": model, "messages": MESSAGES, "temperature": 0, "max_tokens": 24}
+    request["extra_body"] = {"allowed_token_ids": printable}
+    if not stream:
+        return client.chat.completions.create(**request).choices[0].message.content or ""
+    chunks = client.chat.completions.create(**request, stream=True)
+    return "".join(chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices)
+
+
+def test_haproxy_listens(server: Running) -> None:
+    assert server.proxy == "haproxy"
+
+
+def test_the_start_is_logged_phase_by_phase(server: Running) -> None:
+    phases = [line.partition("  ")[0] for line in server.log.read_text().splitlines() if line.endswith(" elapsed")]
+    first, *_, loading, last = dict.fromkeys(phases)
+    assert first == "starting Ray"
+    assert re.fullmatch(r"loading \S+ and starting vLLM", loading)
+    assert last == f"tiny-llama: ready at {server.url}/v1"
+
+
+def test_the_model_is_listed_under_the_last_part_of_its_path(server: Running) -> None:
+    assert [model.id for model in server.client().models.list()] == ["tiny-llama"]
+
+
+def test_a_streamed_answer_is_the_same_text(server: Running, tokenizer: Any) -> None:
+    whole = greedy_chat(server.client(), "tiny-llama", tokenizer, stream=False)
+    assert len(whole) >= 24
+    assert greedy_chat(server.client(), "tiny-llama", tokenizer, stream=True) == whole
+
+
+def test_usage_comes_once_at_the_end_of_a_stream_that_asks_for_it(server: Running) -> None:
+    request: dict[str, Any] = {"model": "tiny-llama", "messages": MESSAGES, "max_tokens": 4, "stream": True}
+    chunks = list(server.client().chat.completions.create(**request, stream_options={"include_usage": True}))
+    assert [bool(chunk.usage) for chunk in chunks] == [False] * (len(chunks) - 1) + [True]
+    assert not any(chunk.usage for chunk in server.client().chat.completions.create(**request))
+
+
+def test_completions(server: Running) -> None:
+    answer = server.client().completions.create(model="tiny-llama", prompt="hello", max_tokens=5, temperature=0)
+    assert answer.usage is not None
+    assert answer.usage.completion_tokens == 5
+
+
+def test_tokenization_is_the_models_own(server: Running, tokenizer: Any) -> None:
+    answer = server.get("/tokenize", "POST", json={"model": "tiny-llama", "prompt": "hello world"}).json()
+    assert answer["tokens"] == tokenizer("hello world", add_special_tokens=False)["input_ids"]
+
+
+# All of OpenAI's fields: vLLM writes those that are missing into the prompt as null.
+TOOLS = [{"type": "function", "function": {"name": "f", "description": "d", "parameters": {"z": 1, "a": "é"}}}]
+ASKED: list[dict[str, Any]] = [
+    chat("hello", "yes"),
+    chat("hello", " yes\n", "who are you? ✓", "the answer 你好"),
+    {"messages": [{"role": "system", "content": "be kind"}, *chat("hello", "yes", "world", "no")["messages"]]},
+    {"tools": TOOLS, **chat("hello", "yes")},
+    {"messages": [*chat("a")["messages"], bot("", tool_calls=[call("f", x="é")]), result("3"), bot("done")]},
+]
+
+
+def test_every_preset_is_served_as_it_is_trained(server: Running, tokenizer: Any) -> None:
+    """For all presets, training, the exported Jinja template and vLLM's /tokenize give the same token ids."""
+    encoder = Encoder(tokenizer)
+    compared = 0
+    for name in PRESETS:
+        template = chat_template(name, tokenizer, "tiny")
+        for conversation in ASKED:
+            try:
+                trained = encoder.encode(template.render(conversation).sequences)[-1]
+            except RowProblem:
+                continue
+            assert isinstance(trained, Tokens)
+            ids = trained.input_ids.tolist()
+            messages = [
+                {**message, "tool_calls": [_with_text_arguments(c) for c in message["tool_calls"]]}
+                if "tool_calls" in message
+                else {**message, "tool_call_id": "1"}
+                if message["role"] == "tool"
+                else message
+                for message in conversation["messages"]
+            ]
+            body = {"model": "tiny-llama", "messages": messages, "chat_template": template.jinja()}
+            body |= {"add_generation_prompt": False, "add_special_tokens": False}
+            if "tools" in conversation:
+                body["tools"] = conversation["tools"]
+            answer = server.get("/tokenize", "POST", json=body)
+            assert answer.status_code == 200, (name, answer.text)
+            served = answer.json()["tokens"]
+            if "<|im_end|>" not in template.jinja():  # this tokenizer lacks the end token, so raylm appends its own
+                assert ids.pop() == tokenizer.eos_token_id
+                served = served[: len(ids)]
+            assert served == ids, (name, conversation)
+            compared += 1
+    assert compared > 80
+
+
+OFFICIAL = (
+    "Qwen3.5-4B",
+    "openai-gpt-oss-120b",
+    "google-gemma-4-31B-it",
+    "NVIDIA-Nemotron-3-Nano-30B-A3B-BF16",
+    "GLM-4.6",
+    "mistralai-Ministral-3-14B-Reasoning-2512",
+)
+
+
+@pytest.mark.skipif("RAYLM_SHARED" not in os.environ, reason="RAYLM_SHARED names no folder of real data")
+def test_answers_are_trained_after_the_ids_that_vllm_makes_of_their_prompt(server: Running, tokenizer: Any) -> None:
+    """With the official templates of six models, also if the prompt begins a thinking block."""
+    messages = chat("hello", "yes", "who are you? ✓", "the answer")["messages"]
+    for name in OFFICIAL:
+        other = copy.deepcopy(tokenizer)
+        other.chat_template = (Path(os.environ["RAYLM_SHARED"]) / "chat-templates" / f"{name}.jinja").read_text()
+        sequences = chat_template("auto", other, name).render({"messages": messages}).sequences
+        trained = Encoder(tokenizer).encode(sequences)[-1]
+        assert isinstance(trained, Tokens)
+        body = {"model": "tiny-llama", "messages": messages[:-1], "chat_template": other.chat_template}
+        served = server.get("/tokenize", "POST", json={**body, "add_special_tokens": False}).json()["tokens"]
+        assert trained.input_ids[: len(served)].tolist() == served, name
+        assert trained.loss_mask[len(served)], name
+
+
+def _with_text_arguments(function_call: dict[str, Any]) -> dict[str, Any]:
+    """Returns a tool call in the form in which clients send it back."""
+    function = function_call["function"]
+    return {**function_call, "id": "1", "function": {**function, "arguments": json.dumps(function["arguments"])}}
+
+
+def test_an_unknown_model_is_404(server: Running) -> None:
+    answer = server.get("/v1/chat/completions", "POST", json={"model": "other", "messages": MESSAGES})
+    assert (answer.status_code, answer.json()["error"]["code"]) == (404, 404)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_prompt_over_the_context_is_400_and_the_next_request_works(server: Running, stream: bool) -> None:
+    body = {"model": "tiny-llama", "prompt": [5] * 300, "max_tokens": 4, "stream": stream}
+    answer = server.get("/v1/completions", "POST", json=body)
+    assert answer.status_code == 400
+    assert "256" in answer.json()["error"]["message"]
+    assert server.get("/v1/completions", "POST", json={**body, "prompt": [5] * 3}).status_code == 200
+
+
+def test_chatting_in_the_terminal(server: Running) -> None:
+    """A first answer, a reset, a second answer, and /quit. The answers of the tiny model are random text."""
+    lines = iter(["hello", "/reset", "", "/what", "hello", "/quit"])
+    shown: list[str] = []
+    prompts: list[str] = []
+
+    def read(prompt: str) -> str:
+        prompts.append(prompt)
+        return next(lines)
+
+    options: dict[str, Any] = {"system": "Be brief.", "max_tokens": 8, "read": read, "write": shown.append}
+    chat_in_terminal(server.url, api_key=KEY, **options)
+    assert prompts == ["> "] * 6
+    text = "".join(shown)
+    assert text.startswith("tiny-llama at http://127.0.0.1:")
+    before, after = text.split("Started over.\n")
+    assert before.splitlines()[1:] == after.split(HELP + "\n")[1].splitlines()  # nothing of the first turn is left
+    with pytest.raises(ServingError, match="requires an API key"):
+        chat_in_terminal(server.url, **options)
+    with pytest.raises(ServingError, match="does not answer"):
+        chat_in_terminal(f"http://127.0.0.1:{free_port()}", **options)
+
+
+def test_a_port_in_use_is_refused_before_anything_starts(server: Running, served_model_dir: Path) -> None:
+    taken = ServeConfig(model=str(served_model_dir), port=int(server.url.rsplit(":", 1)[1]))
+    with pytest.raises(ServingError, match="Address already in use"), serve(taken):
+        pass
+
+
+def test_no_prompt_is_logged(server: Running) -> None:
+    """Sends valid and invalid requests. The last test of this module reads the log files."""
+    bodies: list[dict[str, Any]] = [
+        {"prompt": SENTINEL, "max_tokens": 2},
+        {"prompt": SENTINEL * 100},
+        {"prompt": SENTINEL, "max_tokens": SENTINEL},
+        {"prompt": {SENTINEL: SENTINEL}},
+        {"prompt": SENTINEL, "temperature": -1},
+    ]
+    for number, body in enumerate(bodies):
+        answer = server.get("/v1/completions", "POST", json={"model": "tiny-llama", **body})
+        assert answer.status_code == (400 if number else 200), answer.text
+    messages = [{"role": "user", "content": SENTINEL}]
+    for stream in (False, True):
+        body = {"model": "tiny-llama", "messages": messages, "max_tokens": 2, "stream": stream}
+        assert server.get("/v1/chat/completions", "POST", json=body).status_code == 200
+    broken = {"content": f'{{"prompt": "{SENTINEL}'.encode(), "headers": {"content-type": "application/json"}}
+    assert server.get("/v1/completions", "POST", **broken).status_code == 400
+
+
+def test_ctrl_c_leaves_no_process_and_keys_and_prompts_nowhere(server: Running) -> None:
+    """Stops the shared server, so it is the last test that uses it."""
+    started = psutil.Process(server.process.pid).children(recursive=True)
+    command_lines = [command_line(process) for process in started]
+    assert any("haproxy" in line for line in command_lines)
+    assert any("EngineCore" in line for line in command_lines)
+    server.process.send_signal(signal.SIGINT)
+    server.process.wait(timeout=60)
+    assert list(filter(is_running, started)) == []
+    hidden = [text.encode() for text in (KEY, LIMITED_KEY, SENTINEL)]
+    assert not any(text in line.encode() for line in command_lines for text in hidden)
+    files = [file for file in server.ray_dir.rglob("*") if file.is_file()]
+    assert any(file.name.startswith("access_") for file in files)
+    assert not [file for file in [server.log, *files] for text in hidden if text in file.read_bytes()]
+
+
+def test_faults_of_certificates_are_found_before_anything_starts(served_model_dir: Path, tmp_path: Path) -> None:
+    certificate, _ = self_signed(tmp_path)
+    (tmp_path / "other").mkdir()
+    _, other = self_signed(tmp_path / "other")
+    config = {"model": str(served_model_dir), "port": free_port(), "tls_cert_file": str(certificate)}
+    for file, fault in ((other, "are not a certificate and its key"), (tmp_path / "absent", "cannot be read")):
+        with (
+            pytest.raises(ServingError, match=fault),
+            serve(ServeConfig.model_validate({**config, "tls_key_file": str(file)})),
+        ):
+            pass

@@ -1,0 +1,95 @@
+"""SIGTERM that also reaches the Ray of a server. A small application replaces vLLM."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.conftest import is_running
+from tests.ports import free_port
+from tests.serving.servers import check_end, program_process
+
+PROGRAM = """
+import sys
+import time
+from ray import serve
+from raylm.config.load import load_config
+from raylm.config.serving import ServeConfig
+from raylm.utils.cluster import ray_session
+from raylm.serving.status import is_ready
+from raylm.serving.server import Endpoint, _deleted_at_the_end
+from raylm.serving.processes import no_process_left
+from raylm.serving.proxy import http_proxy
+
+@serve.deployment(ray_actor_options={"num_cpus": 0})
+class Idle:
+    def __call__(self, request):
+        return "well"
+
+config = load_config(ServeConfig, {"model": "m", "port": int(sys.argv[1]), "proxy": "haproxy"})
+with no_process_left(has_own_ray=True) as descendants, ray_session(None, num_cpus=2), http_proxy(config) as proxy:
+    descendants.folder = proxy.scratch
+    with _deleted_at_the_end(descendants):
+        serve.run(Idle.bind(), name="raylm")
+        endpoint = Endpoint(proxy.url, "m", proxy.kind)
+        while not is_ready(endpoint.url):
+            time.sleep(0.1)
+        print(proxy.scratch, flush=True)
+        endpoint.wait()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sender", ["systemd", "shell"])
+def test_a_server_whose_ray_is_terminated_too_ends_soon_and_leaves_nothing(tmp_path: Path, sender: str) -> None:
+    """systemd sends SIGTERM to all processes with KillMode=control-group. A shell sends it to the process group,
+    which does not contain Ray."""
+    with program_process(PROGRAM, [str(free_port())], tmp_path / "log", process_group=0) as (server, _, _):
+
+        def terminate(processes: Sequence[psutil.Process]) -> None:
+            if sender == "shell":
+                os.killpg(server.pid, signal.SIGTERM)
+                return
+            for process in (psutil.Process(server.pid), *processes):
+                process.terminate()
+
+        check_end(server, terminate)
+
+
+WITHOUT_SERVE = """
+import subprocess
+import sys
+import time
+from raylm.utils.cluster import ray_session
+from raylm.serving.processes import no_process_left
+
+with no_process_left(has_own_ray=True) as descendants, ray_session(None, num_cpus=1) as ray:
+    descendants.folder = sys.argv[1]
+    print(subprocess.Popen(["sleep", "999"], start_new_session=True).pid, flush=True)
+    try:
+        time.sleep(999)
+    finally:
+        time.sleep(2)  # until Ray has ended: a request that it is answering then would abort this process at once
+        ray.nodes()  # waits for a Ray that has ended, and would abort this process later
+"""
+
+
+@pytest.mark.integration
+def test_a_process_whose_ray_is_terminated_too_ends_and_leaves_nothing(tmp_path: Path) -> None:
+    (tmp_path / "scratch").mkdir()
+    command = [sys.executable, "-c", WITHOUT_SERVE, str(tmp_path / "scratch")]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0) as process:
+        assert process.stdout is not None
+        other = psutil.Process(int(process.stdout.readline()))
+        started = psutil.Process(process.pid).children(recursive=True)
+        for each in (psutil.Process(process.pid), *(each for each in started if each != other)):
+            each.terminate()
+        assert process.wait(timeout=120) == 128 + signal.SIGTERM
+    assert other in started
+    assert list(filter(is_running, started)) == []
+    assert not (tmp_path / "scratch").exists()

@@ -1,0 +1,145 @@
+"""Evaluation on several datasets, and before the first step."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from raylm.config.data import DataSection
+from raylm.config.load import load_config
+from raylm.data.batching.batch import Batch
+from raylm.errors import ConfigError, DataError
+from raylm.runs.checkpoints.layout import list_checkpoints
+from raylm.runs.reports.run_report import write_report
+from raylm.training.callbacks.base import Run, StepResult
+from raylm.training.callbacks.interval import Interval
+from raylm.training.datasets import evaluation_plan
+from tests.training.support import Rows, make_config, make_plan, run_in_process
+
+ROWS = Rows()
+
+
+@pytest.mark.parametrize(
+    ("sources", "names"),
+    [
+        (["a/b.json", "c.d-1.jsonl.gz"], ("b", "c.d-1")),
+        (["squad/*.json", "hf://org/tulu-3"], ("squad", "tulu-3")),
+        (["s3://bucket/x y.parquet", {"path": "b.json", "name": "mine"}], ("x_y", "mine")),
+        (["https://host/test.json?sig=a/b"], ()),
+    ],
+)
+def test_evaluation_sets_are_named_after_their_files(sources: Any, names: tuple[str, ...]) -> None:
+    assert load_config(DataSection, {"train": "t", "eval": sources}).eval_names == names
+
+
+def test_two_evaluation_sets_of_one_name_are_refused() -> None:
+    with pytest.raises(ConfigError, match="eval has two datasets with the name test"):
+        load_config(DataSection, {"train": "t", "eval": ["a/test.json", "b/test.json"]})
+
+
+def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """It is the same as with a single dataset. In the total, every label has the same weight."""
+    first, second = Rows(5, seed=1), Rows(9, seed=2)
+
+    def losses(name: str, data: str, *sets: Rows) -> dict[str, Any]:
+        config = make_config(tiny_model_dir, tmp_path / name, f"data.eval={data}", "training.max_steps=1")
+
+        def evaluation() -> Iterator[Batch]:
+            for number, rows in enumerate(sets):
+                yield from (replace(part, epoch=number) for part in rows.stream(make_plan(config, rows), 1))
+
+        return run_in_process(config, ROWS, evaluation=evaluation)[-1]
+
+    one, two = losses("a", "a.json", first), losses("b", "b.json", second)
+    both = losses("both", "[a.json,b.json]", first, second)
+    assert not [key for key in one if key.count("/") == 2]
+    assert both["eval/a/loss"] == pytest.approx(one["eval/loss"], rel=1e-6)
+    assert both["eval/b/loss"] == pytest.approx(two["eval/loss"], rel=1e-6)
+    counts = [line["eval/loss_tokens"] for line in (one, two)]
+    assert both["eval/loss"] == pytest.approx(np.average([one["eval/loss"], two["eval/loss"]], weights=counts))
+    (tmp_path / "both" / "config.yaml").write_text("{}")
+    assert "eval/a/loss" in write_report(tmp_path / "both").read_text()
+
+
+def test_the_plan_goes_through_one_set_after_the_other() -> None:
+    config = make_config(Path("m"), Path("r"), "data.eval=[a.json,b.json]", "data.packing=false")
+    lengths = np.array([9, 8, 7, 6, 5])
+    plan = evaluation_plan(config, lengths, np.array([0, 0, 1, 1, 1]))
+    assert [(plan.rows(step, 0)[0], plan.rows(step, 0)[1].tolist()) for step in range(plan.num_steps)] == [
+        *((0, [0]), (0, [1]), (1, [2]), (1, [3]), (1, [4]))
+    ]
+    with pytest.raises(DataError, match=r"data\.eval: b\.json: no row can be used"):
+        evaluation_plan(config, lengths, np.zeros(5, int))
+
+
+def test_evaluations_and_checkpoints_per_epoch_end_with_the_epochs(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """Also if the run resumes between them."""
+    settings = ["data.eval=unused.json", "training.evals_per_epoch=2", "checkpoint.saves_per_epoch=1"]
+    settings += ["training.global_batch_size=1", "checkpoint.keep_last=9", "data.max_seq_len=128"]
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    plan = make_plan(config, ROWS)
+    first, second = plan.steps_per_epoch
+
+    def run(**options: Any) -> list[int]:
+        lines = run_in_process(config, ROWS, evaluation=lambda: list(ROWS.stream(plan, 1)), **options)
+        return [line["step"] for line in lines if "eval/loss" in line]
+
+    expected = [-(-first // 2), first, first + -(-second // 2), first + second]
+    assert run(stop_after=first) == expected[:2]
+    newest = tmp_path / "checkpoints" / f"step-{first:08d}"
+    assert run(start_from=newest, start=first) == expected
+    assert [path.name for path in list_checkpoints(newest.parent)] == [newest.name, f"step-{first + second:08d}"]
+
+
+def test_minutes_count_the_time_of_steps() -> None:
+    class OneRank:
+        rank, device = 0, torch.device("cpu")
+
+        def sum_over_ranks(self, values: torch.Tensor) -> torch.Tensor:
+            return values
+
+    run = Run(SimpleNamespace(steps_per_epoch=(9,)), OneRank())  # type: ignore[arg-type]
+    interval = Interval(run, steps=1, per_epoch=None, minutes=0.5)
+    result = StepResult(1, 0.0, 0.0, 0.0, 0, 0, seconds=12.0, data_seconds=0.0)
+    assert [interval.ends(run, result) for _ in range(7)] == [False, False, True, False, False, True, False]
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        (["training.eval_interval_steps=5", "training.evals_per_epoch=2"], "evals_per_epoch excludes eval_interval_st"),
+        (["checkpoint.interval_steps=5", "checkpoint.interval_minutes=2"], "set interval_steps=null"),
+        (["training.evals_per_epoch=2"], r"need data\.eval\. Set data\.eval or data\.eval_share"),
+    ],
+)
+def test_intervals_that_cannot_be_used(settings: list[str], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        make_config(Path("m"), Path("r"), *settings)
+
+
+STARTS = ("data.eval=unused.json", "training.eval_on_start=true", "training.max_steps=3")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [[], ["training.ema_decay=0.5"], ["optimizer.name=schedulefree_adamw", "schedule.name=constant"]],
+    ids=str,
+)
+def test_an_evaluation_before_the_first_step_changes_no_step(
+    tiny_model_dir: Path, tmp_path: Path, settings: list[str]
+) -> None:
+    def run(name: str, *more: str) -> list[dict[str, Any]]:
+        config = make_config(tiny_model_dir, tmp_path / name, *STARTS, *settings, *more)
+        return run_in_process(config, ROWS, evaluation=lambda: list(ROWS.stream(make_plan(config, ROWS), 1)))
+
+    lines, without = run("with"), run("without", "training.eval_on_start=false")
+    assert (lines[0]["step"], lines[0]["eval/loss"] > lines[-1]["eval/loss"]) == (0, True)
+    figures = [[line.get("train/loss"), line.get("eval/loss")] for line in lines[1:]]
+    assert figures == [[line.get("train/loss"), line.get("eval/loss")] for line in without]
+    again = run("with")  # as after a worker was lost before the first checkpoint
+    assert [line["step"] for line in again] == [line["step"] for line in lines]

@@ -1,0 +1,173 @@
+"""LISA: the selected blocks, memory, and the same steps as full fine-tuning if all blocks are selected."""
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from raylm.config.deepspeed import deepspeed_config
+from raylm.config.shared import ModelSection
+from raylm.config.trainer import FsdpSection, LisaSection, OptimizerSection
+from raylm.data.batching.batch import batch_of
+from raylm.errors import ConfigError
+from raylm.models.load import load_config, load_model
+from raylm.objectives.module import LossModule
+from raylm.optim.build import build_optimizer
+from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.training.callbacks.lisa import Lisa, check_lisa
+from raylm.training.step import train_step
+from raylm.training.strategies.registry import strategy_class
+from tests.ranks import Ranks
+from tests.tiny import build_tiny_model
+from tests.training.support import Rows, make_config, read_checkpoint, run_in_process, whole_state
+
+ROWS = Rows(60)
+OUTSIDE = {"model.embed_tokens.weight", "model.norm.weight"}  # the head is tied
+
+
+@pytest.fixture(scope="module")
+def deep_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Five blocks."""
+    return build_tiny_model(tmp_path_factory.mktemp("deep") / "deep", num_hidden_layers=5)
+
+
+@pytest.fixture(scope="module")
+def small_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Three blocks."""
+    return build_tiny_model(tmp_path_factory.mktemp("small") / "small", num_hidden_layers=3)
+
+
+def _lisa(folder: Path, **settings: Any) -> Lisa:
+    module = LossModule(load_model(ModelSection(path=str(folder)), torch.device("cpu")))
+    return Lisa(LisaSection(**settings), module.model, module.trainable(), seed=3)
+
+
+def test_blocks_are_drawn_alike_by_all_and_evenly(deep_model: Path) -> None:
+    one, other = _lisa(deep_model), _lisa(deep_model)
+    drawn = [one.layers(interval) for interval in range(2000)]
+    assert drawn == [other.layers(interval) for interval in range(2000)]
+    assert all(len(set(layers)) == 2 for layers in drawn)
+    counts = Counter(layer for layers in drawn for layer in layers)
+    assert set(counts) == set(range(5))
+    assert all(abs(count - 800) < 5 * (800 * 0.6) ** 0.5 for count in counts.values())  # five standard deviations
+
+
+def test_settings_that_do_not_fit_the_model_are_refused(deep_model: Path) -> None:
+    config = load_config(ModelSection(path=str(deep_model)))
+    with pytest.raises(ConfigError, match="6 is more than the model's 5 layers"):
+        check_lisa(LisaSection(num_active_layers=6), config)
+
+
+def _section(folder: str, strategy: str, world_size: int) -> Any:
+    if strategy == "deepspeed":
+        settings = [
+            f"training.strategy={strategy}",
+            f"cluster.num_workers={world_size}",
+            "training.global_batch_size=4",
+        ]
+        return deepspeed_config(make_config(Path(folder), Path("unused"), *settings), hidden_size=32)
+    return FsdpSection() if strategy == "fsdp" else None
+
+
+def _walk(
+    rank: int, world_size: int, folder: str, strategy_name: str, options: dict[str, Any]
+) -> list[tuple[set[str], set[str], dict[str, int]]]:
+    """Runs six intervals of two steps. Returns for each interval the selected parameters, the parameters that
+    changed, and the size of the optimizer state by parameter."""
+    device = torch.device("cpu")
+    model = load_model(ModelSection(path=folder), device)
+    if options.get("gradient_checkpointing"):
+        model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+    module = LossModule(model)
+    section = _section(folder, strategy_name, world_size)
+    optimizer = OptimizerSection(learning_rate=1e-2, weight_decay=0.1)
+    strategy = strategy_class(strategy_name)(module, lambda named: build_optimizer(named, optimizer), device, section)
+    lisa = Lisa(LisaSection(num_active_layers=1, interval_steps=2), module.model, module.trainable(), seed=3)
+    found = []
+    before = whole_state(strategy)
+    for interval in range(6):
+        strategy.train_only(lisa.names(interval))
+        for step in range(2):
+            batches = []
+            for number in range(2):  # accumulation
+                rng = np.random.default_rng([interval, step, number, rank])
+                ids = rng.integers(0, 200, int(rng.integers(5, 20))).astype(np.int32)
+                batches.append(batch_of([ids], [np.ones(len(ids), bool)]))
+            train_step(strategy, batches, max_grad_norm=1.0, precision="fp32", step=step)
+        after = whole_state(strategy)
+        weights = [name for name in after if name.startswith("model/")]
+        changed = {name[6:] for name in weights if not torch.equal(after[name], before[name])}
+        sizes: dict[str, int] = {}
+        for name, value in after.items():
+            if name.startswith("optimizer/") and value.ndim:
+                owner = name.removeprefix("optimizer/").rpartition("/")[0]
+                sizes[owner] = sizes.get(owner, 0) + value.numel()
+        found.append((set(lisa.names(interval)), changed, sizes))
+        before = after
+    return found
+
+
+@pytest.mark.parametrize("options", [{"gradient_checkpointing": True}, {}], ids=["checkpointing", "plain"])
+@pytest.mark.parametrize("strategy", ["single", "ddp", "fsdp", "deepspeed"])
+def test_only_the_drawn_blocks_learn_and_hold_state(
+    pool: Ranks, small_model: Path, strategy: str, options: dict[str, Any]
+) -> None:
+    """Frozen parameters do not change, also with weight decay. Their optimizer state is deleted."""
+    if strategy == "single":
+        found = _walk(0, 1, str(small_model), strategy, options)
+    else:
+        found = pool.run(2, _walk, str(small_model), strategy, options)[0]
+    module = LossModule(load_model(ModelSection(path=str(small_model)), torch.device("cpu")))
+    elements = {name: parameter.numel() for name, parameter in module.trainable()}
+    seen: set[str] = set()
+    for names, changed, sizes in found:
+        seen |= names
+        assert changed == names
+        assert OUTSIDE < names < set(elements)
+        assert set(sizes) == names
+        assert all(size == 2 * elements[name] for name, size in sizes.items())
+    assert seen == set(elements), "every block's turn has come"
+    totals = {sum(sizes.values()) for _, _, sizes in found}
+    assert len(totals) == 1, "memory is the same in every interval"
+
+
+def _curve(lines: list[dict[str, Any]]) -> list[tuple[float, float]]:
+    return [(line["train/loss"], line["train/grad_norm"]) for line in lines]
+
+
+def _state(run_dir: Path) -> dict[str, torch.Tensor]:
+    newest = newest_checkpoint(run_dir / "checkpoints")
+    assert newest is not None
+    return read_checkpoint(newest)
+
+
+def test_all_blocks_at_once_are_full_fine_tuning_bit_for_bit(deep_model: Path, tmp_path: Path) -> None:
+    full = run_in_process(make_config(deep_model, tmp_path / "full"), ROWS)
+    options = ["training.method=lisa", "lisa.num_active_layers=5", "lisa.interval_steps=2"]
+    lisa = run_in_process(make_config(deep_model, tmp_path / "lisa", *options), ROWS)
+    assert _curve(lisa) == _curve(full)
+    expected, got = _state(tmp_path / "full"), _state(tmp_path / "lisa")
+    assert expected.keys() == got.keys()
+    assert all(torch.equal(expected[name], got[name]) for name in expected)
+
+
+@pytest.mark.parametrize("killed_at", [4, 6])
+def test_resuming_within_an_interval_equals_the_uninterrupted_run(
+    small_model: Path, tmp_path: Path, killed_at: int
+) -> None:
+    options = ["training.method=lisa", "lisa.interval_steps=3"]
+    options += ["checkpoint.interval_steps=1", "checkpoint.keep_last=99"]
+    whole = run_in_process(make_config(small_model, tmp_path / "whole", *options), ROWS)
+    config = make_config(small_model, tmp_path / "cut", *options)
+    run_in_process(config, ROWS, stop_after=killed_at)
+    newest = newest_checkpoint(tmp_path / "cut" / "checkpoints")
+    assert newest is not None
+    assert newest.name == f"step-{killed_at:08d}"
+    resumed = run_in_process(config, ROWS, start_from=newest, start=killed_at)
+    assert _curve(resumed) == _curve(whole)
+    expected, got = _state(tmp_path / "whole"), _state(tmp_path / "cut")
+    assert expected.keys() == got.keys()
+    assert all(torch.equal(expected[name], got[name]) for name in expected)

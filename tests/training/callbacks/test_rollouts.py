@@ -1,0 +1,259 @@
+"""Training on recorded rounds: the same steps with every strategy, and after a kill."""
+
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import torch
+from pyarrow import feather
+
+from raylm.config.train import TrainConfig
+from raylm.errors import CheckpointError, UnscoredError
+from raylm.rollouts.collector import ROUND_SCHEMA, RoundMaker
+from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.runs.metrics import metrics_of, read_metrics
+from raylm.runs.run_dir import RunDir
+from raylm.training.callbacks import StepResult
+from raylm.training.callbacks.base import Callback, Run
+from raylm.training.callbacks.load import pickle_callbacks
+from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.worker.main import run_worker
+from tests.ranks import Ranks
+from tests.tiny import build_tiny_model
+from tests.training.support import make_config, read_checkpoint
+
+STEPS, PROMPTS, SAMPLES = 4, 4, 3
+
+
+@pytest.fixture(scope="module")
+def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A run directory with two rounds of two steps: random answers with the log-probabilities of the tiny model."""
+    from transformers import AutoModelForCausalLM
+
+    model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
+    rng = np.random.default_rng(0)
+    rewards = rng.integers(0, 3, (STEPS * PROMPTS, SAMPLES)).astype(np.float64)
+    rows = []
+    for group in range(STEPS * PROMPTS):
+        prompt = rng.integers(3, 200, 6).tolist()
+        for sample in range(SAMPLES):
+            answer = rng.integers(3, 200, int(rng.integers(1, 9))).tolist()
+            with torch.no_grad():
+                logits = model(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1]
+            log_probs = logits.log_softmax(-1).gather(1, torch.tensor(answer)[:, None])[:, 0].tolist()
+            rows.append(
+                {
+                    "step": group // PROMPTS,
+                    "group": group,
+                    "sample": sample,
+                    "prompt_ids": prompt,
+                    "answer_ids": answer,
+                    "log_probs": log_probs,
+                    "weights_steps": [0] * len(answer),
+                    "is_truncated": False,
+                    "reward": rewards[group, sample],
+                }
+            )
+    folder = tmp_path_factory.mktemp("recorded")
+    (folder / "rounds").mkdir()
+    half = len(rows) // 2
+    tables = [pa.Table.from_pylist(part, ROUND_SCHEMA) for part in (rows[:half], rows[half:])]
+    tables[0] = tables[0].drop_columns(["sample"])  # as version 0.1.0 wrote them
+    for number, table in enumerate(tables):
+        feather.write_feather(table, folder / f"rounds/round-{number:06d}.feather")
+    return folder
+
+
+def train_online(
+    rank: int,
+    world_size: int,
+    config: TrainConfig,
+    start_from: Path | None = None,
+    callbacks: tuple[Callback, ...] = (),
+) -> None:
+    """A worker without Ray and without engines."""
+    run = RunDir(Path(config.run.dir))
+    run.path.mkdir(parents=True, exist_ok=True)
+    start = (lambda: RoundMaker(config, run.rounds, None, None, ())) if rank == 0 else None  # type: ignore[arg-type]
+    job = WorkerJob(
+        config,
+        run,
+        config.training.max_steps or STEPS,
+        (STEPS,),
+        {"setting": 1},
+        start_from,
+        callbacks=pickle_callbacks(callbacks),
+    )
+    run_worker(job, WorkerData(lambda: (), None, rollouts=start), torch.device("cpu"), rank=rank, world_size=world_size)
+
+
+def online_config(model: Path, run_dir: Path, recorded: Path, *overrides: str) -> TrainConfig:
+    rollout = [f"rollout.{item}" for item in ("rewards=r.py:f", "samples=3", "max_tokens=8", "steps_per_round=2")]
+    settings = [*rollout, f"rollout.replay={recorded}", f"training.global_batch_size={PROMPTS}", "training.max_steps=4"]
+    return make_config(model, run_dir, "objective.name=grpo", *settings, "optimizer.learning_rate=1e-3", *overrides)
+
+
+OBJECTIVES = {
+    "kl": ["objective.kl_weight=0.5"],
+    "lora": ["objective.kl_weight=0.5", "training.method=lora"],
+    "dpo": ["objective.name=online_dpo"],
+    "distill": ["objective.name=online_distill", "objective.teacher={teacher}"],
+}
+
+
+@pytest.fixture(scope="module")
+def options(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """Returns the settings of an objective. The teacher is larger than the model, and has its own output layer."""
+    folder = tmp_path_factory.mktemp("teacher")
+    build_tiny_model(folder, hidden_size=64, tie_word_embeddings=False)
+    return lambda objective: [one.format(teacher=folder) for one in OBJECTIVES[objective]]
+
+
+@pytest.fixture(scope="module")
+def alone(tiny_model_dir: Path, recorded: Path, options: Any, tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """Runs in one process, by objective."""
+    folder = tmp_path_factory.mktemp("alone")
+    done: dict[str, Path] = {}
+
+    def get(objective: str) -> Path:
+        if objective not in done:
+            done[objective] = folder / objective
+            settings = [*options(objective), "checkpoint.interval_steps=1", "checkpoint.keep_last=9"]
+            train_online(0, 1, online_config(tiny_model_dir, done[objective], recorded, *settings))
+        return done[objective]
+
+    return get
+
+
+def assert_same(run: Path, other: Path) -> None:
+    found, expected = (read_checkpoint(newest_checkpoint(one / "checkpoints")) for one in (run, other))  # type: ignore[arg-type]
+    for name, tensor in expected.items():
+        torch.testing.assert_close(found[name], tensor, rtol=1e-4, atol=1e-4, msg=lambda text, name=name: name + text)
+    for key in ("train/loss", "train/grad_norm"):
+        curves = [[line[key] for line in read_metrics(one) if key in line] for one in (run, other)]
+        np.testing.assert_allclose(*curves, rtol=1e-3, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "objective"),
+    [("ddp", "lora"), ("fsdp", "dpo"), ("fsdp", "lora"), ("deepspeed", "kl"), ("fsdp", "distill")],
+)
+def test_ranks_take_the_steps_of_one_process(
+    pool: Ranks,
+    alone: Any,
+    options: Any,
+    recorded: Path,
+    tiny_model_dir: Path,
+    tmp_path: Path,
+    strategy: str,
+    objective: str,
+) -> None:
+    settings = [*options(objective), f"training.strategy={strategy}", "cluster.num_workers=2"]
+    pool.run(2, train_online, online_config(tiny_model_dir, tmp_path, recorded, *settings))
+    assert_same(tmp_path, alone(objective))
+
+
+class FailsInTheThirdStep(Callback):
+    def before_step(self, run: Run) -> None:
+        if run.step == 2:
+            raise UnscoredError("rollout", "no answer has a reward.")
+
+
+def train_until_rewards_fail(rank: int, world_size: int, config: TrainConfig) -> None:
+    """Rank 0 completes the checkpoint late, as with a large model."""
+    complete = CheckpointWriter._complete
+
+    def complete_late(writer: CheckpointWriter, *arguments: Any) -> None:
+        time.sleep(0.5)
+        complete(writer, *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CheckpointWriter, "_complete", complete_late)
+        with pytest.raises(UnscoredError):
+            train_online(rank, world_size, config, callbacks=(FailsInTheThirdStep(),))
+    assert Path(config.run.dir, "checkpoints/step-00000002").is_dir(), "Ray Train now ends all workers"
+
+
+def test_no_rank_reports_failed_rewards_before_the_checkpoint_is_complete(
+    pool: Ranks, recorded: Path, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    pool.run(2, train_until_rewards_fail, online_config(tiny_model_dir, tmp_path, recorded, "cluster.num_workers=2"))
+
+
+def test_the_kl_term_has_a_value_after_the_first_step(alone: Any) -> None:
+    values = [line["train/kl"] for line in read_metrics(alone("kl")) if "train/kl" in line]
+    assert values[0] == pytest.approx(0, abs=1e-6)
+    assert min(values[1:]) > 1e-6
+
+
+@pytest.mark.parametrize("objective", ["kl", "dpo", "distill"])
+def test_each_metric_can_select_a_checkpoint(
+    alone: Any, options: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, objective: str
+) -> None:
+    logged = {name for line in read_metrics(alone(objective)) for name in line} - {"step", "time"}
+    assert logged <= set(metrics_of(online_config(tiny_model_dir, tmp_path, recorded, *options(objective))))
+
+
+def test_only_runs_that_generate_answers_have_their_metrics(tiny_model_dir: Path, tmp_path: Path) -> None:
+    def select(*settings: str) -> list[str]:
+        known = metrics_of(make_config(tiny_model_dir, tmp_path, *settings))
+        return [name for name in ("train/reward", "eval/answer_tokens", "eval/perplexity") if name in known]
+
+    agent = ("rollout.agent=a.py:solve", "rollout.max_tokens=8")
+    assert select("data.eval=e.json") == ["eval/perplexity"]
+    assert select("data.eval=e.json", *agent) == ["eval/answer_tokens", "eval/perplexity"]
+    assert select("objective.name=grpo", *agent) == ["train/reward"]
+    assert select("objective.name=grpo", "data.eval=e.json", *agent) == ["train/reward", "eval/answer_tokens"]
+
+
+@pytest.mark.parametrize("attention", ["segments", "sdpa"])
+def test_micro_batches_exceed_a_row_only_if_prompts_are_computed_once(
+    alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, attention: str
+) -> None:
+    class Sizes(Callback):
+        def after_step(self, run: Run, result: StepResult) -> None:
+            run.log({"my/tokens": max(batch.num_tokens for batch in run.micro_batches)})
+
+    settings = [*OBJECTIVES["kl"], f"model.attention={attention}", "data.max_seq_len=20"]
+    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings), callbacks=(Sizes(),))
+    sizes = [line["my/tokens"] for line in read_metrics(tmp_path) if "my/tokens" in line]
+    assert (max(sizes) > 20) == (attention == "segments")
+    assert_same(tmp_path, alone("kl"))
+
+
+def test_a_replay_that_is_too_long_can_be_finished(recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = ("training.max_steps=5", "checkpoint.interval_steps=3")
+    with pytest.raises(CheckpointError, match=r"Set training\.max_steps=4, and continue with training\.resume=auto"):
+        train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
+    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded), tmp_path / "checkpoints/step-00000003")
+    assert (tmp_path / "checkpoints/step-00000004").is_dir()
+
+
+def test_the_kl_term_can_have_a_teacher(alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
+    """Here, the teacher is the model before training, which the term uses by default."""
+    settings = [*OBJECTIVES["kl"], f"objective.teacher={tiny_model_dir}"]
+    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
+    assert_same(tmp_path, alone("kl"))
+
+
+def test_a_model_does_not_differ_from_itself(recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
+    """The common prompt of several answers is computed once by both models."""
+    settings = ["objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "optimizer.learning_rate=1e-9"]
+    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
+    lines = [line for line in read_metrics(tmp_path) if "train/loss" in line]
+    assert max(line["train/loss"] for line in lines) < 1e-5
+    assert min(line["train/teacher_agrees"] for line in lines) == 1
+
+
+def test_a_resumed_run_repeats_recorded_steps_exactly(
+    alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    """From step 3, which is in the middle of a round. The weights before training are those of the model."""
+    config = online_config(tiny_model_dir, tmp_path, recorded, *OBJECTIVES["kl"])
+    train_online(0, 1, config, alone("kl") / "checkpoints/step-00000003")
+    found, expected = (read_checkpoint(run / "checkpoints/step-00000004") for run in (tmp_path, alone("kl")))
+    assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())

@@ -1,0 +1,302 @@
+"""Runs that end before their last step, in one process and on several ranks."""
+
+import math
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+import raylm
+from raylm.config.load import dump_yaml, load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import CheckpointError, ConfigError
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
+from raylm.runs.control import (
+    NO_IMPROVEMENT,
+    REQUESTED,
+    STOP_FILE,
+    TIME_LIMIT,
+    hold,
+    is_held,
+    reason_to_stop,
+    stop_on_signals,
+)
+from raylm.runs.metrics import read_events
+from raylm.training.callbacks import stopping
+from raylm.training.callbacks.stopping import EarlyStopping
+from tests.ranks import Ranks, train_rank
+from tests.training.support import Rows, make_config, run_in_process
+
+ROWS = Rows(60)
+
+
+def _steps(run_dir: Path) -> list[int]:
+    return [int(path.name.removeprefix("step-")) for path in list_checkpoints(run_dir / "checkpoints")]
+
+
+def _losses(lines: Iterable[dict[str, Any]]) -> list[float]:
+    return [line["train/loss"] for line in lines if "train/loss" in line]
+
+
+def test_patience_counts_evaluations_since_the_best() -> None:
+    def worse(*losses: float) -> list[int]:
+        stopping = EarlyStopping()
+        return [stopping.record(loss) for loss in losses]
+
+    assert worse(3.0, 2.0, 2.0, 1.0, 1.5, 1.0) == [0, 0, 1, 0, 1, 2]
+    assert worse(math.nan, 2.0, math.nan, 3.0) == [1, 0, 1, 2]
+
+
+def test_the_clock_and_the_file_ask_for_a_stop(tmp_path: Path) -> None:
+    assert reason_to_stop(tmp_path, None) is None
+    assert reason_to_stop(tmp_path, time.time() + 60) is None
+    assert reason_to_stop(tmp_path, time.time() - 1) == TIME_LIMIT
+    (tmp_path / STOP_FILE).touch()
+    assert reason_to_stop(tmp_path, time.time() - 1) == REQUESTED
+
+
+def test_a_held_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """A run that is held at step 2 waits until it may continue. Its results are the same as without the pause."""
+    settings = ["training.max_steps=4", "checkpoint.interval_steps=1", "checkpoint.keep_last=9"]
+    free = run_in_process(make_config(tiny_model_dir, tmp_path / "free", *settings), ROWS)
+    (tmp_path / "held").mkdir()
+    hold(tmp_path / "held", 2)
+    seen: list[int] = []
+
+    def let_on() -> None:
+        while len(_steps(tmp_path / "held")) < 2:
+            time.sleep(0.02)
+        time.sleep(0.5)
+        seen.append(len(_steps(tmp_path / "held")))
+        hold(tmp_path / "held", None)
+
+    other = threading.Thread(target=let_on)
+    other.start()
+    held = run_in_process(make_config(tiny_model_dir, tmp_path / "held", *settings), ROWS)
+    other.join()
+    assert seen == [2]
+    assert _losses(held) == _losses(free)
+
+
+def test_who_is_told_to_stop_need_not_be_let_on(tmp_path: Path) -> None:
+    hold(tmp_path, 3)
+    assert [is_held(tmp_path, step) for step in (2, 3, 4)] == [False, True, True]
+    (tmp_path / STOP_FILE).touch()
+    assert not is_held(tmp_path, 3)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_the_first_signal_asks_for_a_stop_and_the_second_one_ends(
+    tmp_path: Path, number: signal.Signals, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`timeout` sends the signal twice, so the handler pauses before it allows the second one."""
+    in_pause: list[Any] = []
+    pause = SimpleNamespace(time=time.time, sleep=lambda _: in_pause.append(signal.getsignal(number)))
+    monkeypatch.setattr("raylm.runs.control.time", pause)
+    former = [signal.getsignal(one) for one in (signal.SIGTERM, signal.SIGINT)]
+    with stop_on_signals(tmp_path):
+        assert not (tmp_path / STOP_FILE).exists()
+        os.kill(os.getpid(), number)
+        assert (tmp_path / STOP_FILE).exists()
+        assert in_pause[0] not in (signal.SIG_DFL, signal.default_int_handler)
+        assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+        with pytest.raises(KeyboardInterrupt):
+            os.kill(os.getpid(), signal.SIGINT)
+    assert [signal.getsignal(one) for one in (signal.SIGTERM, signal.SIGINT)] == former
+
+
+def test_ray_train_still_has_the_handler_that_raylm_replaces() -> None:
+    """Ray's handler would abort a run on ctrl-c, without a checkpoint (`_trainer_class`)."""
+    from ray.train.torch import TorchTrainer
+
+    assert callable(TorchTrainer._register_sigint_handler)
+
+
+def test_a_run_stops_when_evaluations_no_longer_improve_and_exports(tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = ["data.eval=unused.json", "training.eval_interval_steps=1", "training.early_stopping_patience=2"]
+    settings += ["optimizer.learning_rate=1.0", "export.enabled=true"]  # so large that the loss soon rises
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    plan_rows = Rows(4)
+    lines = run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, plan_rows)))
+    scores = [line["eval/loss"] for line in lines if "eval/loss" in line]
+    best = scores.index(min(scores))
+    assert len(scores) == best + 1 + 2  # two evaluations after the best one
+    assert _steps(tmp_path)[-1] == len(scores)
+    assert (tmp_path / "stopped.txt").read_text() == NO_IMPROVEMENT
+    assert (tmp_path / "export" / "model.safetensors").is_file()
+
+
+def test_an_urgent_checkpoint_does_not_wait_for_an_evaluation(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """A preempted node has little time, and a user who stops a run does not want to wait."""
+    settings = ["data.eval=unused.json", "training.eval_interval_steps=1", "training.max_steps=2"]
+    config = make_config(tiny_model_dir, tmp_path / "preempted", *settings)
+    run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, Rows(4))), node_goes_away=lambda: True)
+    phases = [event["phase"] for event in read_events(tmp_path / "preempted")]
+    steps = ["training", "saving", "evaluating", "training", "evaluating", "saving"]
+    assert phases[phases.index("training") :] == steps
+    asked = make_config(tiny_model_dir, tmp_path / "asked", *settings, "checkpoint.metric=train/loss")
+    (tmp_path / "asked").mkdir()
+    (tmp_path / "asked" / STOP_FILE).touch()
+    lines = run_in_process(asked, ROWS, evaluation=lambda: list(_stream(asked, Rows(4))))
+    assert [(line["step"], "eval/loss" in line) for line in lines] == [(1, False)]
+    assert _steps(tmp_path / "asked") == [1]
+    (checkpoint,) = list_checkpoints(tmp_path / "asked" / "checkpoints")
+    assert read_meta(checkpoint).score is None, "it does not replace the best one, which a sweep has reported"
+
+
+def _loss(model_dir: Path, rows: Rows) -> float:
+    """Returns the mean loss of an exported model, computed by transformers."""
+    from transformers import AutoModelForCausalLM
+
+    model = AutoModelForCausalLM.from_pretrained(model_dir, dtype=torch.float32).eval()
+    loss, count = 0.0, 0
+    for ids, mask in zip(rows.ids, rows.masks, strict=True):
+        labels = torch.tensor(np.where(mask, ids, -100)).long()[None]
+        number = int(mask[1:].sum())
+        with torch.no_grad():
+            loss += float(model(input_ids=torch.tensor(ids)[None].long(), labels=labels).loss) * number
+        count += number
+    return loss / count
+
+
+STOPS_EARLY = (
+    *("data.eval=unused.json", "training.eval_interval_steps=1", "training.early_stopping_patience=1"),
+    *("export.enabled=true", "export.dtype=fp32", "checkpoint.keep_last=1"),
+    *("optimizer.learning_rate=1.0", "schedule.name=constant"),  # so large that the loss soon rises
+)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        [],
+        ["training.ema_decay=0.5"],
+        ["optimizer.name=schedulefree_adamw"],
+        ["training.method=lora"],
+        ["training.method=qlora", "optimizer.learning_rate=3.0"],
+        ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"],
+    ],
+    ids=lambda settings: " ".join(settings) or "full",
+)
+def test_early_stopping_exports_the_best_weights(tiny_model_dir: Path, tmp_path: Path, settings: list[str]) -> None:
+    config = make_config(tiny_model_dir, tmp_path, *STOPS_EARLY, *settings)
+    lines = run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, ROWS)))
+    _check_best_is_exported(tmp_path, lines, exact=config.training.method != "qlora")
+
+
+def _check_best_is_exported(run_dir: Path, lines: list[dict[str, Any]], *, exact: bool = True) -> None:
+    scores = {line["step"]: line["eval/loss"] for line in lines if "eval/loss" in line}
+    best = min(scores, key=lambda step: scores[step])
+    assert best < max(scores), "the last weights are the best: nothing is tested"
+    assert (run_dir / "exported_step.txt").read_text() == str(best)
+    if exact:  # qlora evaluates on 4-bit weights and exports on the full ones
+        assert _loss(run_dir / "export", ROWS) == pytest.approx(scores[best], rel=1e-4)
+
+
+def _stream(config: TrainConfig, rows: Rows) -> Iterator[Any]:
+    from tests.training.support import make_plan
+
+    yield from rows.stream(make_plan(config, rows), 1)
+
+
+def _stopped_at(rank: int, world_size: int, config: TrainConfig, rows: Rows, step: int) -> list[dict[str, Any]]:
+    """Runs a training in which only rank 0 gets the request to stop, during a step."""
+    seen: list[int] = []
+
+    def reason(*_: object) -> str | None:
+        assert rank == 0, "only rank 0 looks"
+        seen.append(1)
+        return REQUESTED if len(seen) == step else None
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(stopping, "reason_to_stop", reason)
+        return train_rank(rank, world_size, config, rows)
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
+def test_all_ranks_stop_after_the_same_step_and_the_run_goes_on(
+    pool: Ranks, tiny_model_dir: Path, tmp_path: Path, strategy: str
+) -> None:
+    settings = [f"training.strategy={strategy}", "cluster.num_workers=2", "export.enabled=true"]
+    whole = pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path / "whole", *settings), ROWS)[0]
+    config = make_config(tiny_model_dir, tmp_path / "cut", *settings)
+    pool.run(2, _stopped_at, config, ROWS, 3)
+    assert _steps(tmp_path / "cut") == [3]
+    assert not (tmp_path / "cut" / "export").exists(), "a user who stops a run does not want to wait"
+    checkpoint = list_checkpoints(tmp_path / "cut" / "checkpoints")[-1]
+    resumed = pool.run(2, train_rank, config, ROWS, 3, checkpoint)[0]
+    assert _losses(resumed) == _losses(whole)
+    assert (tmp_path / "cut" / "export").is_dir()
+
+
+def test_the_best_weights_of_a_sharded_run_are_exported(pool: Ranks, tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = [*STOPS_EARLY, "training.strategy=fsdp", "cluster.num_workers=2", "training.eval_on_start=true"]
+    lines = pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path, *settings), ROWS)[0]
+    assert [line["step"] for line in lines if "eval/loss" in line][:2] == [0, 1]
+    _check_best_is_exported(tmp_path, lines[1:], exact=False)  # train_rank evaluates on some of the rows
+
+
+def test_any_checkpoint_can_be_exported_afterwards(tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = [*STOPS_EARLY, "export.enabled=false", "checkpoint.keep_last=9", "checkpoint.interval_steps=1"]
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    lines = run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, ROWS)))
+    (tmp_path / "config.yaml").write_text(dump_yaml(config))
+    scores = {line["step"]: line["eval/loss"] for line in lines if "eval/loss" in line}
+    best = min(scores, key=lambda step: scores[step])
+    for asked, step in ((None, best), ("best", best), ("last", max(scores)), (1, 1)):
+        result = raylm.export(tmp_path, asked)
+        assert (result.step, result.adapter_dir) == (step, None)
+        assert _loss(Path(result.export_dir), ROWS) == pytest.approx(scores[step], rel=1e-4)
+    with pytest.raises(CheckpointError, match=r"has no checkpoint of step 77\. Steps with a checkpoint: 1, 2"):
+        raylm.export(tmp_path, 77)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        (["export.which=best"], r"export\.which=best, .* needs evaluations during the run"),
+        ([*STOPS_EARLY, "checkpoint.keep_best=false"], r"early stopping, needs .* and checkpoint\.keep_best=true"),
+    ],
+)
+def test_the_best_checkpoint_cannot_be_exported_unless_it_is_known_and_kept(
+    tmp_path: Path, settings: list[str], message: str
+) -> None:
+    with pytest.raises(ConfigError, match=message):
+        make_config(tmp_path, tmp_path, *settings)
+
+
+def test_a_time_limit_ends_a_run_with_a_checkpoint(tiny_model_dir: Path, tmp_path: Path) -> None:
+    from tests.training import support
+
+    former = support.WorkerJob
+    support.WorkerJob = lambda *arguments, **more: replace(former(*arguments, **more), deadline=time.time() - 1)  # type: ignore
+    try:
+        lines = run_in_process(make_config(tiny_model_dir, tmp_path), ROWS)
+    finally:
+        support.WorkerJob = former  # type: ignore[misc]
+    assert len(lines) == 1
+    assert _steps(tmp_path) == [1]
+    assert (tmp_path / "stopped.txt").read_text() == "training.max_time_s is over"
+
+
+def test_patience_needs_evaluations() -> None:
+    base: Any = {"model.path": "m", "data.train": "d.json", "training.early_stopping_patience": 2}
+    with pytest.raises(ConfigError, match=r"needs evaluations .* Set training\.evals_per_epoch"):
+        load_config(TrainConfig, {}, base)
+    base["training.eval_interval_steps"] = 5
+    with pytest.raises(ConfigError, match=r"eval_on_start need data\.eval"):
+        load_config(TrainConfig, {}, base)
+    load_config(TrainConfig, {}, base | {"data.eval_share": 0.05})
+    with pytest.raises(ConfigError, match=r"need data\.eval"):
+        load_config(TrainConfig, {}, base | {"data.eval_share": 0})
+    with pytest.raises(ConfigError, match=r"eval_share excludes eval"):
+        load_config(TrainConfig, {}, base | {"data.eval_share": 0.05, "data.eval": "e.json"})

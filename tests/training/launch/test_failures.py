@@ -1,0 +1,78 @@
+"""Errors of workers: which of them end a run, and the message for the user."""
+
+import errno
+from pathlib import Path
+
+import pytest
+import torch
+from ray.exceptions import ActorDiedError, RaySystemError
+
+from raylm.errors import CheckpointError, ClusterError, RunDirError, TrainingError
+from raylm.runs.metrics import EventsWriter
+from raylm.runs.run_dir import RunDir
+from raylm.training.job import WorkerJob
+from raylm.training.launch.failures import describe_loss, explain, lasting_error
+from tests.training.support import make_config
+
+
+@pytest.fixture
+def job(tmp_path: Path) -> WorkerJob:
+    return WorkerJob(make_config(tmp_path, tmp_path), RunDir(tmp_path), 1, (1,), {}, None)
+
+
+def test_a_restart_helps_after_lost_processes_and_connections() -> None:
+    nccl = torch.distributed.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp:3690, remote process exited")
+    assert lasting_error([nccl]) is None
+    gloo = RuntimeError("[gloo/transport/tcp/pair.cc:544] Connection closed by peer [127.0.0.1]:43210")
+    assert lasting_error([ActorDiedError(), gloo, ConnectionResetError(errno.ECONNRESET, "reset")]) is None
+    damaged = CheckpointError("step-1", "is damaged.")
+    assert lasting_error([gloo, KeyError("x"), damaged]) is damaged
+    for text in (
+        "CUDA error: unspecified launch failure",
+        "CUDA error: uncorrectable ECC error encountered",
+        "CUDA error: CUDA-capable device(s) is/are busy or unavailable",
+        "NCCL error: ncclRemoteError: A call failed possibly due to a network error or a remote process exiting",
+        "NCCL error: unhandled system error",
+    ):
+        assert lasting_error([RuntimeError(text)]) is None, text
+    shapes = RuntimeError("mat1 and mat2 shapes cannot be multiplied (2x3 and 2x3)")
+    for error in (
+        shapes,
+        RuntimeError("Expected all tensors to be on the same device, but found at least two devices, cuda:0 and cpu!"),
+        RuntimeError("CUDA error: no kernel image is available for execution on the device"),
+        RuntimeError("CUDA error: device-side assert triggered"),
+        torch.distributed.DistBackendError("NCCL error: invalid usage, Duplicate GPU detected : rank 1 and rank 0"),
+        KeyError("x"),
+        AssertionError(),
+        PermissionError(errno.EACCES, "no"),
+        TrainingError("a", "b"),
+    ):
+        assert lasting_error([gloo, error]) is error
+
+
+def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
+    full = explain(OSError(errno.ENOSPC, "No space left on device"), job, where="rank 1 on b")
+    assert isinstance(full, RunDirError)
+    assert "rank 1 on b: [Errno 28] No space left on device. Free space" in str(full)
+    missing = explain(ModuleNotFoundError("No module named 'peft'"), job, where="rank 1 on b")
+    assert isinstance(missing, ClusterError)
+    assert "No module named 'peft'. Install the same packages on all nodes" in str(missing)
+    without_raylm = RaySystemError("System error", "Traceback\nModuleNotFoundError: No module named 'raylm.training'\n")
+    assert "a worker: No module named 'raylm.training'. Install" in str(explain(without_raylm, job, where="a worker"))
+    EventsWriter(job.run.path).write("evaluating")
+    memory = explain(torch.OutOfMemoryError("CUDA out of memory."), job, where="rank 1 on b")
+    assert "rank 1 on b: out of GPU memory while evaluating" in str(memory)
+    unknown = ValueError("a shape")
+    assert explain(unknown, job, where="rank 1 on b") is unknown
+
+
+def test_the_reason_of_a_loss_is_one_line() -> None:
+    first = "A worker health check failed.\nWorker info: Worker(\n  rank=0)\n"
+    died = f"{first}The actor died unexpectedly before finishing this task.\n\tpid: 7"
+    assert describe_loss(RuntimeError(died)) == "The actor died unexpectedly before finishing this task."
+    assert (
+        describe_loss(RuntimeError(f"{died}\nkilled due to the node running low on memory"))
+        == "its node was low on memory"
+    )
+    gloo = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [10.0.0.3]:9448: Connection reset by"
+    assert describe_loss(RuntimeError(f"{gloo} peer. Check the logs")) == "the connection to 10.0.0.3 was lost"

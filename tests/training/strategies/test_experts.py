@@ -1,0 +1,103 @@
+"""Mixture-of-experts models with sharded weights: each rank copies only its own experts."""
+
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from raylm.config.train import TrainConfig
+from raylm.models.load import _JoinedExperts, load_model
+from raylm.models.prepare import prepare_model
+from raylm.objectives.module import LossModule
+from raylm.objectives.roles import _kept_rows
+from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_meta
+from raylm.runs.checkpoints.state import restore_weights
+from raylm.runs.run_dir import RunDir
+from raylm.training.export import export_checkpoint
+from tests.ranks import Ranks, train_rank
+from tests.tiny import build_tokenizer
+from tests.training.support import Rows, make_config, run_in_process
+
+
+@pytest.mark.parametrize("strategy", ["fsdp", pytest.param("deepspeed", marks=pytest.mark.slow)])
+def test_ranks_take_the_steps_of_one_process(strategy: str, tmp_path: Path, pool: Ranks) -> None:
+    """There are five experts on three ranks, so the last rank has one."""
+    _save_model(tmp_path / "model")
+    settings = ["training.num_epochs=1", "optimizer.learning_rate=1e-3"]
+    expected = run_in_process(make_config(tmp_path / "model", tmp_path / "one", *settings), Rows())
+    settings += [f"training.strategy={strategy}", "cluster.num_workers=[1,3]"]
+    lines = pool.run(3, train_rank, make_config(tmp_path / "model", tmp_path / "three", *settings), Rows())[0]
+    found, wanted = ([line["train/loss"] for line in run if "train/loss" in line] for run in (lines, expected))
+    np.testing.assert_allclose(found, wanted, rtol=1e-5)
+
+
+def _save_model(folder: Path, dtype: torch.dtype = torch.float32) -> None:
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "moe_intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 4}
+    experts = {"num_key_value_heads": 2, "head_dim": 8, "num_experts": 5, "num_experts_per_tok": 2}
+    config = AutoConfig.for_model("qwen3_moe", vocab_size=320, initializer_range=0.1, **sizes, **experts)
+    AutoModelForCausalLM.from_config(config).to(dtype).save_pretrained(folder)
+    build_tokenizer().save_pretrained(folder)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [["full"], ["full", "training.freeze=[experts]"], ["lora", "lora.modules_to_save=[norm]"]],
+    ids=lambda method: method[-1],
+)
+def test_an_exported_checkpoint_has_the_trained_experts(method: list[str], tmp_path: Path) -> None:
+    """The base is bf16, and the export has the trained weights in fp32."""
+    _save_model(tmp_path / "model", torch.bfloat16)
+    settings = [f"training.method={method[0]}", *method[1:], "export.dtype=fp32"]
+    config = make_config(tmp_path / "model", tmp_path / "run", *settings, "training.max_steps=2")
+    run_in_process(config, Rows())
+    checkpoint = list_checkpoints(tmp_path / "run/checkpoints")[-1]
+    trained = prepare_model(load_model(config.model, torch.device("cpu")), config)
+    restore_weights(LossModule(trained).trainable(), open_state(checkpoint, read_meta(checkpoint)))
+    result = export_checkpoint(config, RunDir(tmp_path / "run"), checkpoint)
+    exported, report = AutoModelForCausalLM.from_pretrained(result.export_dir, output_loading_info=True)
+    assert not any(report.values())
+    assert exported.dtype == torch.float32
+    ids = torch.arange(20)[None]
+    with torch.no_grad():
+        torch.testing.assert_close(exported(ids).logits, trained.eval()(ids).logits, rtol=1e-5, atol=1e-5)
+    assert not list((tmp_path / "run").glob(".experts*"))
+
+
+def test_ranks_of_zero_read_the_experts_of_their_elements(pool: Ranks, tiny_model_dir: Path, tmp_path: Path) -> None:
+    """80 elements in rows of 16, of which the ranks keep 27, 27 and 26."""
+    config = make_config(tiny_model_dir, tmp_path, "training.strategy=deepspeed", "cluster.num_workers=[1,3]")
+    assert pool.run(3, _rows_of_rank, config) == [(0, 2), (1, 4), (3, 6)]
+
+
+def _rows_of_rank(rank: int, world_size: int, config: TrainConfig) -> tuple[int, int]:
+    rows = _kept_rows(config)(torch.Size([5, 4, 4]))
+    return rows.start, rows.stop
+
+
+def test_joined_experts_in_a_file_need_no_memory(tmp_path: Path) -> None:
+    one = torch.ones(1024, 1024)
+    before = _anonymous_kib()
+    with _JoinedExperts(lambda shape: slice(None), tmp_path):
+        joined = torch.stack([one] * 32, dim=0)
+    assert bool((joined == 1).all())
+    assert _anonymous_kib() - before < joined.nbytes / 1024 / 2
+    assert not list(tmp_path.iterdir())
+
+
+def _anonymous_kib() -> int:
+    lines = Path("/proc/self/status").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon"))
+
+
+def test_memory_is_that_of_the_copied_rows() -> None:
+    one, process = torch.ones(1024, 1024), psutil.Process()
+    before = process.memory_info().rss
+    with _JoinedExperts(lambda shape: slice(3, 5)):
+        joined = torch.cat([torch.stack([one] * 32, dim=0) for _ in range(2)], dim=1)
+    assert joined.shape == (32, 2048, 1024)
+    assert bool((joined[3:5] == 1).all())
+    assert process.memory_info().rss - before < joined.nbytes / 4

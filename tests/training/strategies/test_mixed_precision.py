@@ -1,0 +1,141 @@
+"""FSDP gathers weights in the precision of a step, with the same results as DDP."""
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+from transformers import AutoModelForCausalLM
+
+from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.training.callbacks import Callback, Run, StepResult
+from tests.ranks import Ranks, train_rank
+from tests.tiny import build_tiny_model
+from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
+
+BLOCK = 2 * 32 * 32 + 2 * 16 * 32 + 3 * 64 * 32
+"""Elements of the matrices in a block of the tiny model."""
+
+
+SENT: dict[str, set[Any]] = {}
+CONVERTED: Counter[tuple[int, ...]] = Counter()
+
+
+class ForgetStart(Callback):
+    """Drops what was recorded before the first step: DeepSpeed gathers in fp32 while it starts."""
+
+    def before_step(self, run: Run) -> None:
+        """See Callback."""
+        if run.step == 0:
+            SENT.clear()
+            CONVERTED.clear()
+
+
+def _curve(lines: list[dict[str, Any]]) -> list[tuple[float, float]]:
+    return [(line["train/loss"], line["train/grad_norm"]) for line in lines if "train/loss" in line]
+
+
+@pytest.mark.parametrize("sharded", ["fsdp", "deepspeed"])
+def test_matrices_are_gathered_in_bf16_and_steps_are_those_of_ddp(
+    sharded: str, pool: Ranks, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    """Autocast rounds the weights in the same way, so only the order of sums differs. If norms were gathered in bf16
+    too, losses would differ by 1e-4."""
+    curves = []
+    for strategy in ("ddp", sharded):
+        settings = [f"training.strategy={strategy}", "cluster.num_workers=2", "training.precision=bf16"]
+        settings += ["training.num_epochs=2", "optimizer.learning_rate=3e-3"]
+        settings += ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=2"]
+        settings.append(f"training.callbacks=[{__name__}:ForgetStart]")
+        config = make_config(tiny_model_dir, tmp_path / strategy, *settings)
+        (lines, sent), _ = pool.run(2, _train_and_record, config)
+        curves.append(_curve(lines))
+    np.testing.assert_allclose(curves[1][:4], curves[0][:4], rtol=1e-5)  # then some weights are rounded differently
+    gathered = sent["_allgather_base_.default"]
+    if sharded == "fsdp":
+        assert gathered == {(torch.bfloat16, BLOCK), (torch.float32, 288 * 32 + 5 * 32)}
+    else:  # one matrix at a time, of a size that is also a multiple of 512; the embedding's is not
+        assert {size % 512 for dtype, size in gathered if dtype == torch.bfloat16} == {0}
+        assert 0 not in {size % 512 for dtype, size in gathered if dtype == torch.float32}
+    assert {dtype for dtype, _ in sent["_reduce_scatter_base_.default"]} == {torch.float32}
+    newest = newest_checkpoint(tmp_path / sharded / "checkpoints")
+    assert newest is not None
+    assert {tensor.dtype for tensor in read_checkpoint(newest).values()} == {torch.float32}
+
+
+@pytest.mark.parametrize(("precision", "tolerance"), [("fp32", 1e-5), ("bf16", 1e-3)])
+def test_a_separate_output_layer_is_gathered_for_the_loss(
+    precision: str, tolerance: float, pool: Ranks, tmp_path: Path
+) -> None:
+    """In the data type of its product. The embedding is gathered in fp32, because models use it without autocast."""
+    model, curves = build_tiny_model(tmp_path / "model", tie_word_embeddings=False), []
+    for strategy in ("ddp", "fsdp"):
+        settings = [f"training.strategy={strategy}", "cluster.num_workers=2", f"training.precision={precision}"]
+        settings += ["training.num_epochs=2", "optimizer.learning_rate=1e-3", "training.eval_interval_steps=2"]
+        settings.append("data.eval=x.json")
+        (lines, sent), _ = pool.run(2, _train_and_record, make_config(model, tmp_path / strategy, *settings))
+        curves.append([*_curve(lines), *((line["eval/loss"], 0) for line in lines if "eval/loss" in line)])
+    assert len(curves[0]) > len(_curve(lines))
+    np.testing.assert_allclose(curves[1], curves[0], rtol=tolerance)
+    expected = {(torch.float32, 288 * 32), (torch.float32, 5 * 32)}
+    product = torch.bfloat16 if precision == "bf16" else torch.float32
+    assert sent["_allgather_base_.default"] == expected | {(product, 288 * 32), (product, BLOCK)}
+
+
+def test_weights_are_converted_once_for_all_micro_batches(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """By default, autocast converts each matrix for each of the four micro-batches."""
+    settings = ["training.precision=bf16", "training.max_steps=1", f"training.callbacks=[{__name__}:ForgetStart]"]
+
+    class Recorder(TorchDispatchMode):
+        def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if function is torch.ops.aten._to_copy.default and isinstance(args[0], torch.nn.Parameter):
+                CONVERTED[tuple(args[0].shape)] += (kwargs or {}).get("dtype") == torch.bfloat16
+            return function(*args, **(kwargs or {}))
+
+    with Recorder():
+        run_in_process(make_config(tiny_model_dir, tmp_path, *settings), Rows())
+    assert CONVERTED[64, 32] == 2 * 2, "two matrices of this shape in two blocks"
+
+
+def _train_and_record(rank: int, world_size: int, config: Any) -> tuple[list[dict[str, Any]], dict[str, set[Any]]]:
+    """Returns the metrics, and the data type and size of the result of each collective in a step."""
+    SENT.clear()
+
+    class Recorder(TorchDispatchMode):
+        def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if "_base_" in function.__name__:
+                SENT.setdefault(function.__name__, set()).add((args[0].dtype, args[0].numel()))
+            return function(*args, **(kwargs or {}))
+
+    with Recorder():
+        return train_rank(rank, world_size, config, Rows(40)), SENT
+
+
+@pytest.mark.parametrize("strategy", ["fsdp", "deepspeed"])
+def test_frozen_weights_stay_in_bf16(strategy: str, tmp_path: Path, pool: Ranks) -> None:
+    """All frozen weights except norms need two bytes, distributed to the ranks. The steps are the same as in one
+    process."""
+    model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False)
+    AutoModelForCausalLM.from_pretrained(model).bfloat16().save_pretrained(model)
+    settings = ["training.method=lora", "training.precision=bf16", "optimizer.learning_rate=3e-3"]
+    settings.append(f"training.callbacks=[{__name__}:FrozenBytes]")
+    expected = run_in_process(make_config(model, tmp_path / "one", *settings), Rows(20))
+    settings += [f"training.strategy={strategy}", "cluster.num_workers=2"]
+    lines = pool.run(2, train_rank, make_config(model, tmp_path / "two", *settings), Rows(20))[0]
+    np.testing.assert_allclose(_curve(lines)[:2], _curve(expected)[:2], rtol=1e-5)  # then roundings differ
+    alone, shared = (next(line["frozen_bytes"] for line in run if "frozen_bytes" in line) for run in (expected, lines))
+    assert alone == 2 * (2 * BLOCK + 2 * 287 * 32) + 4 * 5 * 32
+    assert shared == pytest.approx(alone / 2, rel=0.01)
+
+
+class FrozenBytes(Callback):
+    """Logs the bytes of the frozen weights on rank 0."""
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        """See Callback."""
+        frozen = [p for p in run.strategy.module.parameters() if not p.requires_grad]
+        held = [getattr(p, "ds_tensor", p) for p in frozen]
+        run.log({"frozen_bytes": sum((p.to_local() if hasattr(p, "to_local") else p).nbytes for p in held)})

@@ -1,0 +1,52 @@
+"""Rows whose tokens are split among ranks: the same steps as in one process."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from raylm.errors import ConfigError, ModelError
+from raylm.models.attention.ulysses import check_heads
+from tests.ranks import Ranks, train_rank
+from tests.training.support import Rows, make_config, run_in_process
+
+SETTINGS = (
+    "training.num_epochs=1",
+    "training.global_batch_size=3",
+    "model.attention=segments",
+    "optimizer.learning_rate=3e-3",
+)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "ranks", "size"),
+    [("ddp", 4, 4), ("fsdp", 4, 2), pytest.param("deepspeed", 2, 2, marks=pytest.mark.slow)],
+)
+def test_ranks_take_the_steps_of_one_process(
+    strategy: str, ranks: int, size: int, tiny_model_dir: Path, tmp_path: Path, pool: Ranks
+) -> None:
+    """The model has four heads, and two for keys and values. A step has fewer rows than ranks."""
+    expected = run_in_process(make_config(tiny_model_dir, tmp_path / "one", *SETTINGS), Rows())
+    split = [f"training.strategy={strategy}", f"cluster.num_workers={ranks}", f"training.sequence_parallel_size={size}"]
+    lines = pool.run(ranks, train_rank, make_config(tiny_model_dir, tmp_path / "split", *SETTINGS, *split), Rows())[0]
+    for name in ("train/loss", "train/grad_norm"):
+        found, wanted = ([line[name] for line in run if name in line] for run in (lines, expected))
+        np.testing.assert_allclose(found, wanted, rtol=1e-4)
+
+
+def test_models_and_settings_that_cannot_be_split_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
+    two = ("cluster.num_workers=2", "training.sequence_parallel_size=2")
+    for settings, problem in (
+        (("training.sequence_parallel_size=2",), "does not divide cluster.num_workers"),
+        (two, "needs model.attention=segments"),
+        ((*two, "model.attention=segments", "loss.neftune_alpha=1"), "excludes .*neftune_alpha"),
+    ):
+        with pytest.raises(ConfigError, match=problem):
+            make_config(tiny_model_dir, tmp_path, *settings)
+    with torch.device("meta"):
+        causal = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(tiny_model_dir))
+    check_heads(causal, 4)
+    with pytest.raises(ModelError, match=r"3 ranks cannot evenly share the model's 4 heads .* Set a divisor of 2"):
+        check_heads(causal, 3)

@@ -1,0 +1,247 @@
+"""Checks of a sweep's trials before Ray starts."""
+
+from datetime import date
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import yaml
+
+from raylm.config.load import load_config
+from raylm.config.sweep import SweepConfig
+from raylm.errors import ClusterError, ConfigError, DataError, ModelError, RaylmError
+from raylm.tuning.trial_configs import Candidates
+from tests.conftest import PAIRS
+
+
+@pytest.fixture
+def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[str, Any]:
+    return {
+        "base": {
+            "model": {"path": str(tiny_model_dir)},
+            "data": {"train": str(write_dataset(PAIRS)), "max_seq_len": 64},
+            "training": {"global_batch_size": 4, "max_steps": 4},
+        },
+        "dir": str(tmp_path / "sweep"),
+        "space": {"optimizer.learning_rate": {"loguniform": [1e-5, 1e-3]}},
+        "budget": {"trials": 4},
+    }
+
+
+def candidates(settings: dict[str, Any], overrides: dict[str, Any] | None = None) -> Candidates:
+    config = load_config(SweepConfig, settings, overrides or {})
+    return Candidates(config, Path(config.dir))
+
+
+def test_a_trial_has_its_own_folder_and_leaves_no_model(settings: dict[str, Any], tmp_path: Path) -> None:
+    found = candidates(settings, {"set": {"training.max_steps": 2}, "resources.num_workers": 2})
+    found.check()
+    trial = found.build(3, {"optimizer.learning_rate": 5e-4})
+    assert trial.run.dir == str(tmp_path / "sweep" / "trials" / "0003")
+    assert trial.optimizer.learning_rate == 5e-4
+    assert trial.training.max_steps == 2
+    assert trial.cluster.num_workers == 2
+    assert trial.cluster.cpus_per_worker == 1
+    assert not trial.export.enabled
+    assert (trial.metrics.group, trial.metrics.run_name) == ("sweep", "sweep-0003")
+    assert found.metric == "train/loss"
+    assert found.report_interval(trial) is None
+
+
+def test_trials_keep_the_date_on_which_the_sweep_started(
+    settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def on_day(day: int) -> None:
+        clock = SimpleNamespace(today=lambda: date(2026, 12, day))
+        monkeypatch.setattr("raylm.tuning.trial_configs.date", clock, raising=False)
+
+    on_day(23)
+    started = candidates(settings)
+    on_day(24)
+    resumed = Candidates(started.config, started.sweep_dir)
+    assert [sweep.build(7, {}).data.date for sweep in (started, resumed)] == [date(2026, 12, 23)] * 2
+
+
+def test_checkpoints_are_saved_at_every_evaluation(settings: dict[str, Any], write_dataset: Any) -> None:
+    evaluation = {"set": {"data.eval": str(write_dataset(PAIRS[:4], "e.json")), "training.eval_interval_steps": 2}}
+    evaluation["set"]["checkpoint.saves_per_epoch"] = 1
+    found = candidates(settings, evaluation)
+    trial = found.build(0, {})
+    assert found.metric == "eval/loss"
+    assert (trial.checkpoint.interval_steps, found.report_interval(trial)) == (2, 2)
+    other = [evaluation["set"]["data.eval"], str(write_dataset(PAIRS[:2], "f.json"))]
+    several = {"set": {**evaluation["set"], "data.eval": other}, "metric": "eval/f/loss"}
+    assert candidates(settings, several).metric == "eval/f/loss"
+    with pytest.raises(
+        ConfigError, match=r"metric: 'eval/g/loss' is not a metric of a run\. Did you mean eval/[ef]/loss"
+    ):
+        candidates(settings, {**several, "metric": "eval/g/loss"})
+
+
+def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], write_dataset: Any, tmp_path: Path) -> None:
+    (tmp_path / "piqa.jsonl").write_text('{"goal": "Sit.", "sol1": "a", "sol2": "b", "label": 0}')
+    tasks = {"evaluation.tasks": ["piqa"], "evaluation.task_data": str(tmp_path)}
+    evaluation = {"data.eval": str(write_dataset(PAIRS[:4], "e.json")), "training.eval_interval_steps": 2, **tasks}
+    found = candidates(settings, {"set": evaluation, "metric": "eval/piqa/accuracy"})
+    assert found.config.mode == "max"
+    found.check()
+    assert found.report_interval(found.build(0, {})) == 2
+    with pytest.raises(ConfigError, match=r"Did you mean eval/piqa/accuracy\?"):
+        candidates(settings, {"set": evaluation, "metric": "eval/piqua/accuracy"}).check()
+
+
+@pytest.mark.parametrize(
+    ("override", "kind", "message"),
+    [
+        (
+            {"space.optimizer.learnin_rate": {"choice": [1]}},
+            ConfigError,
+            "unknown key optimizer.learnin_rate. Did you mean optimizer.learning_rate",
+        ),
+        (
+            {"space.optimizer.weight_decay": {"uniform": [-1, 1]}},
+            ConfigError,
+            "trial with .*weight_decay=-1: .*equal to 0",
+        ),
+        ({"space.run.dir": {"choice": ["a"]}}, ConfigError, "space.run.dir: is set by the sweep"),
+        ({"set.training.resume": "auto"}, ConfigError, "set.training.resume: is set by the sweep"),
+        ({"base.training.resume": "auto"}, ConfigError, "is not supported in a sweep, whose trials start from scratch"),
+        ({"set.optimizer.learning_rate": 1}, ConfigError, "is also in the space"),
+        ({"space.optimizer.name": {"choice": ["adamw", "lyon"]}}, ConfigError, "'lyon' is not an optimizer. Did you"),
+        (
+            {"space.optimizer.name": {"choice": ["adamw", "schedulefree_sgd"]}},
+            ConfigError,
+            "trial with .*optimizer.name=schedulefree_sgd: .*excludes schedule.name=cosine",
+        ),
+        ({"space.data.max_seq_len": {"integers": [64, 512]}}, ModelError, "512 is above the maximum context"),
+        ({"space.data.train": {"choice": ["absent.json"]}}, DataError, "absent.json: there is no such file"),
+        ({"metric": "eval/loss"}, ConfigError, "metric: eval/loss needs data.eval"),
+        ({"metric": "loss"}, ConfigError, "'loss' is not a metric of a run"),
+        ({"scheduler": "asha"}, ConfigError, "trials report only at their end. Set checkpoint.interval_steps"),
+        (
+            {"space.optimizer.weight_decay": {"choice": [1], "when": {"optimizer.nam": 1}}},
+            ConfigError,
+            "space.optimizer.weight_decay: when: unknown key optimizer.nam. Did you mean optimizer.name",
+        ),
+        (
+            {"space.optimizer.weight_decay": {"choice": [1], "when": {"optimizer.name": ["adamw", "lyon"]}}},
+            ConfigError,
+            "space.optimizer.weight_decay: when: optimizer.name is never 'lyon'. Did you mean lion",
+        ),
+        (
+            {"space.optimizer.weight_decay": {"choice": [1], "when": {"training.method": "lorra"}}},
+            ConfigError,
+            "space.optimizer.weight_decay: when: training.method='lorra' is not valid: input should be 'full', 'lora'",
+        ),
+        ({"set.training.max_stepz": 1}, ConfigError, "^set: unknown key training.max_stepz. Did you mean training.max"),
+        (
+            {"base.training.max_stepz": 1},
+            ConfigError,
+            "^base: unknown key training.max_stepz. Did you mean training.max",
+        ),
+        ({"base.training.max_steps": "many"}, ConfigError, "^base: training.max_steps='many' is not valid"),
+        ({"set.training.max_steps": "many"}, ConfigError, "^set: training.max_steps='many' is not valid"),
+        (
+            {"space.training.method": {"choice": ["full", "lorra"]}},
+            ConfigError,
+            "^trial with .* training.method=lorra: training.method='lorra' is not valid",
+        ),
+        (
+            {"resources.num_workers": 3},
+            ConfigError,
+            "^trial with .*, resources: training.global_batch_size=4 must be a multiple .* = 1 x 3",
+        ),
+        (
+            {"base.cluster.num_workers": 2, "resources.gpus_per_worker": 0.5},
+            ConfigError,
+            "resources.gpus_per_worker: 0.5 excludes cluster.num_workers=2",
+        ),
+        ({"resources": {"gpus_per_worker": 0.5, "num_workers": 2}}, ConfigError, "cannot share a GPU"),
+        (
+            {"resources.cpus_per_worker": 9999},
+            ClusterError,
+            "^resources: a trial needs 9,999 CPUs .9999 per worker., but",
+        ),
+        ({"metric": "train/los"}, ConfigError, "metric: 'train/los' is not a metric of a run. Did you mean train/loss"),
+        ({"base.cluster": {"num_workers": [1, 2]}, "set.training.global_batch_size": 4}, ConfigError, "is elastic"),
+    ],
+)
+def test_errors_are_raised_before_ray_starts(
+    settings: dict[str, Any],
+    override: dict[str, Any],
+    kind: type[RaylmError],
+    message: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raylm.tuning.trial_configs.is_local", lambda _: True)  # the tests may have a cluster
+    with pytest.raises(kind, match=message):
+        candidates(settings, override).check()
+
+
+def test_the_checks_before_the_start_cover_every_value(settings: dict[str, Any]) -> None:
+    """Also those that depend on another setting."""
+    space = {
+        "training.global_batch_size": {"choice": [*range(2, 20, 2)]},
+        "training.micro_batch_size": {"choice": [1, 2, 3], "when": {"training.global_batch_size": 8}},
+    }
+    with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_size=3: .*multiple"):
+        candidates({**settings, "space": space}).check()
+
+
+def test_every_point_of_a_grid_is_built(settings: dict[str, Any]) -> None:
+    grid = {
+        "search": "grid",
+        "space": {
+            "training.global_batch_size": {"choice": [1, 2, 3, 4]},
+            "training.micro_batch_size": {"choice": [1, 2]},
+        },
+    }
+    with pytest.raises(ConfigError, match=r"global_batch_size=1 training.micro_batch_size=2: .*multiple"):
+        candidates({**settings, **grid}).check()
+    grid["space"]["training.micro_batch_size"]["when"] = {"training.global_batch_size": [2, 4]}  # type: ignore[index]
+    found = candidates({**settings, **grid})
+    found.check()
+    assert len(found.grid()) == 6
+
+
+def test_errors_in_the_base_file_name_the_file(settings: dict[str, Any], tmp_path: Path) -> None:
+    base = tmp_path / "base.yaml"
+    base.write_text(yaml.safe_dump({**settings["base"], "optimizer": {"learning_rte": 1}}))
+    with pytest.raises(ConfigError, match=rf"^base {base}: unknown key optimizer.learning_rte. Did you mean"):
+        candidates({**settings, "base": str(base)})
+
+
+def test_a_setting_without_an_active_dimension_has_the_value_of_the_base(settings: dict[str, Any]) -> None:
+    """Conditions of other settings use that value."""
+    space = {
+        "optimizer.name": {"choice": ["lion"], "when": {"training.method": "lora"}},
+        "optimizer.weight_decay": [
+            {"choice": [0.1], "when": {"optimizer.name": "adamw"}},
+            {"choice": [0.2], "when": {"optimizer.name": "lion"}},
+        ],
+    }
+    found = candidates({**settings, "space": space})
+    assert [config.optimizer.weight_decay for config in found.check()] == [0.1]
+
+
+def test_a_space_whose_conditions_are_never_met_is_rejected(settings: dict[str, Any]) -> None:
+    space = {"optimizer.weight_decay": {"choice": [0.1], "when": {"training.method": "lora"}}}
+    with pytest.raises(ConfigError, match="space: no `when` condition is ever met"):
+        candidates({**settings, "space": space}).check()
+
+
+def test_a_condition_that_is_never_met_causes_a_warning(
+    settings: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    """It is not an error, because a space can be used with several bases."""
+    space = {"space.optimizer.weight_decay": {"choice": [0.1], "when": {"training.method": "lora"}}}
+    candidates(settings, space).check()
+    assert "space.optimizer.weight_decay is not used, because its `when` conditions are not met" in caplog.text
+
+
+@pytest.mark.parametrize("options", ["", "?region=eu-west-1&scheme=http"])
+def test_each_trial_has_its_own_mirror(settings: dict[str, Any], options: str) -> None:
+    found = candidates(settings, {"base.checkpoint.mirror": f"s3://bucket/sweep{options}"})
+    assert found.build(3, {}).checkpoint.mirror == f"s3://bucket/sweep/0003{options}"
+    assert candidates(settings).build(3, {}).checkpoint.mirror is None

@@ -1,0 +1,79 @@
+"""A local Ray that ends before its session."""
+
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+from ray._private.utils import check_version_info
+
+from raylm.errors import ClusterError
+from raylm.utils.cluster import _connection_error, check_address
+
+PROGRAM = """
+import os
+import signal
+import time
+import psutil
+from raylm.utils import cluster as ray_session
+
+ray_session._GRACE_S = 1
+signal.signal(signal.SIGTERM, lambda *_: None)
+with ray_session.ray_session(None, num_cpus=1) as ray:
+    os.killpg(0, signal.SIGTERM)
+    time.sleep(2)
+    print("Ray has ended" if ray_session.has_died(ray.get_runtime_context().gcs_address) else "Ray runs", flush=True)
+    ray.shutdown()
+    time.sleep(3)
+print("continues", flush=True)
+first = ray_session.ray_session(None, num_cpus=1)
+first.__enter__()
+with ray_session.ray_session(None, num_cpus=1):
+    first.__exit__(None, None, None)  # as the older one of two sessions: Ray stays for the other
+    next(child for child in psutil.Process().children(recursive=True) if "gcs_server" in child.name()).kill()
+    time.sleep(30)
+"""
+
+
+@pytest.mark.integration
+def test_a_process_ends_after_its_ray_has_died_but_not_after_a_shutdown() -> None:
+    """Ray does not get a signal that is sent to the process group, for example by `timeout`."""
+    command = [sys.executable, "-c", PROGRAM]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, process_group=0)
+    assert done.stdout == "Ray runs\ncontinues\n", done.stderr
+    assert done.returncode == 128 + signal.SIGTERM, done.stderr
+    assert "the local Ray has ended" in done.stderr
+
+
+@pytest.fixture
+def not_connected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As if no other test of this process had connected to a cluster."""
+    monkeypatch.setattr("ray.is_initialized", lambda: False)
+
+
+@pytest.mark.usefixtures("not_connected")
+@pytest.mark.parametrize(
+    ("address", "problem"),
+    [
+        ("ray://10.0.0.1:10001", "raylm does not support Ray Client. Submit the command as a job"),
+        ("http://10.0.0.1:8265", "is the address of Ray's dashboard, which only accepts jobs. Submit the command as"),
+    ],
+)
+def test_addresses_that_only_other_programs_can_use(address: str, problem: str) -> None:
+    with pytest.raises(ClusterError, match=re.escape(problem)):
+        check_address(address)
+
+
+@pytest.mark.usefixtures("not_connected")
+def test_a_cluster_that_does_not_answer() -> None:
+    with pytest.raises(ClusterError, match=r"does not answer: .*refused.* Start it, or unset RAY_ADDRESS"):
+        check_address("127.0.0.1:9")
+
+
+def test_a_cluster_with_another_version_of_ray_is_described() -> None:
+    cluster = {"ray_version": "2.1.0", "python_version": "3.9.1"}
+    with pytest.raises(RuntimeError) as raised:
+        check_version_info(cluster, "10.0.0.2")
+    said = str(_connection_error("10.0.0.1:6379", raised.value))
+    assert "The cluster was started with: Ray: 2.1.0 Python: 3.9.1 This process on 10.0.0.2 was started with: " in said

@@ -1,0 +1,230 @@
+"""llama.cpp reads exported GGUF files like transformers reads the folder."""
+
+import json
+import os
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from raylm.engines.llama_cpp import serve_gguf
+from raylm.errors import ModelError
+from raylm.models.folder import as_folder
+from raylm.weights.gguf import write_gguf
+from tests.tiny import build_tokenizer, smollm2_gguf
+
+SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
+TEXTS = [
+    "hello world",
+    "two  spaces and 12345",
+    "x  =  3\n\tdef f(x):\n        return 12\n",
+    "I'LL pay $1,234.50 for iPhones//",
+    "日本語と中文。",
+    "Ünïcödé é",
+    "👍🏽 emoji 🎉",
+    "a\r\n\r\n b",
+    "<|im_start|>user\nhi<|im_end|>\n",
+    "trailing space ",
+    "Привет, мир!",
+    "<b>tag</b> </s",
+]
+WORDS = "iron rain moon bread glass snow music tea salt gold time wood fire sleep cats paper wind bees ice law"
+SMALL: dict[str, Any] = {
+    "hidden_size": 64,
+    "intermediate_size": 96,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "head_dim": 32,
+    "max_position_embeddings": 128,
+    "initializer_range": 0.2,
+}
+LLAMA_3 = {
+    "rope_type": "llama3",
+    "rope_theta": 1e4,
+    "factor": 8.0,
+    "low_freq_factor": 1.0,
+    "high_freq_factor": 4.0,
+    "original_max_position_embeddings": 16,
+}
+YARN = {"rope_type": "yarn", "rope_theta": 1e4, "factor": 4.0, "original_max_position_embeddings": 32}
+LINEAR = {"rope_type": "linear", "rope_theta": 1e4, "factor": 4.0}
+FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
+    "llama": ("Llama", {"tie_word_embeddings": True}),
+    "llama-3": ("Llama", {"rope_parameters": LLAMA_3}),
+    "llama-linear": ("Llama", {"rope_parameters": LINEAR}),
+    "mistral": ("Mistral", {"sliding_window": None}),
+    "qwen2": ("Qwen2", {}),
+    "qwen2-yarn": ("Qwen2", {"rope_parameters": YARN}),
+    "qwen3": ("Qwen3", {}),
+    "gemma": ("Gemma", {}),
+    "gemma2": ("Gemma2", {"sliding_window": 8, "query_pre_attn_scalar": 32}),
+    "gemma3": ("Gemma3", {"sliding_window": 8, "query_pre_attn_scalar": 32, "num_hidden_layers": 7}),
+    "phi3": ("Phi3", {"sliding_window": None, "pad_token_id": 0}),
+}
+
+
+def _save_model(folder: Path, family: str, tokenizer: Any) -> Any:
+    """Saves a model with random weights, norms and biases, and returns it."""
+    import transformers
+
+    name, settings = FAMILIES[family]
+    kind = "Gemma3Text" if name == "Gemma3" else name
+    config = getattr(transformers, f"{kind}Config")(
+        **{**SMALL, "vocab_size": len(tokenizer), "bos_token_id": None, "eos_token_id": 0, **settings}
+    )
+    torch.manual_seed(0)
+    model = getattr(transformers, f"{name}ForCausalLM")(config).eval()
+    for parameter in model.parameters():
+        if parameter.ndim == 1:
+            parameter.data += 0.3 * torch.randn_like(parameter)
+    model.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    return model
+
+
+@contextmanager
+def _llama_cpp(file: Path) -> Iterator[Any]:
+    """Runs llama.cpp's server, and yields a function that sends a request."""
+    pytest.importorskip("xllamacpp", reason="needs pip install 'raylm[llamacpp]'")
+    with serve_gguf(file, context=256, num_threads=1) as address:
+
+        def post(route: str, body: dict[str, Any]) -> Any:
+            headers = {"Content-Type": "application/json"}
+            request = urllib.request.Request(address + route, json.dumps(body).encode(), headers)
+            with urllib.request.urlopen(request, timeout=600) as answer:
+                return json.load(answer)
+
+        yield post
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_llama_cpp_predicts_as_transformers(family: str, tmp_path: Path) -> None:
+    tokenizer = build_tokenizer()
+    model = _save_model(tmp_path / "model", family, tokenizer)
+    write_gguf(tmp_path / "model", tmp_path / "model.gguf", "f32")
+    ids = torch.randint(3, 250, (1, 40), generator=torch.Generator().manual_seed(1))
+    with torch.no_grad():
+        logits = model(ids).logits[0]
+    # llama.cpp returns no probabilities for an end token, or for a part of a character.
+    letters = [number for token, number in tokenizer.get_vocab().items() if token.isascii() and number > 2]
+    length = max(n for n in range(20, 41) if logits[n - 1].argmax() in torch.tensor(letters))
+    expected = logits[length - 1].log_softmax(-1)
+    with _llama_cpp(tmp_path / "model.gguf") as post:
+        answer = post(
+            "/completion", {"prompt": ids[0, :length].tolist(), "n_predict": 1, "temperature": 0, "n_probs": 20}
+        )
+    found = answer["completion_probabilities"][0]["top_logprobs"]
+    assert [item["id"] for item in found[:3]] == expected.topk(3).indices.tolist()
+    assert max(abs(item["logprob"] - expected[item["id"]].item()) for item in found) < 0.02  # keys are in fp16
+
+
+def _sentencepiece() -> Any:
+    """Returns a tokenizer in the form of Llama 2's."""
+    from tokenizers import Tokenizer, decoders, models, normalizers, trainers
+    from transformers import PreTrainedTokenizerFast
+
+    letters = sorted({letter for letter in "".join(TEXTS[:4]).replace(" ", "▁") if letter.isprintable()})
+    control = ["<unk>", "<s>", "</s>", "<|im_start|>", "<|im_end|>"]
+    trained = Tokenizer(models.BPE(unk_token="<unk>"))
+    trained.normalizer = normalizers.Replace(" ", "▁")
+    trainer = trainers.BpeTrainer(vocab_size=len(letters) + 40, initial_alphabet=letters, show_progress=False)
+    trained.train_from_iterator([" hello world 12345 in two spaces for iPhones"] * 4, trainer)
+    tree = json.loads(trained.to_str())
+    pieces = [*control, *(f"<0x{byte:02X}>" for byte in range(256)), *tree["model"]["vocab"]]
+    vocabulary = {piece: number for number, piece in enumerate(dict.fromkeys(pieces))}
+    merges = [tuple(merge) for merge in tree["model"]["merges"]]
+    backend = Tokenizer(models.BPE(vocabulary, merges, unk_token="<unk>", byte_fallback=True, fuse_unk=True))
+    backend.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
+    backend.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()])
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<s>", eos_token="</s>", unk_token="<unk>")
+    tokenizer.add_special_tokens({"additional_special_tokens": control[3:]})
+    return tokenizer
+
+
+def _tokenizers() -> Iterator[Any]:
+    """Yields real tokenizers, if there are any, and tiny ones."""
+    from transformers import AutoTokenizer
+
+    yield pytest.param(build_tokenizer, id="byte-level")
+    yield pytest.param(_sentencepiece, id="sentencepiece")
+    for folder in sorted((SHARED / "tokenizers").glob("*")):
+        yield pytest.param(lambda folder=folder: AutoTokenizer.from_pretrained(folder), id=folder.name)
+
+
+@pytest.mark.parametrize("build", list(_tokenizers()))
+def test_llama_cpp_has_the_same_token_ids(build: Any, tmp_path: Path) -> None:
+    tokenizer = build()
+    _save_model(tmp_path / "model", "llama", tokenizer)
+    write_gguf(tmp_path / "model", tmp_path / "model.gguf", "f16")
+    with _llama_cpp(tmp_path / "model.gguf") as post:
+        for text in TEXTS:
+            body = {"content": text, "add_special": True, "parse_special": True}
+            assert post("/tokenize", body)["tokens"] == tokenizer(text)["input_ids"], text
+
+
+@pytest.mark.slow
+def test_answers_are_those_of_transformers(tmp_path: Path) -> None:
+    """SmolLM2 gives the same greedy answers, unless the two best tokens are within 0.05 nats."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    folder = Path(as_folder(str(smollm2_gguf())))
+    write_gguf(folder, tmp_path / "model.gguf", "f32")
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    with _llama_cpp(tmp_path / "model.gguf") as post:
+        for word in WORDS.split():
+            chat = [{"role": "user", "content": f"What is {word}?"}]
+            ids = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt")["input_ids"]
+            body = {"prompt": ids[0].tolist(), "n_predict": 24, "temperature": 0, "return_tokens": True}
+            answer = post("/completion", body)["tokens"]
+            with torch.no_grad():
+                logits = model(torch.cat([ids, torch.tensor([answer])], dim=1)).logits[0, ids.shape[1] - 1 : -1]
+            best, second = logits.log_softmax(-1).topk(2).values.unbind(-1)
+            differs = logits.argmax(-1) != torch.tensor(answer)
+            assert not (differs & (best - second > 0.05)).any(), word
+
+
+def test_a_file_that_llama_cpp_would_misread_is_not_written(tmp_path: Path) -> None:
+    from safetensors.torch import load_file, save_file
+
+    _save_model(tmp_path / "model", "llama", build_tokenizer())
+    weights, config = tmp_path / "model" / "model.safetensors", tmp_path / "model" / "config.json"
+    tensors = load_file(weights)
+    name = "model.layers.0.mlp.up_proj.weight"
+    large = tensors.pop(name) * 1e8
+    save_file(tensors, weights, {"format": "pt"})
+    with pytest.raises(ModelError, match=rf"has no weights for {name}"):
+        write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f16")
+    save_file({**tensors, name: large}, weights, {"format": "pt"})
+    with pytest.raises(ModelError, match="too large for f16"):
+        write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f16")
+    save_file({**tensors, name: large * torch.nan}, weights, {"format": "pt"})
+    with pytest.raises(ModelError, match="not finite"):
+        write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f32")
+    config.write_text(config.read_text().replace('"silu"', '"gelu"'))
+    with pytest.raises(ModelError, match="activation function gelu"):
+        write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f16")
+    (tmp_path / "model" / "tokenizer.json").unlink()
+    config.write_text(config.read_text().replace('"gelu"', '"silu"'))
+    with pytest.raises(ModelError, match="cannot be written"):
+        write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f16")
+    assert [path.name for path in tmp_path.iterdir()] == ["model"]
+
+
+def test_other_models_and_existing_files_are_refused(tmp_path: Path) -> None:
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    GPT2LMHeadModel(GPT2Config(n_embd=8, n_layer=1, n_head=1, vocab_size=9)).save_pretrained(tmp_path / "gpt2")
+    with pytest.raises(ModelError, match="GPT2LMHeadModel"):
+        write_gguf(tmp_path / "gpt2", tmp_path / "a.gguf", "bf16")
+    with pytest.raises(ModelError, match="Did you mean q8_0"):
+        write_gguf(tmp_path / "gpt2", tmp_path / "a.gguf", "q8")
+    (tmp_path / "a.gguf").write_text("mine")
+    with pytest.raises(ModelError, match="exists"):
+        write_gguf(tmp_path / "gpt2", tmp_path / "a.gguf", "bf16")
+    assert (tmp_path / "a.gguf").read_text() == "mine"

@@ -1,0 +1,223 @@
+"""Merging an adapter into its base, with and without the rows of new tokens."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+import raylm
+from raylm.cli import main
+from raylm.config.shared import ModelSection
+from raylm.config.trainer import LoraSection
+from raylm.errors import ModelError
+from raylm.models.export.save import export_adapter
+from raylm.models.load import load_model
+from raylm.models.lora.apply import add_lora
+from raylm.models.tokenizer import load_tokenizer
+from raylm.models.vocabulary import new_rows
+from tests.tiny import build_tiny_model, build_tokenizer
+
+TOKENS = ["<|act|>", "<|obs|>", "<|end|>"]
+
+
+def _adapter(folder: Path, *, tied: bool, new: bool = True) -> Any:
+    """Creates a base, the base with three more tokens, and an adapter for it. Returns the adapted model."""
+    base = build_tiny_model(folder / "base", tie_word_embeddings=tied)
+    raylm.extend_vocabulary({"model": str(base), "output": str(folder / "extended"), "special": TOKENS})
+    model = load_model(ModelSection(path=str(folder / "extended")), torch.device("cpu"))
+    adapted = add_lora(model, LoraSection(rank=4, new_rows=new), seed=0)
+    torch.manual_seed(1)
+    for parameter in adapted.parameters():
+        if parameter.requires_grad:
+            torch.nn.init.normal_(parameter, std=0.2)
+    export_adapter(adapted, load_tokenizer(str(folder / "extended")), folder / "adapter")
+    return adapted
+
+
+@torch.no_grad()
+def _logits(model: Any, last: int) -> torch.Tensor:
+    return model.eval()(input_ids=torch.tensor([[5, 9, last - 2, 31, last - 1, last]]), use_cache=False).logits
+
+
+@pytest.mark.parametrize("tied", [True, False])
+@pytest.mark.parametrize("base", ["base", "extended"])
+def test_the_merged_model_is_the_live_one_whatever_rows_the_base_has(tmp_path: Path, tied: bool, base: str) -> None:
+    live = _adapter(tmp_path, tied=tied)
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out", base=str(tmp_path / base))
+    merged, tokenizer = (kind.from_pretrained(tmp_path / "out") for kind in (AutoModelForCausalLM, AutoTokenizer))
+    last = tokenizer.convert_tokens_to_ids(TOKENS[-1])
+    assert merged.config.vocab_size == len(tokenizer) == last + 1
+    torch.testing.assert_close(_logits(merged, last), _logits(live, last), rtol=1e-4, atol=1e-4)
+    assert (merged.lm_head.weight is merged.model.embed_tokens.weight) is tied
+    assert new_rows(merged.config) == range(last - 2, last + 1)
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_an_adapter_that_saved_whole_matrices_merges_too(tmp_path: Path, tied: bool) -> None:
+    """Other tools save full matrices. Tied matrices that were trained separately."""
+    from peft import LoraConfig, get_peft_model
+
+    _adapter(tmp_path, tied=tied)
+    model = load_model(ModelSection(path=str(tmp_path / "extended")), torch.device("cpu"))
+    live = get_peft_model(
+        model, LoraConfig(r=2, target_modules=["q_proj"], modules_to_save=["embed_tokens", "lm_head"])
+    )
+    torch.manual_seed(2)
+    for parameter in live.parameters():
+        if parameter.requires_grad:
+            torch.nn.init.normal_(parameter, std=0.2)
+    export_adapter(live, load_tokenizer(str(tmp_path / "extended")), tmp_path / "whole")
+    raylm.merge_adapter(tmp_path / "whole", tmp_path / "out", base=str(tmp_path / "base"))
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    last = merged.config.vocab_size - 1
+    torch.testing.assert_close(_logits(merged, last), _logits(live, last), rtol=1e-4, atol=1e-4)
+    assert merged.lm_head.weight is not merged.model.embed_tokens.weight
+
+
+def test_rows_that_are_nowhere_are_named(tmp_path: Path) -> None:
+    _adapter(tmp_path, tied=True, new=False)
+    with pytest.raises(ModelError, match=r"does not hold the rows from 287 on, which .*base lacks"):
+        raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out", base=str(tmp_path / "base"))
+    assert not (tmp_path / "out").exists()
+
+
+def test_what_cannot_be_merged_says_so(tmp_path: Path, tiny_model_dir: Path) -> None:
+    _adapter(tmp_path, tied=True)
+    with pytest.raises(ModelError, match="is not an adapter folder"):
+        raylm.merge_adapter(tiny_model_dir, tmp_path / "out")
+    other = build_tiny_model(tmp_path / "other", hidden_size=64)
+    with pytest.raises(ModelError, match=r"adapter: does not fit .*other: "):
+        raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out", base=str(other))
+
+
+def test_the_command_merges_into_the_base_that_the_adapter_names(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    _adapter(tmp_path, tied=True)
+    capsys.readouterr()  # what imports print
+    assert main(["adapter", "merge", str(tmp_path / "adapter"), "--json", "--output", str(tmp_path / "out")]) == 0
+    result = json.loads(capsys.readouterr().out)
+    assert (result["output"], result["base"]) == (str(tmp_path / "out"), str(tmp_path / "extended"))
+    assert result["logit_difference"] < 1e-4
+    assert (tmp_path / "out" / "model.safetensors").is_file()
+
+
+def _saved_by_peft(folder: Path, base: Path, **settings: Any) -> Any:
+    """Saves an adapter with plain PEFT, without a tokenizer. Returns the adapted model."""
+    from peft import LoraConfig, get_peft_model
+
+    model = AutoModelForCausalLM.from_pretrained(base)
+    live = get_peft_model(model, LoraConfig(**{"r": 4, "target_modules": ["q_proj", "up_proj"], **settings}))
+    torch.manual_seed(3)
+    for parameter in live.parameters():
+        if parameter.requires_grad:
+            torch.nn.init.normal_(parameter, std=0.2)
+    live.save_pretrained(folder)
+    return live
+
+
+def test_an_adapter_of_plain_peft_merges_with_the_tokenizer_of_the_base(tmp_path: Path, tiny_model_dir: Path) -> None:
+    live = _saved_by_peft(tmp_path / "adapter", tiny_model_dir)
+    result = raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(_logits(merged, 286), _logits(live, 286), rtol=1e-4, atol=1e-4)
+    assert result.logit_difference < 1e-4
+    assert len(AutoTokenizer.from_pretrained(tmp_path / "out")) == 287
+
+
+@pytest.mark.parametrize("targets", [["lm_head"], ["embed_tokens"], ["lm_head", "embed_tokens", "q_proj"]])
+def test_lora_on_one_of_two_tied_layers_does_not_change_the_other(
+    tmp_path: Path, tiny_model_dir: Path, targets: list[str]
+) -> None:
+    live = _saved_by_peft(tmp_path / "adapter", tiny_model_dir, target_modules=targets)
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(_logits(merged, 286), _logits(live, 286), rtol=1e-4, atol=1e-4)
+    assert merged.config.tie_word_embeddings is False  # vLLM goes by it
+
+
+def test_a_base_whose_output_layer_has_a_bias_merges(tmp_path: Path) -> None:
+    """Phi-2, GPT-J."""
+    from transformers import PhiConfig, PhiForCausalLM
+
+    tokenizer = build_tokenizer()
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
+    PhiForCausalLM(PhiConfig(vocab_size=len(tokenizer), bos_token_id=0, eos_token_id=0, **sizes)).save_pretrained(
+        tmp_path / "base"
+    )
+    tokenizer.save_pretrained(tmp_path / "base")
+    live = _saved_by_peft(tmp_path / "adapter", tmp_path / "base", target_modules=["q_proj", "fc1"])
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(_logits(merged, 286), _logits(live, 286), rtol=1e-4, atol=1e-4)
+
+
+def test_embeddings_that_were_resized_for_the_adapter_merge(tmp_path: Path, tiny_model_dir: Path) -> None:
+    from peft import LoraConfig, get_peft_model
+
+    model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
+    model.resize_token_embeddings(320)
+    live = get_peft_model(model, LoraConfig(r=2, target_modules=["q_proj"]))
+    live.save_pretrained(tmp_path / "adapter")
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(_logits(merged, 319), _logits(live, 319), rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("prefix", ["_orig_mod.", "language_model."])
+def test_tensors_that_match_no_module_are_refused(tmp_path: Path, tiny_model_dir: Path, prefix: str) -> None:
+    from safetensors.torch import load_file, save_file
+
+    _saved_by_peft(tmp_path / "adapter", tiny_model_dir)
+    weights = tmp_path / "adapter" / "adapter_model.safetensors"
+    tensors = load_file(weights)
+    start = "base_model.model."
+    save_file({start + prefix + name.removeprefix(start): tensor for name, tensor in tensors.items()}, weights)
+    with pytest.raises(
+        ModelError, match=r"adapter: does not fit .* has no module for 8 of its tensors, such as .*" + prefix
+    ):
+        raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    save_file(dict(list(tensors.items())[1:]), weights)
+    with pytest.raises(ModelError, match=r"adapter: lacks .*lora_A"):
+        raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    assert not (tmp_path / "out").exists()
+
+
+def test_rounding_to_the_bases_type_is_reported(tmp_path: Path) -> None:
+    base = build_tiny_model(tmp_path / "base")
+    AutoModelForCausalLM.from_pretrained(base, dtype=torch.bfloat16).save_pretrained(base)
+    _saved_by_peft(tmp_path / "adapter", base)
+    assert 1e-3 < raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out").logit_difference < 0.5
+
+
+def test_a_merged_model_has_the_type_of_the_weights_if_the_configuration_names_none(tmp_path: Path) -> None:
+    """GPT-2."""
+    base = build_tiny_model(tmp_path / "base")
+    config = json.loads((base / "config.json").read_text())
+    (base / "config.json").write_text(json.dumps({key: config[key] for key in config if key != "dtype"}))
+    _saved_by_peft(tmp_path / "adapter", base)
+    assert raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out").logit_difference < 1e-4
+    assert AutoModelForCausalLM.from_pretrained(tmp_path / "out", dtype="auto").dtype == torch.float32
+
+
+def test_weights_that_are_not_safetensors_and_quantized_bases_are_refused(tmp_path: Path) -> None:
+    base = build_tiny_model(tmp_path / "base")
+    _saved_by_peft(tmp_path / "adapter", base)
+    config = json.loads((base / "config.json").read_text())
+    (base / "config.json").write_text(json.dumps({**config, "quantization_config": {"quant_method": "bitsandbytes"}}))
+    with pytest.raises(ModelError, match="is quantized"):
+        raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    (tmp_path / "adapter" / "adapter_model.safetensors").rename(tmp_path / "adapter" / "adapter_model.bin")
+    with pytest.raises(ModelError, match="pickle"):
+        raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+
+
+def test_a_merge_that_changes_the_logits_is_refused(tmp_path: Path, tiny_model_dir: Path) -> None:
+    """Replicated layers share their weights, so PEFT merges the updates of several layers into one."""
+    _saved_by_peft(tmp_path / "adapter", tiny_model_dir, layer_replication=[(0, 2), (1, 2)])
+    with pytest.raises(ModelError, match="logits differ from the adapter model's"):
+        raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    assert not (tmp_path / "out").exists()
