@@ -35,7 +35,8 @@ def start_training(hosts: Hosts, cpus: tuple[int, ...], steps: int) -> Path:
     settings += ["training.global_batch_size=4", "training.max_steps=100000", "training.num_epochs=10000"]
     settings += ["cluster.num_workers=2", "cluster.cpus_per_worker=1", "checkpoint.interval_steps=10"]
     settings += ["training.method=full", "lora=null"]
-    driver, run = hosts.start("h1", "raylm", "train", "examples/tiny.yaml", *settings), hosts.shared / "run"
+    driver = hosts.start("h1", "raylm", "train", "examples/tiny.yaml", *settings)
+    run = hosts.shared / "run"
     while len(read_metrics(run)) < steps:
         assert driver.poll() is None, driver.communicate()[0]
         time.sleep(0.2)

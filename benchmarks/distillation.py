@@ -69,7 +69,8 @@ def is_right(task: str, row: dict[str, Any], answer: str) -> float:
 
 def answers(model: str, rows: list[dict[str, Any]], folder: Path, samples: int) -> list[tuple[dict[str, Any], str]]:
     """Returns sampled answers, each with its row."""
-    source, output = folder / "prompts.json", folder / "answers.jsonl"
+    source = folder / "prompts.json"
+    output = folder / "answers.jsonl"
     source.write_text(json.dumps(rows))
     settings = {"n": samples, "temperature": 1.0, "max_tokens": 24, "overwrite": True}
     raylm.generate({"model": model, "data": str(source), "output": str(output), **settings})
@@ -92,8 +93,10 @@ def main() -> None:
         if task == "sentences" and not Path("runs/teacher/export").is_dir():
             raylm.train("examples/alignment/teacher.yaml")
         with tempfile.TemporaryDirectory() as name:
-            scratch, (train, held_out) = Path(name), prompts(task)
-            online, offline = scratch / "train.json", scratch / "teacher.json"
+            scratch = Path(name)
+            (train, held_out) = prompts(task)
+            online = scratch / "train.json"
+            offline = scratch / "teacher.json"
             online.write_text(json.dumps(train))
             if {"distill", "sft"} & set(methods):
                 pairs = answers(TEACHERS[task], train, scratch, 384 // len(train))

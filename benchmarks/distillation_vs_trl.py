@@ -22,9 +22,13 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
-STUDENT, TEACHER = "HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"
+STUDENT = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 DATA = Path(__file__).parents[1] / "examples/data/words_answers.json"
-PROMPTS, SAMPLES, MAX_TOKENS, RATE = 8, 4, 24, 1e-5
+PROMPTS = 8
+SAMPLES = 4
+MAX_TOKENS = 24
+RATE = 1e-5
 
 Found = dict[str, list[float]]
 
@@ -34,7 +38,8 @@ def answers(steps: int) -> list[dict[str, Any]]:
     from transformers import AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(STUDENT)
-    rows, draw = json.loads(DATA.read_text()), random.Random(0)
+    rows = json.loads(DATA.read_text())
+    draw = random.Random(0)
     found = []
     for group in range(steps * PROMPTS):
         messages = [{"role": "user", "content": rows[group % len(rows)]["prompt"]}]
@@ -164,7 +169,8 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=4)
     options = parser.parse_args()
     os.environ["OMP_WAIT_POLICY"] = "PASSIVE"  # as raylm does for its workers
-    ratios, differences = [], []
+    ratios = []
+    differences = []
     for number in range(options.rounds):
         runs: dict[str, Found] = {}
         for contender in (run_raylm, run_trl):

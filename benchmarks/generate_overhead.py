@@ -50,7 +50,8 @@ def ours(model: str, data: Path, max_tokens: int) -> dict[str, Any]:
     """tokens_per_second of a run, and by how much this process grew from its first answers to its end, in MiB."""
     import raylm
 
-    process, sizes = psutil.Process(), list[float]()
+    process = psutil.Process()
+    sizes = list[float]()
     output = data.with_name("answers.jsonl")
     log = data.with_name(".answers.jsonl.raylm") / "batches.jsonl"
 

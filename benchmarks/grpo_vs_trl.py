@@ -30,8 +30,13 @@ from raylm.training.callbacks import Callback
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 EXAMPLE = Path(__file__).parents[1] / "examples/alignment/grpo.yaml"
-PROMPTS, SAMPLES, MAX_TOKENS = 8, 8, 24
-NUM_STEPS, RATE, VOCABULARY, TEMPERATURE = 10, 3e-5, 1000, 0.7
+PROMPTS = 8
+SAMPLES = 8
+MAX_TOKENS = 24
+NUM_STEPS = 10
+RATE = 3e-5
+VOCABULARY = 1000
+TEMPERATURE = 0.7
 SLOW_RATE = 1e-6
 """Learning rate of the speed part, so that the lengths of the answers do not change."""
 MICRO_BATCHES = 4
@@ -83,7 +88,8 @@ def record(folder: Path) -> None:
     model = LlamaForCausalLM(config)
     model.save_pretrained(folder / "model")
     tokenizer.save_pretrained(folder / "model")
-    draw, rows = np.random.default_rng(0), []
+    draw = np.random.default_rng(0)
+    rows = []
     for group in range(PROMPTS):
         prompt = draw.integers(100, VOCABULARY, int(draw.integers(10, 40))).tolist()
         for sample in range(SAMPLES):
@@ -231,7 +237,8 @@ def seconds_of(process_id: int) -> tuple[float, float]:
     """Returns the CPU time of a process and all its descendants, and the time of day."""
     import psutil
 
-    root, total = psutil.Process(process_id), 0.0
+    root = psutil.Process(process_id)
+    total = 0.0
     for process in (root, *root.children(recursive=True)):
         with suppress(psutil.NoSuchProcess):
             total += sum(process.cpu_times()[:4])  # with children that have ended

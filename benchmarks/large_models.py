@@ -91,7 +91,8 @@ def config_of(name: str, ranks: int, folder: Path, strategy: str = "fsdp", metho
         "cluster": {"num_workers": ranks},
     }
     if method == "dora":
-        method, tree["lora"] = "lora", {"use_dora": True}
+        method = "lora"
+        tree["lora"] = {"use_dora": True}
     training = {"strategy": strategy, "method": method, "precision": "fp32", "global_batch_size": ranks}
     return load_config(TrainConfig, {**tree, "training": training})
 
@@ -131,7 +132,8 @@ def run_zero_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     for name in ("tiny", "model"):
         config = config_of(name, ranks, folder, "deepspeed")
         until_engine = ExitStack()
-        loading, starting = until_engine.enter_context(Peak()), Peak()
+        loading = until_engine.enter_context(Peak())
+        starting = Peak()
 
         class Measured(DeepspeedStrategy):
             def _start_engine(self, until_engine: ExitStack = until_engine, starting: Peak = starting) -> None:

@@ -36,7 +36,8 @@ def _batches(folder: str, tokens: int) -> Iterator[Any]:
     from raylm.models.tokenizer import load_tokenizer
 
     tokenizer = load_tokenizer(folder)
-    template, encoder = chat_template("auto", tokenizer, "smollm2"), Encoder(tokenizer)
+    template = chat_template("auto", tokenizer, "smollm2")
+    encoder = Encoder(tokenizer)
     ids: list[Any] = []
     masks: list[Any] = []
     for question, answer in conversations(5000):
@@ -44,7 +45,8 @@ def _batches(folder: str, tokens: int) -> Iterator[Any]:
         row: Any = encoder.encode(template.render({"messages": turns}).sequences)[0]
         if ids and sum(map(len, ids)) + len(row.input_ids) > tokens:
             yield batch_of(ids, masks)
-            ids, masks = [], []
+            ids = []
+            masks = []
         ids.append(row.input_ids)
         masks.append(row.loss_mask)
 
@@ -68,7 +70,8 @@ def _work(method: str, options: argparse.Namespace) -> None:
     from raylm.training.strategies.single import SingleStrategy
 
     torch.set_num_threads(options.threads)
-    device, folder = torch.device("cpu"), as_folder(SMOLLM2)
+    device = torch.device("cpu")
+    folder = as_folder(SMOLLM2)
     model = load_model(ModelSection(path=SMOLLM2), device)
     if method == "lora":
         model = add_lora(model, LoraSection(rank=128, alpha=256), seed=0)
@@ -138,7 +141,8 @@ def main() -> None:
             worker.kill()
             worker.wait()
     print(f"{'':6}{'held MiB':>10}{'optimizer MiB':>15}{'process MiB':>13}{'step s':>8}{'loss before':>13}{'after':>8}")
-    held, seconds = {}, {}
+    held = {}
+    seconds = {}
     for method in METHODS:
         held[method] = max(step["held"] for step in steps[method])
         seconds[method] = statistics.median(step["s"] for step in steps[method][1:])

@@ -24,7 +24,8 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[1]
-RESULTS, PAGE = ROOT / "benchmarks/results", ROOT / "docs/benchmarks.md"
+RESULTS = ROOT / "benchmarks/results"
+PAGE = ROOT / "docs/benchmarks.md"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
     "sft_throughput": "--rounds 1 --steps 4",
@@ -68,7 +69,8 @@ noisy; the defaults of the scripts measure longer. Nothing has run on a GPU yet:
 def measure(name: str, commit: str) -> bool:
     """Runs a script and stores the last line that it prints. Returns False if the script fails."""
     arguments = [word.replace("DATA", DATA) for word in RUNS[name].split()]
-    command, started = [sys.executable, f"benchmarks/{name}.py", *arguments], time.monotonic()
+    command = [sys.executable, f"benchmarks/{name}.py", *arguments]
+    started = time.monotonic()
     print(*command[1:], flush=True)
     line = ""
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as script:
@@ -167,7 +169,8 @@ def main() -> None:
         return
     if unknown := sorted(set(options.names) - set(RUNS)):
         parser.error(f"unknown script {unknown[0]}. Use {', '.join(RUNS)}.")
-    commit, results = current_commit(), stored_results()
+    commit = current_commit()
+    results = stored_results()
     names = options.names or [name for name in RUNS if results.get(name, {}).get("commit") != commit]
     if not DATA and (needing := [name for name in names if "DATA" in RUNS[name]]):
         parser.error(

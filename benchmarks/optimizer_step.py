@@ -24,7 +24,11 @@ from typing import Any
 
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
-HIDDEN, INTERMEDIATE, KEYS, VOCABULARY, HEAD_DIM = 576, 1536, 192, 49_152, 64
+HIDDEN = 576
+INTERMEDIATE = 1536
+KEYS = 192
+VOCABULARY = 49_152
+HEAD_DIM = 64
 PEERS = {
     "adagrad": "torch.optim:Adagrad",
     "lamb": "pytorch_optimizer:Lamb",
@@ -84,7 +88,8 @@ def library(name: str, named: list[tuple[str, Any]], rate: float, decay: float) 
     from raylm.optim.registry import OPTIMIZERS
 
     row = OPTIMIZERS[name]
-    factory, options = PEERS.get(name, row.factory), dict(row.options)
+    factory = PEERS.get(name, row.factory)
+    options = dict(row.options)
     if not factory:
         return None
     matrices = [p for _, p in named if p.ndim > 1]

@@ -129,11 +129,13 @@ def _work(options: argparse.Namespace) -> None:
     torch.optim.AdamW(small.parameters(), fused=True).step()
     del small
     gc.collect()
-    before, held_before = _rss_anon(), _held()
+    before = _rss_anon()
+    held_before = _held()
     device = torch.device("cpu")
     profiler = torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True)
     # The account misses what other threads free, as when DeepSpeed's engine starts: of it, from the second step on.
-    late, base = config.strategy == "deepspeed", 0
+    late = config.strategy == "deepspeed"
+    base = 0
     if options.allocations and not late:
         profiler.start()
     model = load_model(config.model, device)
@@ -274,7 +276,8 @@ def main() -> None:
                 planned = _planned(tree, data, tokens=options.tokens)
                 allocations = measure(tree, steps=options.steps, tokens=options.tokens, allocations=True)
                 resident = measure(tree, steps=options.steps, tokens=options.tokens)["peak"]
-                held, allocated = allocations["held"], allocations["allocated"]
+                held = allocations["held"]
+                allocated = allocations["allocated"]
                 report[name] = {
                     "held, MiB": round(held / 2**20),
                     "planned / held": round(planned["held"] / (held - _bucket_bytes(strategy, size)), 3),

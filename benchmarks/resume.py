@@ -39,7 +39,8 @@ def _steps_done(run_dir: Path) -> int:
 def _settings(folder: Path) -> dict[str, Any]:
     from tests.tiny import build_tiny_model
 
-    model, data = folder / "model", folder / "data.json"
+    model = folder / "model"
+    data = folder / "data.json"
     if not model.is_dir():
         build_tiny_model(model)
         rows = [{"prompt": f"question {n} " + "why " * (n % 7), "completion": "yes " * (1 + n % 5)} for n in range(64)]
@@ -59,7 +60,8 @@ def _after_a_killed_worker(folder: Path) -> float:
     """Seconds from the kill of the worker to the first new step."""
     import raylm
 
-    run_dir, times = folder / "worker", dict[str, float]()
+    run_dir = folder / "worker"
+    times = dict[str, float]()
 
     def disturb() -> None:
         while (done := _steps_done(run_dir)) < 20:

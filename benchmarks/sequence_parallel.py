@@ -77,7 +77,8 @@ def main() -> None:
     for ranks in (1, options.ranks):
         results = _run(ranks, options.tokens)
         found[ranks] = max(stored for stored, _, _ in results)
-        loss, seconds = sum(loss for _, loss, _ in results), max(seconds for _, _, seconds in results)
+        loss = sum(loss for _, loss, _ in results)
+        seconds = max(seconds for _, _, seconds in results)
         print(f"{ranks} ranks: {found[ranks] / 2**20:.1f} MiB each, loss {loss / options.tokens:.5f}, {seconds:.1f} s")
     ratio = found[options.ranks] / found[1]
     print(json.dumps({f"memory of a rank with {options.ranks} ranks, compared with one": round(ratio, 3)}))

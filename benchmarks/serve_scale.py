@@ -41,7 +41,8 @@ def run_cost(folder: str, rounds: int, *, quick: bool) -> dict[str, dict[str, fl
                     )
     table = {}
     for load in loads:
-        direct, hop = figures["auto", load], figures["always", load]
+        direct = figures["auto", load]
+        hop = figures["always", load]
         table[f"gateway / direct, {'streamed' if load.stream else 'complete'}, {load.concurrency} at once"] = {
             title: round(_median(hop, name) / _median(direct, name), 3)
             for name, title in (("tokens_per_second", "throughput"), ("time_to_first_token_s", "time to first token"))

@@ -114,7 +114,8 @@ def growth(samples: list[dict[str, float]]) -> dict[str, float]:
     quarter = len(samples) // 4
     if not quarter:
         return {}
-    early, late = samples[quarter : 2 * quarter], samples[-quarter:]
+    early = samples[quarter : 2 * quarter]
+    late = samples[-quarter:]
     kinds = {kind for sample in samples for kind in sample}
     return {kind: _mean(late, kind) - _mean(early, kind) for kind in sorted(kinds)}
 

@@ -128,7 +128,9 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     optimizer = OptimizerSection(learning_rate=2e-5)
     kind = DdpStrategy if ranks > 1 else SingleStrategy
     strategy = kind(module, lambda named: build_optimizer(named, optimizer), device)
-    rates, losses, carrying = [], [], []
+    rates = []
+    losses = []
+    carrying = []
     for step in range(steps):
         batches = []
         for place in range(rank, rows, ranks):
@@ -283,7 +285,8 @@ def main() -> None:
             print(json.dumps(run_trl(folder, precision, steps, rows)))
         return
     if options.quick:
-        options.rounds, options.steps = 1, 3
+        options.rounds = 1
+        options.steps = 3
     import torch
 
     from raylm.utils.device import resolve_precision

@@ -127,7 +127,9 @@ def compare(urls: Mapping[str, str], *, concurrency: int, rounds: int, max_token
     """Medians over rounds: tokens/s without, and for each kind its ratio and what was accepted."""
     ratios: dict[str, list[float]] = {name: [] for name in urls if name != "none"}
     last: dict[str, Measured] = {}
-    plain, noise, same = [], [], []
+    plain = []
+    noise = []
+    same = []
     for number in range(rounds):
         tasks = edit_tasks(max(concurrency, 4), seed=1000 * concurrency + number)
 

@@ -194,7 +194,8 @@ def _rates(count: int) -> list[float]:
 
 
 def _measure(folder: Path, base: dict[str, Any], options: argparse.Namespace, result: dict[str, Any]) -> None:
-    concurrency, rates = options.concurrency, _rates(options.trials)
+    concurrency = options.concurrency
+    rates = _rates(options.trials)
     full = _sweep(folder / "sweep", base, {"learning_rate": rates}, concurrency=concurrency)
     print(f"sweep: {full}", flush=True)
     bare = _bare(folder, base, options.bare)
@@ -202,8 +203,10 @@ def _measure(folder: Path, base: dict[str, Any], options: argparse.Namespace, re
     print(f"bare trainings: {', '.join(f'{one:.1f}' for one in bare)} s", flush=True)
     result["a sweep, compared with its trainings"] = round(full["seconds"] / (mean * options.trials / concurrency), 3)
     result["trainings at once, compared with a single one"] = round(_together(folder, base, concurrency) / mean, 3)
-    result["start of a trial, s"], result["a training, s"] = round(full["start_s"], 2), round(mean, 2)
-    result["all trials, s"], result["the whole sweep, s"] = round(full["seconds"], 1), round(full["whole"], 1)
+    result["start of a trial, s"] = round(full["start_s"], 2)
+    result["a training, s"] = round(mean, 2)
+    result["all trials, s"] = round(full["seconds"], 1)
+    result["the whole sweep, s"] = round(full["whole"], 1)
     if options.peer:
         peer = _peer(folder, base, rates[: options.peer], concurrency)
         print(f"plain Ray Tune: {peer}", flush=True)
@@ -213,7 +216,8 @@ def _measure(folder: Path, base: dict[str, Any], options: argparse.Namespace, re
 
 
 def _measure_asha(folder: Path, base: dict[str, Any], options: argparse.Namespace, result: dict[str, Any]) -> None:
-    space, concurrency = {"learning_rate": _rates(8), "weight_decay": [0.0, 0.01, 0.1]}, options.concurrency
+    space = {"learning_rate": _rates(8), "weight_decay": [0.0, 0.01, 0.1]}
+    concurrency = options.concurrency
     full = _sweep(folder / "grid", base, space, concurrency=concurrency)
     print(f"grid: {full}", flush=True)
     scheduler = {"name": "asha", "reduction_factor": 3, "grace_percent": 12}

@@ -48,7 +48,8 @@ def measure(folder: Path, corpus: Path, other: Path, size: int) -> dict[str, Any
     learnt_from, held_out = _texts(corpus)
     elsewhere = [text for part in _texts(other) for text in part]
     tokenizer = load_tokenizer(str(folder))
-    before, before_elsewhere = _rate(tokenizer, held_out), _rate(tokenizer, elsewhere)
+    before = _rate(tokenizer, held_out)
+    before_elsewhere = _rate(tokenizer, elsewhere)
     extension = VocabularyExtension(tokenizer, folder.name)
     started = time.perf_counter()
     extension.learn(learnt_from, min_frequency=5, limit=size)
@@ -79,7 +80,9 @@ def main() -> None:
     parser.add_argument("--sizes", nargs="+", type=int, default=[500, 2000, 4000])
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        tokenizers, corpus, other = options.tokenizers, options.corpus, options.other
+        tokenizers = options.tokenizers
+        corpus = options.corpus
+        other = options.other
         if SHARED.is_dir():
             tokenizers = tokenizers or [SHARED / "tokenizers" / name for name in ("gpt2", "llama2", "phi3")]
             corpus = corpus or SHARED / "llamafactory-demo" / "alpaca_zh_demo.json"

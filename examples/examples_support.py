@@ -30,7 +30,8 @@ def print_answers(answers: Mapping[str, Sequence[Mapping[str, str]]], console: C
     answers: those of `raylm.evaluate`.
     """
     console = console or Console(highlight=False)
-    identity, general = answers[IDENTITY.stem], answers[GENERAL.stem]
+    identity = answers[IDENTITY.stem]
+    general = answers[GENERAL.stem]
     before, after = list(identity[0])[2:4]  # the names of the models
     table = Table("question", "before", Column("after", style="green"), box=HORIZONTALS, show_lines=True)
     for row in [*identity[:4], *general[-2:]]:

@@ -35,7 +35,9 @@ class RaylmError(Exception):
 
     def __init__(self, where: str, problem: str, remedy: str = "") -> None:
         super().__init__(where, problem, remedy)
-        self.where, self.problem, self.remedy = where, problem, remedy
+        self.where = where
+        self.problem = problem
+        self.remedy = remedy
 
     def __str__(self) -> str:
         return " ".join(filter(None, (f"{self.where}: {self.problem}", self.remedy)))

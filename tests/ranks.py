@@ -76,7 +76,8 @@ class Ranks:
         for process in self._processes:
             process.kill()
             process.join()
-        self._pipes, self._processes = [], []
+        self._pipes = []
+        self._processes = []
 
 
 def _serve(pipe: Any) -> None:

@@ -126,7 +126,8 @@ def busy_share(attention: str) -> dict[str, Any]:
 
 def main() -> bool:
     """Prints all results. Returns whether a measurement failed."""
-    failed, rates = False, {}
+    failed = False
+    rates = {}
 
     def report(name: str, measured: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         nonlocal failed
@@ -136,7 +137,8 @@ def main() -> bool:
         try:
             result = measured()
         except Exception as error:  # the others may still work
-            failed, result = True, {"error": f"{type(error).__name__}: {error}"[:500]}
+            failed = True
+            result = {"error": f"{type(error).__name__}: {error}"[:500]}
         print(json.dumps({"measurement": name, **result}), flush=True)
         return result
 

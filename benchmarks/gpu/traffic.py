@@ -60,7 +60,8 @@ def main() -> None:
     options = parser.parse_args()
     shape = {"hidden_size": 4096, "intermediate_size": 14336, "num_attention_heads": 32, "num_key_value_heads": 8}
     config = LlamaConfig(vocab_size=128256, num_hidden_layers=32, **shape)
-    batch, name = batch_of([np.zeros(4096, np.int32)], [np.ones(4096, bool)]), attention.register_segments()
+    batch = batch_of([np.zeros(4096, np.int32)], [np.ones(4096, bool)])
+    name = attention.register_segments()
     with (
         pretended_gpu(tensors=False),
         mock.patch.object(FakeTensorMode, "avoid_device_init", True),
@@ -74,8 +75,10 @@ def main() -> None:
         strategy = Strategy(module, lambda trained: torch.optim.SGD([p for _, p in trained]), GPU)
         with FlopCounterMode(display=False) as products, Moved() as moved:
             add_gradients(strategy, [batch] * options.micro_batches, units=1, precision="bf16")
-    flops, total = products.get_total_flops() / options.micro_batches, moved.bytes.total() / options.micro_batches
-    compute_s, memory_s = flops / FLOPS, total / BYTES
+    flops = products.get_total_flops() / options.micro_batches
+    total = moved.bytes.total() / options.micro_batches
+    compute_s = flops / FLOPS
+    memory_s = total / BYTES
     print(f"matrix products  {flops / 1e12:6.0f} TFLOP  {1e3 * compute_s:5.0f} ms")
     print(f"everything else  {total / 1e9:6.0f} GB     {1e3 * memory_s:5.0f} ms")
     print(f"share of the matrix products: {compute_s / (compute_s + memory_s):.2f}")

@@ -11,7 +11,8 @@ from openai import OpenAI
 
 def solve(row: dict[str, Any]) -> float:
     """Asks for a sentence, and says what is wrong with it. Returns 1 if the first one is right, 0.5 for the second."""
-    client, messages = OpenAI(), [{"role": "user", "content": row["prompt"]}]
+    client = OpenAI()
+    messages = [{"role": "user", "content": row["prompt"]}]
     for reward in (1.0, 0.5):
         response = client.chat.completions.create(model="any", messages=messages)  # type: ignore[arg-type]
         text = response.choices[0].message.content or ""

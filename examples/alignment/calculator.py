@@ -12,7 +12,8 @@ class Calculator:
 
     def reset(self, prompt: Any, answer: int) -> None:
         """Gets the dataset row."""
-        self._expected, self._answer = answer, ""
+        self._expected = answer
+        self._answer = ""
 
     def calculate(self, expression: str) -> str:
         """Calculates.

@@ -44,7 +44,8 @@ def draw_question(rng: random.Random) -> tuple[list[Any], str, str]:
         return [picture(first)], "What color is this?", first
     if kind == 1:
         return [picture(first), picture(second)], "What color is the second picture?", second
-    image, side = picture("white"), rng.choice(["left", "right"])
+    image = picture("white")
+    side = rng.choice(["left", "right"])
     width, height = image.size
     start = 0 if side == "left" else width // 2
     image.paste(COLORS[rng.choice(["red", "green", "blue", "black"])], (start, 0, start + width // 2, height))

@@ -41,7 +41,8 @@ def is_setting(item: str, config_class: str) -> bool:
     """Returns whether an argument is a setting and not a prompt, which can contain `=` too. Raises ConfigError if it
     looks like a misspelled setting."""
     key, sign, _ = item.partition("=")
-    first, known = key.split(".")[0], find_class(config_class).model_fields
+    first = key.split(".")[0]
+    known = find_class(config_class).model_fields
     if not sign or first in known:
         return bool(sign)
     from raylm.config.load import REMOVED

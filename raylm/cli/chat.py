@@ -44,7 +44,8 @@ def chat_in_terminal(
             write(text)
         write("\n")
         return
-    history, shown = list(beginning), list(images)
+    history = list(beginning)
+    shown = list(images)
     write(f"{model} at {hide_secrets(url)}. {HELP}\n")
     while True:
         try:

@@ -27,7 +27,8 @@ def _distill(options: Any) -> None:
         return
     print(f"draft           {result.output}")
     print(f"parameters      {result.parameters / 1e6:.1f} million (target model: {result.target_parameters / 1e6:.1f})")
-    rate, length = result.acceptance["acceptance_rate"] or 0.0, result.acceptance["mean_accepted_length"] or 1.0
+    rate = result.acceptance["acceptance_rate"] or 0.0
+    length = result.acceptance["mean_accepted_length"] or 1.0
     print(f"accepted        {rate:.1%} of the proposed tokens, {length:.2f} tokens per step")
     print(f"speed-up        {result.speed_up:.2f} times, with one request at a time")
     print(f"same answers    {result.same_answers:.0%}")

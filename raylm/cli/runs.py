@@ -75,7 +75,8 @@ def _export(options: Any) -> None:
     if options.quantize:
         folder, *settings = options.quantize
         if "=" in folder or not all(setting.startswith(("type=", "data=")) for setting in settings):
-            where, remedy = f"--quantize {' '.join(options.quantize)}", "Write --quantize FOLDER type=int4 data=FILE."
+            where = f"--quantize {' '.join(options.quantize)}"
+            remedy = "Write --quantize FOLDER type=int4 data=FILE."
             raise ConfigError(where, "has no folder, or an unknown setting.", remedy)
         given = dict(setting.split("=", 1) for setting in settings)
         result["quantized"] = dataclasses.asdict(raylm.quantize(options.model, folder, **given))

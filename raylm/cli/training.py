@@ -84,7 +84,9 @@ def _train(options: Any) -> None:
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return
-    run_dir, metrics, rejected = Path(result.run_dir), result.metrics, result.data["rejected"]
+    run_dir = Path(result.run_dir)
+    metrics = result.metrics
+    rejected = result.data["rejected"]
     if result.stopped:
         print(f"stopped         after step {result.steps}: {result.stopped}. Continue with training.resume=auto.")
     shown = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
@@ -141,7 +143,8 @@ def sweep_overrides(overrides: Sequence[str]) -> list[str]:
 
 
 def _sweep(options: Any) -> int:
-    source, overrides = options.config, list(options.overrides)
+    source = options.config
+    overrides = list(options.overrides)
     if source and "=" in source and not Path(source).is_file():  # --resume needs no configuration
         source, overrides = None, [source, *overrides]
     overrides = sweep_overrides(overrides)

@@ -102,7 +102,8 @@ def _select_passed_on(user_config: Mapping[str, Any], section: str) -> dict[str,
 
 def _check(user_config: Mapping[str, Any], config: TrainConfig) -> None:
     """Raises ConfigError for values that contradict raylm's settings, and for unsupported keys."""
-    section, optimizer = config.deepspeed_or_default, config.optimizer
+    section = config.deepspeed_or_default
+    optimizer = config.optimizer
     settings = {
         "train_batch_size": ("training.global_batch_size", config.training.global_batch_size),
         "train_micro_batch_size_per_gpu": ("training.micro_batch_size", config.training.micro_batch_size),

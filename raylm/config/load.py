@@ -110,7 +110,8 @@ def read_yaml(path: Path) -> dict[str, Any]:
     try:
         tree = yaml.load(text, Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)
     except yaml.YAMLError as error:
-        mark, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None) or error
+        mark = getattr(error, "problem_mark", None)
+        problem = getattr(error, "problem", None) or error
         where = f"{path}:{mark.line + 1}" if mark else str(path)
         raise ConfigError(where, f"not valid YAML: {problem}.") from None
     if not isinstance(tree, dict):
@@ -282,7 +283,9 @@ FORMER_DEFAULTS = {
 def nearest_key(path: Sequence[str], kind: type[BaseModel], known: Sequence[str] | None = None) -> str | None:
     """Returns the dotted key that is most similar to an unknown one, in the same section or in any section. None if no
     key is similar. known: keys of the same section, if it is in a list or mapping."""
-    prefix, name, everywhere = ".".join(path[:-1]), path[-1], _keys_by_name(kind)
+    prefix = ".".join(path[:-1])
+    name = path[-1]
+    everywhere = _keys_by_name(kind)
     counterpart = find_counterpart(name)
     if counterpart and not (prefix and name in everywhere):
         if field_at(kind, counterpart):

@@ -8,7 +8,10 @@ from pydantic import Field, model_validator
 
 from raylm.config.base import Location, Section
 
-ANSWERS, PAIRS, LABELED, PROMPTS = "answers", "pairs", "labeled answers", "prompts"
+ANSWERS = "answers"
+PAIRS = "pairs"
+LABELED = "labeled answers"
+PROMPTS = "prompts"
 ROW_KINDS = {
     ANSWERS: "conversations or texts",
     PAIRS: "preference pairs (a chosen and a rejected answer)",

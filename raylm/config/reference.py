@@ -52,7 +52,9 @@ class Setting:
 def settings_of(kind: type[BaseModel], prefix: str = "") -> Iterator[Setting]:
     """Yields all settings of a configuration in the order of the fields; a section comes before its own settings."""
     for name, field in kind.model_fields.items():
-        key, section, type_name = f"{prefix}{name}", section_type(field.annotation), _type_name(field.annotation)
+        key = f"{prefix}{name}"
+        section = section_type(field.annotation)
+        type_name = _type_name(field.annotation)
         is_section = section is not None and not type_name.startswith("list")
         text = " ".join((field.description or (section and section.__doc__) or "").split())
         has_default = not (field.is_required() or is_section)
@@ -86,7 +88,8 @@ def explain(key: str) -> str:
 
 def _type_name(annotation: Any) -> str:
     """Returns a type as users know it from YAML."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin is Annotated:
         return _type_name(arguments[0])
     if origin is Literal:

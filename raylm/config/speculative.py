@@ -73,7 +73,8 @@ class SpeculationSection(Section):
             raise ValueError(f"method={self.method} needs model. Set speculation.model to its folder or hub id")
         if not needs_model and self.model is not None:
             raise ValueError(f"method={self.method} excludes model. Remove it, or set method=draft_model")
-        low, high = self.prompt_lookup_min, self.prompt_lookup_max
+        low = self.prompt_lookup_min
+        high = self.prompt_lookup_max
         if (low or high) and self.method != "ngram":
             raise ValueError(f"method={self.method} excludes prompt_lookup_min and prompt_lookup_max. Remove them")
         if low and high and low > high:
@@ -102,7 +103,8 @@ class SpeculationSection(Section):
         if draft is not None:
             settings["model"] = draft
         if self.method == "ngram":
-            low, high = self.prompt_lookup_min, self.prompt_lookup_max
+            low = self.prompt_lookup_min
+            high = self.prompt_lookup_max
             settings["prompt_lookup_min"] = low or min(2, high or 2)
             settings["prompt_lookup_max"] = high or max(4, low or 4)
         limit = self.limit(use_gpu=use_gpu)

@@ -76,9 +76,11 @@ def survey(
     cached = _read_cached_heads(cache) if cache else None
     sizes = [num_bytes(file.path) for file in files]
     is_small = None not in sizes and sum(size or 0 for size in sizes) <= SMALL_BYTES
-    times, origin = np.ones(len(files)), "tokenized"
+    times = np.ones(len(files))
+    origin = "tokenized"
     if cached is not None:
-        heads, origin = cached, "cache"
+        heads = cached
+        origin = "cache"
     elif is_small:
         rows = row_tokenizer(files, section, source, tokenizer)
         heads = [_head(rows, raw) for raw in read_files(range(len(files)), files, section, seed)]
@@ -89,7 +91,8 @@ def survey(
     # The share of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
     on_bad_row = section.on_bad_row if is_exact or section.sample == 1 else "quarantine"
     report.check(where, on_bad_row=on_bad_row, max_bad_share=section.max_bad_share if is_exact else 1)
-    chosen, scale = np.arange(len(table.lengths)), 1.0
+    chosen = np.arange(len(table.lengths))
+    scale = 1.0
     if not is_exact:
         file_of_block = np.array([head["file"][0].as_py() if head.num_rows else 0 for head in heads])
         file = file_of_block[table.blocks]
@@ -121,9 +124,11 @@ def _sample_files(
     """Tokenizes the first rows of each file. Returns them, the factor by which each file is larger, and the kind of
     estimate."""
     sample_rows = max(8, min(SAMPLE_ROWS, 32 * SAMPLE_ROWS // len(files)))
-    source_of_file, num_rows = np.array([file.source for file in files]), np.zeros(len(files))
+    source_of_file = np.array([file.source for file in files])
+    num_rows = np.zeros(len(files))
     heads: list[pa.Table] = []
-    times, origin = np.full(len(files), section.sample), "tokenized" if section.sample == 1 else "sample"
+    times = np.full(len(files), section.sample)
+    origin = "tokenized" if section.sample == 1 else "sample"
     for number, file in enumerate(files):
         left = (section.max_rows or inf) - (num_rows * times)[source_of_file == file.source].sum()
         if left <= 0:

@@ -41,7 +41,8 @@ def preview_rows(section: DataSection, source: TokenizerSource, *, count: int) -
     rows = row_tokenizer(files, section, source, tokenizer)
     for raw in read_files(range(len(files)), files, section, seed=0):
         for row in rows.table(raw.slice(0, count)).to_pylist():
-            where, first = place_in_file(files[row["file"]].path, row["index"], row["line"]), row["first"]
+            where = place_in_file(files[row["file"]].path, row["index"], row["line"])
+            first = row["first"]
             parts = {"": slice(first or None)}  # the second answer of a labeled row belongs to another row
             if first and row["kind"] == PAIRS:
                 parts = {" (chosen)": slice(first), " (rejected)": slice(first, None)}

@@ -86,7 +86,8 @@ class QuestionReader:
         answers = _answers(messages, turns)
         options = parsed.value.get("chat_template_kwargs", {}) if isinstance(parsed.value, dict) else {}
         given = messages[answers[-1]]["content"] if answers[-1] < len(messages) else ""
-        expected, messages = given if isinstance(given, str) else "", messages[: answers[-1]]
+        expected = given if isinstance(given, str) else ""
+        messages = messages[: answers[-1]]
         return Question(
             row_id(row), tuple(messages), answers, tuple(tools or ()), options, reference=reference, expected=expected
         )

@@ -90,9 +90,11 @@ class RowProblem(Exception):
     """Length of a row that is too long."""
 
     def __init__(self, problem: str, remedy: str = "") -> None:
-        problem, remedy = as_utf8(problem), as_utf8(remedy)
+        problem = as_utf8(problem)
+        remedy = as_utf8(remedy)
         super().__init__(problem, remedy)
-        self.problem, self.remedy = problem, remedy
+        self.problem = problem
+        self.remedy = remedy
 
     def __str__(self) -> str:
         return " ".join(filter(None, (self.problem, self.remedy)))
@@ -107,7 +109,8 @@ class UnusedRow(RowProblem):
 
     def __init__(self, reason: str, problem: str, num_tokens: int = 0) -> None:
         super().__init__(problem)
-        self.reason, self.num_tokens = reason, num_tokens
+        self.reason = reason
+        self.num_tokens = num_tokens
 
 
 def as_row_problem(error: Exception) -> RowProblem:
@@ -189,7 +192,8 @@ def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]
         parsed = _parse_message(f"message {at}", message, role_map)
         last: Message = messages[-1] if messages else {}
         is_call_turn = message.get("role", message.get("from")) not in _PLAIN_ROLES and not parsed["content"]
-        calls, is_same_turn = parsed.get("tool_calls"), last.get("role") == "assistant"
+        calls = parsed.get("tool_calls")
+        is_same_turn = last.get("role") == "assistant"
         if calls and is_call_turn and is_same_turn and last.get("train") == parsed.get("train"):
             last["tool_calls"] = [*last.get("tool_calls", ()), *calls]
         else:
@@ -262,7 +266,8 @@ def kind_of(value: object) -> str:
 def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Message:
     if not isinstance(message, dict):
         raise RowProblem(f"{where} is {kind_of(message)}, not an object with role and content.")
-    role_name, content = message.get("role", message.get("from")), message.get("content", message.get("value"))
+    role_name = message.get("role", message.get("from"))
+    content = message.get("content", message.get("value"))
     if not isinstance(role_name, str):
         raise RowProblem(f"{where} has no role.")
     role = role_map.get(role_name, role_name)
@@ -275,7 +280,8 @@ def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Mes
     if role == "tool_call":
         role = "assistant"
         if in_text := _calls_in_text(content):
-            content, calls = "", in_text
+            content = ""
+            calls = in_text
     if role not in ROLES:
         raise RowProblem(
             f"role {role_name!r} is not one of {', '.join(ROLES)}.",

@@ -23,7 +23,8 @@ def read_counts(text: str) -> Counter[str]:
 def acceptance(counts: Counter[str]) -> dict[str, float | None]:
     """Returns the fraction of the drafted tokens that the model accepted, and the mean number of tokens of a step with
     drafted tokens, which includes the model's own. None if no tokens were drafted."""
-    accepted, drafts = counts["accepted_tokens"], counts["drafts"]
+    accepted = counts["accepted_tokens"]
+    drafts = counts["drafts"]
     return {
         "acceptance_rate": round(accepted / counts["draft_tokens"], 4) if drafts else None,
         "mean_accepted_length": round(1 + accepted / drafts, 3) if drafts else None,

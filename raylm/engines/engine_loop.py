@@ -28,7 +28,8 @@ class EngineLoop:
         """engine: a vLLM LLMEngine. adapter: folder of the LoRA adapter to use."""
         from vllm.lora.request import LoRARequest
 
-        self._engine, self._adapter = engine, LoRARequest("adapter", 1, adapter) if adapter else None
+        self._engine = engine
+        self._adapter = LoRARequest("adapter", 1, adapter) if adapter else None
         self._inbox: queue.SimpleQueue[tuple[dict[str, Any], Any, Future[Any]]] = queue.SimpleQueue()
         self._futures: dict[str, Future[Any]] = {}
         self._failure: BaseException | None = None

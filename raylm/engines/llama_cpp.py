@@ -28,7 +28,10 @@ def serve_gguf(file: Path, *, context: int = 0, num_threads: int = 0) -> Iterato
 
     settings = xllamacpp.CommonParams()
     settings.model.path = str(file)
-    settings.n_ctx, settings.n_parallel, settings.warmup, settings.verbosity = context, 1, False, -1
+    settings.n_ctx = context
+    settings.n_parallel = 1
+    settings.warmup = False
+    settings.verbosity = -1
     if num_threads:
         settings.cpuparams.n_threads = num_threads
     server = xllamacpp.Server(settings)  # ends with the last reference to it

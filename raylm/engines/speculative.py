@@ -114,7 +114,8 @@ def _vocabularies_differ_in_length(
 
     Raises ModelError if an id means one text in the draft's tokenizer and another in the model's.
     """
-    ours, theirs = _texts(target), _texts(draft)
+    ours = _texts(target)
+    theirs = _texts(draft)
     if ours is not None and theirs is not None:
         conflicts = sorted(number for number in ours.keys() & theirs.keys() if ours[number] != theirs[number])
         if conflicts:
@@ -125,7 +126,8 @@ def _vocabularies_differ_in_length(
                 f"which is {theirs[first]!r} in the draft and {ours[first]!r} in the model.",
                 "Use a draft with the model's tokenizer. raylm distill-draft makes one.",
             )
-    rows, wanted = _text(drafter).get("vocab_size"), _text(config).get("vocab_size")
+    rows = _text(drafter).get("vocab_size")
+    wanted = _text(config).get("vocab_size")
     if rows == wanted:
         return False
     if theirs is None or ours is None:
@@ -141,7 +143,8 @@ def _vocabularies_differ_in_length(
 def _warn_of_few_positions(
     name: str, drafter: Mapping[str, Any], config: Mapping[str, Any], max_model_len: int | None
 ) -> None:
-    supported, longest = max_positions(drafter), max_model_len or max_positions(config)
+    supported = max_positions(drafter)
+    longest = max_model_len or max_positions(config)
     if supported is not None and longest is not None and supported < longest:
         logger.warning(
             "%s: %s supports %d tokens, but requests can have %d. While a longer request runs, no tokens are drafted. "

@@ -116,7 +116,8 @@ def _write(
     if is_address(model):
         write_texts(config, model, task, rows, str(written), overwrite=overwrite)
         return
-    asked, text = written.with_suffix(".questions.jsonl"), "".join(f"{json.dumps(row)}\n" for row in rows)
+    asked = written.with_suffix(".questions.jsonl")
+    text = "".join(f"{json.dumps(row)}\n" for row in rows)
     if not asked.is_file() or asked.read_text() != text:  # the time of a file is part of the identity of a run
         write_whole(asked, text)
     settings = GenerateConfig(
@@ -216,7 +217,8 @@ def judge(task: TaskSection, question: Question, row: Line) -> Line:
     has_only_thought = not text and bool(_full_answer(row))
     is_complete = row["finish_reason"] != "length" and not has_only_thought
     matches = [match[0] for match in re.finditer(task.pattern, text)]
-    answer, expected = matches[-1] if matches else None, question.choices[0]
+    answer = matches[-1] if matches else None
+    expected = question.choices[0]
     is_equal = answer is not None and _normalize(answer) == _normalize(expected)
     notes = ["without an answer"] * (answer is None) + ["truncated"] * (row["finish_reason"] == "length")
     return {

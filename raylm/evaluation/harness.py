@@ -104,7 +104,8 @@ def _accuracy(task: Any) -> str | None:
 def _spread(members: list[Any], limit: int | None) -> Iterator[tuple[Any, set[int]]]:
     """Yields each task with the rows to use. They are spread evenly over all tasks."""
     sizes = [len(one.eval_docs) for one in members]
-    count, start = min(limit or sum(sizes), sum(sizes)), 0
+    count = min(limit or sum(sizes), sum(sizes))
+    start = 0
     chosen = {place * sum(sizes) // count for place in range(count)}
     for one, size in zip(members, sizes, strict=True):
         if places := {place - start for place in chosen if start <= place < start + size}:
@@ -118,7 +119,8 @@ def _exclude_questions(name: str, task: Any) -> None:
     lm-eval does so only if the configuration of the task names this split twice. And it reads the split twice and
     compares the rows, which differ if the task shuffles their choices. Raises ConfigError.
     """
-    config, examples = task.config, task.fewshot_cfg
+    config = task.config
+    examples = task.fewshot_cfg
     asked = config.test_split or config.validation_split
     split = examples.split or config.training_split or config.validation_split or config.test_split
     if split != asked or (examples.samples and not examples.split):
@@ -144,7 +146,8 @@ def _as_messages(messages: list[dict[str, str]], **_: Any) -> list[dict[str, str
 
 
 def _question(name: str, number: int, task: Any, requests: list[Any]) -> Question:
-    doc, arguments = requests[0].doc, [request.args for request in requests]
+    doc = requests[0].doc
+    arguments = [request.args for request in requests]
     if task.OUTPUT_TYPE == "generate_until":
         context = arguments[0][0]
         if not isinstance(context, str) and context[-1]["role"] == "assistant":

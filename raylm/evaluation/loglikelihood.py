@@ -50,7 +50,8 @@ class Scorer:
         """files: files of all datasets."""
         import torch
 
-        self._config, self._files = config, files
+        self._config = config
+        self._files = files
         self._device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
         self._module: Any = None
 
@@ -104,7 +105,10 @@ class Scorer:
 
     def use(self, module: Any, forward: Callable[[Any], Any], precision: str, device: Any) -> None:
         """Uses a model that is already loaded, such as one in training. module: a LossModule. forward: runs it."""
-        self._module, self._run, self._precision, self._device = module, forward, precision, device
+        self._module = module
+        self._run = forward
+        self._precision = precision
+        self._device = device
 
     def score(self, task: TaskSection | None, rows: Sequence[Any]) -> list[Line]:
         """Scores questions, or rows of a dataset if there is no task."""
@@ -121,14 +125,17 @@ class Scorer:
         raw = [raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
         sequences = self._rows.table(pa.concat_tables(raw)).to_pylist()
         lines = {row.number: _new_line(row) for row in rows}
-        answered, asked = {row.number for row in rows if row.is_answered}, {}
-        groups, owners = [], []
+        answered = {row.number for row in rows if row.is_answered}
+        asked = {}
+        groups = []
+        owners = []
         for sequence in sequences:
             line = lines[sequence["index"]]
             if problem := "is a pair of answers." if sequence["first"] else sequence["problem"]:
                 line |= {"error": problem, "error_kind": sequence["reason"] or "malformed"}
                 continue
-            ids, mask = np.array(sequence["input_ids"], np.int32), np.array(sequence["loss_mask"], bool)
+            ids = np.array(sequence["input_ids"], np.int32)
+            mask = np.array(sequence["loss_mask"], bool)
             tokens = Tokens(ids, mask, tuple(sequence["images"] or ()))
             answer = tokens.input_ids[tokens.loss_mask]
             line["tokens"] += len(answer)
@@ -244,7 +251,8 @@ def _score_tokens(causal: Any, hidden: Any, batch: Any) -> Any:
 
     head = output_layer(causal)
     labeled = labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs, is_best = [], []
+    log_probs = []
+    is_best = []
     for states, targets in zip(
         hidden[labeled].split(CHUNK_TOKENS), batch.labels[labeled].split(CHUNK_TOKENS), strict=True
     ):

@@ -141,7 +141,8 @@ def _summarize(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequenc
         reason = next(errors, "the models have no row in common.")
         raise DataError(f"task {task}", f"no row could be scored: {reason}")
     aligned = [[lines[row] for row in common] for lines in scored]
-    old, new = aligned[0], aligned[-1]
+    old = aligned[0]
+    new = aligned[-1]
     if [line["question"] for line in old] != [line["question"] for line in new]:
         raise DataError(f"task {task}", "has different questions in both results.", "Evaluate both models again.")
     names = _metrics_of(old, new, metrics)

@@ -191,7 +191,8 @@ def _with_data(config: EvaluateConfig) -> EvaluateConfig:
 
 def _read_jobs(config: EvaluateConfig) -> list[_Job]:
     """Reads all tasks and datasets. Raises RaylmError for unknown tasks, missing files and rows that do not fit."""
-    jobs, num_files = [], 0
+    jobs = []
+    num_files = 0
     for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
         if task.program and not config.allow_code:
             problem = f"{name} runs programs that the model has written."
@@ -339,7 +340,9 @@ def _score_models(
         if model != loaded:
             load(model, needs_chat)
             loaded = model
-        began, size, totals = time.monotonic(), len(job.rows), answers.totals
+        began = time.monotonic()
+        size = len(job.rows)
+        totals = answers.totals
         starts = answers.missing(size, BATCH_ROWS)
         progress = Progress(size, rows=totals.rows, tokens=totals.tokens)
         results = score([(job.task, job.rows[start : start + BATCH_ROWS]) for start in starts])

@@ -74,7 +74,8 @@ def estimate(metric: Metric, lines: Sequence[Line]) -> Estimate:
     value, influence = _ratio(metric, lines)
     count = len(lines)
     if metric.is_accuracy:  # Wilson's interval, which is also right near 0 and 1
-        center, scale = value + Z**2 / (2 * count), 1 + Z**2 / count
+        center = value + Z**2 / (2 * count)
+        scale = 1 + Z**2 / count
         margin = Z * math.sqrt(value * (1 - value) / count + Z**2 / (4 * count**2))
         return Estimate(value, (center - margin) / scale, (center + margin) / scale)
     margin = Z * _standard_error(influence)
@@ -87,13 +88,16 @@ def compare(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Differe
     Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: normal
     approximation of the paired difference, which needs about 30 rows; below MIN_ROWS, an exact permutation test.
     """
-    (before, old_influence), (after, new_influence) = _ratio(metric, old), _ratio(metric, new)
+    (before, old_influence) = _ratio(metric, old)
+    (after, new_influence) = _ratio(metric, new)
     change = after - before
     if metric.is_accuracy:
         pairs = list(zip(old, new, strict=True))
         gained = sum(not one["correct"] and other["correct"] for one, other in pairs)
         lost = sum(one["correct"] and not other["correct"] for one, other in pairs)
-        count, center = len(pairs) + 2, (gained - lost) / (len(pairs) + 2)  # with half a row more of each kind
+        # with half a row more of each kind
+        count = len(pairs) + 2
+        center = (gained - lost) / (len(pairs) + 2)
         margin = Z * math.sqrt(max(0.0, (gained + lost + 1) / count - center**2) / count)
         return Difference(change, max(-1.0, center - margin), min(1.0, center + margin), mcnemar(gained, lost))
     error = _standard_error(new_influence - old_influence)
@@ -113,7 +117,8 @@ def mcnemar(gained: int, lost: int) -> float:
 
 def correct_p_values(p_values: Sequence[float]) -> list[float]:
     """Returns p-values that account for the number of comparisons (Holm's method)."""
-    corrected, largest = [0.0] * len(p_values), 0.0
+    corrected = [0.0] * len(p_values)
+    largest = 0.0
     for rank, place in enumerate(sorted(range(len(p_values)), key=lambda place: p_values[place])):
         largest = max(largest, min(1.0, (len(p_values) - rank) * p_values[place]))
         corrected[place] = largest

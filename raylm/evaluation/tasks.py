@@ -241,7 +241,8 @@ class _Renderer:
 
     def _render(self, index: int, row: dict[str, Any]) -> Question:
         if not self._choices:
-            prompt, answer = self._prompt.render(row), str(self._answer(**row)).strip()
+            prompt = self._prompt.render(row)
+            answer = str(self._answer(**row)).strip()
             arguments = json.dumps({"prompt": prompt, "columns": row}, ensure_ascii=False)
             if self._program:
                 for text in _WRONG_CODE:

@@ -22,7 +22,8 @@ logger = logging.getLogger(__name__)
 READ_CPUS = 0.25
 """CPUs of a task that reads files. Engines reserve this much less, so that both fit on the engines' CPUs."""
 _BATCH_BYTES = 8 * 2**20
-_READERS, _MAX_READ_TASKS = 4, 256
+_READERS = 4
+_MAX_READ_TASKS = 256
 
 
 def to_table(batches: Iterable[dict[str, Any]]) -> pa.Table:
@@ -49,7 +50,9 @@ def batches_of(
     ranges = iter([*done, (float("inf"), float("inf"))])
     first, stop = next(ranges)
     waiting: list[RawRow] = []
-    place, size, is_complete = 0, 0, True
+    place = 0
+    size = 0
+    is_complete = True
     for row in itertools.islice(rows, max_rows):
         if row.unread:
             is_complete = False
@@ -62,7 +65,8 @@ def batches_of(
         place += 1
         if waiting and (len(waiting) == batch_size or size > _BATCH_BYTES or place == first):
             yield _batch(file, place, waiting)
-            waiting, size = [], 0
+            waiting = []
+            size = 0
     if waiting:
         yield _batch(file, place, waiting)
     if is_complete:

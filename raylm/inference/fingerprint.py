@@ -87,13 +87,15 @@ def differences(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:
     difference: the hub may not have answered."""
     if previous.get("rules") != run.get("rules"):
         return ["they come from another version of raylm, which had other rules for answers and scores"]
-    before, now = previous["settings"], run["settings"]
+    before = previous["settings"]
+    now = run["settings"]
     changed = [
         f"{key} was {_short(before.get(key))} and is {_short(now.get(key))}"
         for key in sorted({*before, *now})
         if before.get(key) != now.get(key)
     ]
-    before, now = previous["input"], run["input"]
+    before = previous["input"]
+    now = run["input"]
     versions = run.get("versions", {})
     edited = {name for name, version in previous.get("versions", {}).items() if versions.get(name, version) != version}
     for name in {**before, **now}:

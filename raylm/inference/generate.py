@@ -93,7 +93,8 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
         describe(config, [folder, *([config.adapter] if config.adapter else [])], files, config.prompts),
         overwrite=config.overwrite,
     ) as answers:
-        totals, rate = answers.totals, None
+        totals = answers.totals
+        rate = None
         resumed = totals.rows
         if not answers.is_finished:
             if answers.unfinished(numbers):
@@ -132,7 +133,8 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
 
     Raises errors that stop the engines, and DataError for a failed row if on_error=stop.
     """
-    totals, has_warned = answers.totals, False
+    totals = answers.totals
+    has_warned = False
     progress = Progress(None, rows=totals.rows, tokens=totals.tokens)
     threading.Thread(target=_count_rows, args=(config, files, progress), daemon=True).start()
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)

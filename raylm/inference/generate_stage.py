@@ -98,7 +98,9 @@ class Answerer:
 
     def __init__(self, engine: EngineLoop, config: GenerateConfig, tokenizer: Any, files: Sequence[SourceFile]) -> None:
         """Raises ConfigError for sampling parameters that vLLM refuses, and DataError or ModelError for templates."""
-        self._config, self._files, self._engine = config, files, engine
+        self._config = config
+        self._files = files
+        self._engine = engine
         try:
             engine.check(sampling_params(config))
         except Refused as error:
@@ -124,7 +126,9 @@ class Answerer:
         - answers, prompt_tokens, tokens: sums over the rows
         - seconds: time from the first request to the last answer
         """
-        file, start, began = batch["file"], batch["start"], time.monotonic()
+        file = batch["file"]
+        start = batch["start"]
+        began = time.monotonic()
         rows = [self._read(file, start + at, RawRow(*raw)) for at, raw in enumerate(batch["rows"])]
         waiting = [row for row in rows if row.error is None]
         while waiting:
@@ -232,7 +236,8 @@ class Answerer:
         assert question is not None
         if len(row.outputs) >= len(question.answers):
             return False
-        done, following = question.answers[len(row.outputs) - 1], question.answers[len(row.outputs)]
+        done = question.answers[len(row.outputs) - 1]
+        following = question.answers[len(row.outputs)]
         row.history.append({"role": "assistant", "content": self._completion(output, output.outputs[0]).answer})
         row.history += question.messages[done + 1 : following]
         return True

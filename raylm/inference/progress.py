@@ -21,8 +21,10 @@ class Progress:
     ) -> None:
         """num_rows: rows of the full input, if known. rows, tokens: finished by earlier starts."""
         self.num_rows = num_rows
-        self._interval_s, self._clock = interval_s, clock
-        self._begun_rows, self._begun_tokens = rows, tokens
+        self._interval_s = interval_s
+        self._clock = clock
+        self._begun_rows = rows
+        self._begun_tokens = tokens
         self._last: tuple[float, int, int] = (clock(), rows, tokens)
         self._begun: float | None = None
 

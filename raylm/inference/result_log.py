@@ -49,7 +49,8 @@ class ResultLog:
         self._path = Path(output).expanduser().absolute()
         self.work = self._path.with_name(f".{self._path.name}.raylm")
         self._run = {**run, "rules": RULES_VERSION}
-        self.totals, self.is_finished = Totals(), False
+        self.totals = Totals()
+        self.is_finished = False
         self._log: IO[bytes] | None = None
         self._places: dict[int, dict[int, tuple[int, int]]] = defaultdict(dict)  # file -> first row -> end, offset
         self._num_rows: dict[int, int] = {}  # of files that were read to their end
@@ -136,7 +137,9 @@ class ResultLog:
 
     def _open(self, overwrite: bool) -> None:
         """Sets `is_finished`, or opens the log and reads the answers of earlier starts."""
-        state, log, num_bytes = self._state(overwrite), self.work / "batches.jsonl", self._num_bytes()
+        state = self._state(overwrite)
+        log = self.work / "batches.jsonl"
+        num_bytes = self._num_bytes()
         result = state.get("result")
         if result and num_bytes not in (0, result.pop("num_bytes")) and not overwrite:
             raise RunDirError(
@@ -156,7 +159,8 @@ class ResultLog:
             logger.info("%s is computed again, because %s may have changed", self._path, unknown[0])
             log.unlink(missing_ok=True)
         elif result:
-            self.totals, self.is_finished = Totals(**result), True
+            self.totals = Totals(**result)
+            self.is_finished = True
             return
         else:
             self._run = state["run"]  # it may know other versions, and describes the answers that are stored

@@ -60,7 +60,8 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     folder = as_folder(config.model)
     max_seq_len = _check_model(config)
     with ResultLog(config.output, describe(config, [folder], files), overwrite=config.overwrite) as answers:
-        totals, numbers = answers.totals, range(len(files))
+        totals = answers.totals
+        numbers = range(len(files))
         resumed = totals.rows
         if not answers.is_finished:
             if answers.unfinished(numbers):
@@ -146,7 +147,8 @@ class ScoreStage:
         rows = [self._read(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
         sequences = [tokens for _, answers in rows if isinstance(answers, list) for tokens in answers]
         scores = iter(self._model.scores(sequences))
-        lines, failed = [], Counter[str]()
+        lines = []
+        failed = Counter[str]()
         for row, answers in rows:
             if isinstance(answers, RowProblem):
                 failed[answers.reason] += 1

@@ -50,7 +50,8 @@ def step_flops(model: Any, matrices_by_name: dict[str, Matrix], *, tokens: float
     matrices_by_name: result of `matrices` for this model. loss_tokens: number of labels.
     """
     requires_grad = {name: parameter.requires_grad for name, parameter in model.named_parameters()}
-    total, trained_before = 0.0, False
+    total = 0.0
+    trained_before = False
     for name, trained in requires_grad.items():
         matrix = matrices_by_name.get(name)
         if matrix is not None:

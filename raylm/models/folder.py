@@ -202,7 +202,9 @@ def signed(card: str) -> str:
 def code_files(folder: Path) -> set[Path]:
     """Returns the Python files with the classes of a model and its tokenizer, and those that they import."""
     classes = json.dumps([read_json(file).get("auto_map") for file in folder.glob("*config.json")])
-    modules, found = re.findall(r'"(\w+)\.\w+"', classes), set[Path]()  # REPOSITORY--module.Class has no file here
+    # REPOSITORY--module.Class has no file here
+    modules = re.findall(r'"(\w+)\.\w+"', classes)
+    found = set[Path]()
     while modules:
         path = folder / f"{modules.pop()}.py"
         if path.is_file() and path not in found:

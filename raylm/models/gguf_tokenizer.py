@@ -14,7 +14,9 @@ from typing import Any, NamedTuple
 from raylm.errors import ModelError
 
 _KEY = "tokenizer.ggml."
-_CONTROL, _USER_DEFINED = 3, 4  # gguf.TokenType
+# gguf.TokenType
+_CONTROL = 3
+_USER_DEFINED = 4
 _SPECIAL_TOKENS = {
     "bos_token": "bos_token_id",
     "eos_token": "eos_token_id",
@@ -64,7 +66,8 @@ _QWEN_35 = _split(
 def _split_at_case(ending: str, digits: str) -> dict[str, Any]:
     """Returns the pre-tokenizer of OpenAI's o200k and Mistral's Tekken, which also split words before capital
     letters."""
-    upper, lower = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
+    upper = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]"
+    lower = r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
     start = r"[^\r\n\p{L}\p{N}]?"
     return _split(
         f"{start}{upper}*{lower}+{ending}|{start}{upper}+{lower}*{ending}|{digits}"
@@ -109,9 +112,11 @@ def load_gguf_tokenizer(file: Path) -> Any:
     tokens = metadata[f"{_KEY}tokens"]
     if metadata[f"{_KEY}model"] == "gpt2":
         row = _pre_tokenizer(file, metadata)
-        tree, adds_bos = _byte_level_tree(metadata, row), row.add_bos
+        tree = _byte_level_tree(metadata, row)
+        adds_bos = row.add_bos
     else:
-        tree, adds_bos = _sentencepiece_tree(file, metadata), True
+        tree = _sentencepiece_tree(file, metadata)
+        adds_bos = True
     tree["added_tokens"] = _added_tokens(metadata, tree["model"]["vocab"])
     named = {role: metadata.get(f"{_KEY}{key}") for role, key in _SPECIAL_TOKENS.items()}
     return PreTrainedTokenizerFast(
@@ -190,7 +195,8 @@ def write_tokenizer(writer: Any, tokenizer: Any, name: str, *, num_rows: int, en
     ModelError if llama.cpp would split texts in another way.
     """
     tree = json.loads(tokenizer.backend_tokenizer.to_str())
-    model, added = tree["model"], {token["id"]: token for token in tree["added_tokens"]}
+    model = tree["model"]
+    added = {token["id"]: token for token in tree["added_tokens"]}
     tokens = {number: token for token, number in tokenizer.get_vocab().items()}
     is_byte_level = not model.get("byte_fallback")
     if model["type"] != "BPE":

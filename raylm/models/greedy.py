@@ -40,11 +40,13 @@ def sample_answers(
     pairs = list(rows)
     if not pairs:
         return []
-    longest, device = max(len(prompt) for prompt, _ in pairs), next(model.parameters()).device
+    longest = max(len(prompt) for prompt, _ in pairs)
+    device = next(model.parameters()).device
     ids = np.zeros((len(pairs), longest), np.int64)
     mask = np.zeros_like(ids)
     for row, (prompt, _) in enumerate(pairs):  # padded on the left, so that all answers begin at the same position
-        ids[row, longest - len(prompt) :], mask[row, longest - len(prompt) :] = prompt, 1
+        ids[row, longest - len(prompt) :] = prompt
+        mask[row, longest - len(prompt) :] = 1
     control = set(tokenizer.all_special_ids)
     ends = {int(answer[-1]) for _, answer in pairs} & control | {tokenizer.eos_token_id} - {None}
     settings = GenerationConfig(
@@ -70,7 +72,8 @@ def sample_answers(
 def _questions(pairs: Sequence[tuple[np.ndarray, np.ndarray]], tokenizer: Any) -> list[str]:
     """Returns the texts of prompts without control tokens, and without the first and last lines that all prompts share,
     such as a system text."""
-    control, texts = set(tokenizer.all_special_ids), []
+    control = set(tokenizer.all_special_ids)
+    texts = []
     for prompt, _ in pairs:
         parts = np.split(prompt, np.flatnonzero(np.isin(prompt, list(control))))
         text = "\n".join(tokenizer.decode(part, skip_special_tokens=True) for part in parts)
@@ -94,10 +97,12 @@ def _ready_to_answer(model: Any) -> Iterator[None]:
     from transformers import GenerationConfig
 
     config = model.config.get_text_config()
-    attention, defaults = config._attn_implementation, model.generation_config
+    attention = config._attn_implementation
+    defaults = model.generation_config
     config._attn_implementation = "sdpa" if model._supports_sdpa else "eager"
     model.generation_config = GenerationConfig()
     try:
         yield
     finally:
-        config._attn_implementation, model.generation_config = attention, defaults
+        config._attn_implementation = attention
+        model.generation_config = defaults

@@ -170,7 +170,8 @@ class _JoinedExperts(TorchFunctionMode):
 
     def __init__(self, rows: Callable[[torch.Size], slice], folder: Path | None = None) -> None:
         super().__init__()
-        self._rows, self._folder = rows, folder
+        self._rows = rows
+        self._folder = folder
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}

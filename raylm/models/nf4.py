@@ -49,7 +49,9 @@ def use_4bit(model: Any, device: torch.device, *, compute_dtype: torch.dtype, ne
     blocks = decoder_blocks(model)
     if stored := [module for module in blocks.modules() if hasattr(module, "quant_state")]:  # already in the files
         for linear in stored:
-            linear.compute_dtype, linear.support_avx512bf16_for_cpu = compute_dtype, False  # as in _as_linear4bit
+            # as in _as_linear4bit
+            linear.compute_dtype = compute_dtype
+            linear.support_avx512bf16_for_cpu = False
         return
     for name, module in list(blocks.named_modules()):
         if type(module) is nn.Linear and not module.weight.requires_grad:

@@ -32,7 +32,8 @@ def scale_rope(model_config: Any, section: RopeSection, name: str) -> None:
         raise ModelError(name, "has different rotary positions for each kind of layer.", "Remove model.rope.")
     original = section.original_max_position_embeddings or original_positions(config)
     kept = {key: before[key] for key in _KEPT if key in before}
-    extended, present = round(original * section.factor), max_positions(config) or 0
+    extended = round(original * section.factor)
+    present = max_positions(config) or 0
     if extended < present:
         raise ModelError(
             "model.rope.factor",

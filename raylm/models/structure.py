@@ -32,7 +32,8 @@ def vocabulary_layers(model: Any) -> tuple[Any, Any]:
     """Returns the embedding and the output layer if they are plain layers with separate weights, otherwise (None,
     None)."""
     causal = base_of(model)
-    embedding, head = causal.get_input_embeddings(), causal.get_output_embeddings()
+    embedding = causal.get_input_embeddings()
+    head = causal.get_output_embeddings()
     are_plain = isinstance(embedding, nn.Embedding) and type(head) is nn.Linear
     return (embedding, head) if are_plain and embedding.weight is not head.weight else (None, None)
 

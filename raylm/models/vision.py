@@ -24,7 +24,8 @@ def vision_parts(causal: Any) -> tuple[nn.Module, ...]:
     models that accept only text."""
     if not accepts_images(causal.config):
         return ()
-    tower, decoder = causal.get_encoder("image"), causal.get_decoder()
+    tower = causal.get_encoder("image")
+    decoder = causal.get_decoder()
     if tower in (causal, causal.base_model):  # loaded without its tower
         return ()
     others = [part for part in causal.base_model.children() if part is not tower and part is not decoder]
@@ -66,7 +67,8 @@ def _select_attention(causal: Any, has_images: bool) -> None:
     """
     config = causal.config.get_text_config()
     if has_images and config._attn_implementation not in ("sdpa", "eager"):
-        causal.attention_of_texts, config._attn_implementation = config._attn_implementation, "sdpa"
+        causal.attention_of_texts = config._attn_implementation
+        config._attn_implementation = "sdpa"
     elif not has_images:
         config._attn_implementation = getattr(causal, "attention_of_texts", config._attn_implementation)
 

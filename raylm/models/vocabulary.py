@@ -41,7 +41,8 @@ def extend_rows(model: Any, parts: Mapping[int, Sequence[int]], *, num_rows: int
     parts: id of each new token -> ids of the old tokens for its text. The new row is the mean of their rows, or of all
     old rows if there are none. Raises ModelError if embedding and output layer have different numbers of rows.
     """
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     before = embedding.weight.shape[0]
     if head is None or head.weight.shape[0] != before:
         raise ModelError(
@@ -50,7 +51,8 @@ def extend_rows(model: Any, parts: Mapping[int, Sequence[int]], *, num_rows: int
     assert set(range(before, num_rows)) <= parts.keys(), "a row without a token"
     if num_rows > before:
         model.resize_token_embeddings(num_rows, mean_resizing=False)
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     tensors = {tensor.data_ptr(): tensor for tensor in (embedding.weight, head.weight)}
     if getattr(head, "bias", None) is not None:
         tensors[head.bias.data_ptr()] = head.bias

@@ -51,7 +51,9 @@ def sum_by_sequence(values: Tensor, batch: Batch) -> Tensor:
 
 def sequence_of_labels(batch: Batch) -> Tensor:
     """Returns the number of the sequence of each label, (labels,) int64."""
-    tokens, group, device = len(batch.labels), batch.group, batch.labels.device
+    tokens = len(batch.labels)
+    group = batch.group
+    device = batch.labels.device
     parts, part = (1, 0) if group is None else (dist.get_world_size(group), dist.get_rank(group))
     lengths = batch.seq_lengths.to(device, non_blocking=True)
     numbers = torch.arange(len(lengths), device=device).repeat_interleave(lengths, output_size=tokens * parts)

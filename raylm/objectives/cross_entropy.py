@@ -85,11 +85,13 @@ class _FusedLoss(torch.autograd.Function):
     ) -> Tensor:
         # Under no_grad, needs_input_grad is still True for tensors that require a gradient.
         needed = [need and differentiated for need in ctx.needs_input_grad[:3]]
-        states, head = hidden.to(dtype), weight.to(dtype)
+        states = hidden.to(dtype)
+        head = weight.to(dtype)
         loss = torch.zeros((), dtype=torch.float32, device=hidden.device)
         gradients = OutputGradients(needed, states, head, bias)
         for start in range(0, len(labels), chunk):
-            part, target = states[start : start + chunk], labels[start : start + chunk, None]
+            part = states[start : start + chunk]
+            target = labels[start : start + chunk, None]
             logits = compute_logits(part, OutputLayer(head, bias, cap))
             slope = slope_of(logits, cap)
             log_probs = torch.log_softmax(logits, dim=-1)
@@ -134,7 +136,8 @@ class _LogProbs(torch.autograd.Function):
         chunk: int,
         dtype: torch.dtype,
     ) -> Tensor:
-        states, head = hidden.to(dtype), OutputLayer(weight.to(dtype), bias, cap)
+        states = hidden.to(dtype)
+        head = OutputLayer(weight.to(dtype), bias, cap)
         log_probs, normalizers = (torch.empty(len(labels), device=hidden.device) for _ in range(2))
         is_frozen = differentiated and ctx.needs_input_grad[:3] == (True, False, False)
         gradients = OutputGradients((is_frozen, False, False), states, head.weight, bias)
@@ -155,7 +158,9 @@ class _LogProbs(torch.autograd.Function):
         if is_frozen:
             return log_probs
         ctx.save_for_backward(hidden, weight, bias, labels, normalizers)
-        ctx.cap, ctx.chunk, ctx.dtype = cap, chunk, dtype
+        ctx.cap = cap
+        ctx.chunk = chunk
+        ctx.dtype = dtype
         return log_probs
 
     @staticmethod
@@ -164,7 +169,8 @@ class _LogProbs(torch.autograd.Function):
         if ctx.of_states is not None:
             return (ctx.of_states * factors[:, None].to(ctx.of_states.dtype), *(None,) * 7)
         hidden, weight, bias, labels, normalizers = ctx.saved_tensors
-        states, head = hidden.to(ctx.dtype), weight.to(ctx.dtype)
+        states = hidden.to(ctx.dtype)
+        head = weight.to(ctx.dtype)
         gradients = OutputGradients(ctx.needs_input_grad[:3], states, head, bias)
         for start in range(0, len(labels), ctx.chunk):
             part = slice(start, start + ctx.chunk)
@@ -182,7 +188,8 @@ class OutputGradients:
 
     def __init__(self, needed: Sequence[bool], states: Tensor, weight: Tensor, bias: Tensor | None) -> None:
         """needed: whether each of the three is needed. states, weight: in the data type of the products."""
-        self._states, self._weight = states, weight
+        self._states = states
+        self._weight = weight
         blank = torch.empty_like if states.dtype == torch.float32 and len(states) else torch.zeros_like
         self._of_states = torch.empty_like(states) if needed[0] else None
         self._of_weight = blank(weight, dtype=torch.float32) if needed[1] else None

@@ -24,7 +24,8 @@ class DistillObjective:
 
     def __init__(self, section: ObjectiveSection, temperature: float = 1.0) -> None:
         """temperature: the one of the answers. The distributions are those at this temperature."""
-        self._is_reverse, self._temperature = section.settings["divergence"] == "reverse", temperature
+        self._is_reverse = section.settings["divergence"] == "reverse"
+        self._temperature = temperature
         self.teacher: Any = None
         """See training/callbacks/teacher.py. This class is no module, so the teacher is not part of checkpoints."""
 
@@ -37,9 +38,12 @@ class DistillObjective:
         labeled = labeled_positions(batch.labels, batch.loss_tokens)
         self.losses = torch.empty(len(labeled), device=hidden.device)
         with self.teacher.states(batch) as (known, head):
-            own, other = hidden.index_select(0, labeled), known.index_select(0, labeled)
-            mine, theirs = self._at_temperature(output_layer(causal)), self._at_temperature(head)
-            own, other = own / self._temperature, other / self._temperature
+            own = hidden.index_select(0, labeled)
+            other = known.index_select(0, labeled)
+            mine = self._at_temperature(output_layer(causal))
+            theirs = self._at_temperature(head)
+            own = own / self._temperature
+            other = other / self._temperature
             return divergence(own, mine, other, theirs, reverse=self._is_reverse, each=self.losses)
 
     def _at_temperature(self, head: OutputLayer) -> OutputLayer:
@@ -85,21 +89,26 @@ class _Divergence(torch.autograd.Function):
         each: Tensor | None,
     ) -> Tensor:
         dtype = product_dtype(hidden)
-        states, head = hidden.to(dtype), OutputLayer(weight.to(dtype), bias, cap)
-        known, teacher = known.to(dtype), teacher._replace(weight=teacher.weight.to(dtype))
+        states = hidden.to(dtype)
+        head = OutputLayer(weight.to(dtype), bias, cap)
+        known = known.to(dtype)
+        teacher = teacher._replace(weight=teacher.weight.to(dtype))
         size = min(len(weight), len(teacher.weight))
         needed = [need and differentiated for need in ctx.needs_input_grad[:3]]
         gradients = OutputGradients(needed, states, head.weight, bias)
         sums = torch.zeros(2, dtype=torch.float32, device=hidden.device)
         for start in range(0, len(states), chunk):
             part = slice(start, start + chunk)
-            logits, wanted = compute_logits(states[part], head), compute_logits(known[part], teacher)[:, :size]
+            logits = compute_logits(states[part], head)
+            wanted = compute_logits(known[part], teacher)[:, :size]
             slope = slope_of(logits, cap)
-            own, other = logits[:, :size].log_softmax(-1), wanted.log_softmax(-1)
+            own = logits[:, :size].log_softmax(-1)
+            other = wanted.log_softmax(-1)
             sums[1] += (own.argmax(-1) == other.argmax(-1)).sum()
             delta = torch.zeros_like(logits)
             if reverse:
-                gap, shares = own - other, own.exp()
+                gap = own - other
+                shares = own.exp()
                 losses = (shares * gap).sum(-1, keepdim=True)
                 delta[:, :size] = shares * (gap - losses)
             else:

@@ -47,7 +47,8 @@ class LossModule(nn.Module):
     def __init__(self, model: Any, objective: Objective | None = None, *, neftune_alpha: float = 0.0) -> None:
         """objective: by default the next-token loss. neftune_alpha: strength of the noise on the embeddings."""
         super().__init__()
-        self.model, self.objective = model, objective or NextToken()
+        self.model = model
+        self.objective = objective or NextToken()
         self._compute: Compute = self.objective
         self.compute_output: Callable[..., Tensor] = lambda function, *arguments: function(*arguments)
         """Calls a function that uses the output layer. FSDP replaces it, and gathers the layer for the call."""
@@ -60,7 +61,8 @@ class LossModule(nn.Module):
             embedding.register_forward_hook(self._with_noise)
         self._trainable = frozenset(name for name, p in model.named_parameters() if p.requires_grad)
         self._matrices = matrices(model)
-        self._vision, self._mixers = vision_parts(base_of(model)), split_mixers(base_of(model))
+        self._vision = vision_parts(base_of(model))
+        self._mixers = split_mixers(base_of(model))
 
     def forward(self, batch: Batch) -> Tensor:
         """Returns the sums of the objective over the batch (Objective), or the result of the function that `computing`
@@ -111,13 +113,15 @@ class LossModule(nn.Module):
 
     def _run_decoder(self, causal: Any, batch: Batch, continues: Tensor | None = None) -> Tensor:
         """See hidden. continues: see segments_attention."""
-        ids, lengths = batch.input_ids, batch.seq_lengths
+        ids = batch.input_ids
+        lengths = batch.seq_lengths
         self._seq_lengths = lengths  # for the noise of NEFTune
         set_lengths(self._mixers, lengths)
         arguments = image_arguments(causal, ids, batch.position_ids, lengths, batch.images)
         arguments |= packed_arguments(lengths, _attention_of(causal), ids.device, continues, batch.group)
         output = _decoder(causal)(input_ids=ids, use_cache=False, **arguments)
-        scale, states = logit_scale(causal), output.last_hidden_state[0]
+        scale = logit_scale(causal)
+        states = output.last_hidden_state[0]
         states = states if scale == 1 else states * scale
         return states + zero_of(self._vision) if self._vision and not batch.images else states
 
@@ -134,7 +138,8 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
     Only the attention implementation `segments` supports this. Layers with a recurrent state, such as those of Mamba,
     do not. precision: precision of a step.
     """
-    causal, device = base_of(module.model), next(module.parameters()).device
+    causal = base_of(module.model)
+    device = next(module.parameters()).device
     if _attention_of(causal) != SEGMENTS:
         return
     ids = np.random.default_rng(0).integers(0, causal.config.get_text_config().vocab_size, 60).astype(np.int32)
@@ -168,7 +173,8 @@ def check_model(
     causal = base_of(module.model)
     device = next(module.parameters()).device
     rng = np.random.default_rng(0)
-    text, used = causal.config.get_text_config(), _attention_of(causal)
+    text = causal.config.get_text_config()
+    used = _attention_of(causal)
     sequences = [rng.integers(0, text.vocab_size, n).astype(np.int32) for n in PROBE_LENGTHS]
     rows = [sequences] if packing else [[ids] for ids in sequences]
     was_training = module.training
@@ -240,5 +246,6 @@ def _states(module: LossModule, sequences: list[np.ndarray], device: torch.devic
 
 
 def _close(one: Tensor, other: Tensor, tolerance: float) -> bool:
-    one, other = one.float(), other.float()
+    one = one.float()
+    other = other.float()
     return bool((one - other).abs().max() <= tolerance * other.abs().max().clamp(min=1.0))

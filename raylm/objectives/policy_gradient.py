@@ -36,7 +36,8 @@ class PolicyObjective:
 
     def __init__(self, section: ObjectiveSection, temperature: float) -> None:
         """temperature: the one of the answers. The log-probabilities are those at this temperature."""
-        self._settings, self._temperature = section.settings, temperature
+        self._settings = section.settings
+        self._temperature = temperature
 
     def count(self, batch: Batch) -> int:
         """See Objective."""
@@ -44,7 +45,8 @@ class PolicyObjective:
 
     def __call__(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
         """See Objective."""
-        settings, samples = self._settings, batch.samples
+        settings = self._settings
+        samples = batch.samples
         log_probs = self.log_probs(causal, hidden, batch)
         self.losses = log_probs.detach()
         if samples is None:  # a batch without labels
@@ -57,17 +59,21 @@ class PolicyObjective:
         limited = ratio.clamp(1 - settings["clip_low"], 1 + settings["clip_high"])
         advantages = samples.advantages
         if settings["ratio"] == "none":
-            gains, clipped = advantages * log_probs, torch.zeros_like(gap)
+            gains = advantages * log_probs
+            clipped = torch.zeros_like(gap)
         elif settings["keep_clipped"]:
-            gains, clipped = limited.detach() * advantages * log_probs, ratio != limited
+            gains = limited.detach() * advantages * log_probs
+            clipped = ratio != limited
         else:
             gains = torch.minimum(ratio * advantages, limited * advantages)
             clipped = gains != ratio * advantages
-        losses, divergence = -gains, torch.zeros_like(gap)
+        losses = -gains
+        divergence = torch.zeros_like(gap)
         if samples.reference is not None:
             divergence = torch.expm1(samples.reference - log_probs) - (samples.reference - log_probs)
             losses = losses + settings["kl_weight"] * (log_probs - samples.log_probs).exp() * divergence
-        metrics, losses = (clipped, gap, divergence), samples.weights * losses
+        metrics = (clipped, gap, divergence)
+        losses = samples.weights * losses
         self.losses = losses.detach()
         return torch.stack([losses.sum(), *(one.detach().float().sum() for one in metrics)])
 
@@ -75,7 +81,8 @@ class PolicyObjective:
         """Returns the log-probability of each label with loss, (loss_tokens,) fp32, at the temperature of the
         answers."""
         labeled = labeled_positions(batch.labels, batch.loss_tokens)
-        head, temperature = output_layer(causal), self._temperature
+        head = output_layer(causal)
+        temperature = self._temperature
         bias, cap = (None if value is None else value / temperature for value in (head.bias, head.cap))
         states = hidden.index_select(0, labeled) / temperature
         return token_log_probs(states, OutputLayer(head.weight, bias, cap), batch.labels[labeled])

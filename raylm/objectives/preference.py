@@ -30,7 +30,8 @@ class PairObjective:
     metrics: tuple[str, ...] = ("accuracy", "margin", "chosen_reward", "rejected_reward")
 
     def __init__(self, section: ObjectiveSection) -> None:
-        self._name, self._settings = section.name, section.settings
+        self._name = section.name
+        self._settings = section.settings
         self.reference: Callable[[Batch], Tensor] | None = None
         """Function that returns the log-probabilities before training, (sequences,) fp32 on the device of the batch."""
 
@@ -110,7 +111,8 @@ class KtoObjective:
 
     def __call__(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
         """See Objective."""
-        settings, labels = self._settings, batch.values
+        settings = self._settings
+        labels = batch.values
         margins = settings["beta"] * labels * (self.log_ratios(causal, hidden, batch)[:, 0] - self.baseline)
         weights = torch.where(labels > 0, settings["desirable_weight"], settings["undesirable_weight"])
         metrics = (margins > 0, margins, torch.full_like(labels, self.baseline))

@@ -39,7 +39,8 @@ class OwnLoss(NextToken):
 
     def __init__(self, path: str) -> None:
         super().__init__()
-        self._path, self._function = path, load_function(path, "objective.function")
+        self._path = path
+        self._function = load_function(path, "objective.function")
 
     def __call__(self, causal: Any, hidden: Tensor, batch: Batch, dtype: torch.dtype | None = None) -> Tensor:
         """See Objective."""

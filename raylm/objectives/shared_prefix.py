@@ -30,7 +30,8 @@ class SharedRow:
 
 def share_prompts(batch: Batch) -> SharedRow:
     """Removes repeated beginnings from the groups of a batch (`Batch.group_sizes`)."""
-    ids, ends = batch.input_ids[0].cpu().numpy(), batch.seq_lengths.cumsum(0).tolist()
+    ids = batch.input_ids[0].cpu().numpy()
+    ends = batch.seq_lengths.cumsum(0).tolist()
     places: list[np.ndarray] = []
     continues: list[int] = []
     copies: list[np.ndarray] = []

@@ -49,7 +49,8 @@ def build_optimizer(
     attention head, which some optimizers treat as a block. Raises ConfigError if a pattern of `learning_rates` matches
     no parameter.
     """
-    row, unused = optimizer_row(section.name), set(section.learning_rates)
+    row = optimizer_row(section.name)
+    unused = set(section.learning_rates)
     groups: dict[tuple[tuple[str, Any], ...], list[Any]] = {}
     for name, parameter in named_parameters:
         patterns = [pattern for pattern in section.learning_rates if has_parts(name, pattern)]

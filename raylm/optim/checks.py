@@ -8,8 +8,10 @@ from raylm.optim.registry import OPTIMIZERS, optimizer_row, works_with
 def check_optimizer_use(config: TrainConfig) -> None:
     """Raises ConfigError if the optimizer does not support the strategy, method, schedule, objective or weight
     averaging."""
-    name, schedule = config.optimizer.name, config.schedule.name
-    row, is_lisa = optimizer_row(name), config.training.method == "lisa"
+    name = config.optimizer.name
+    schedule = config.schedule.name
+    row = optimizer_row(name)
+    is_lisa = config.training.method == "lisa"
     usable = ", ".join(other for other in OPTIMIZERS if works_with(other, config.strategy))
     excluded = (
         (

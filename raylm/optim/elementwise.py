@@ -51,9 +51,11 @@ def adam_direction(group: dict[str, Any], gradient: Tensor, state: dict[str, Any
     Algorithm 1."""
     if "exp_avg" not in state:
         state["step"] = torch.tensor(0.0)
-        state["exp_avg"], state["exp_avg_sq"] = torch.zeros_like(gradient), torch.zeros_like(gradient)
+        state["exp_avg"] = torch.zeros_like(gradient)
+        state["exp_avg_sq"] = torch.zeros_like(gradient)
     state["step"] += 1
-    count, (beta1, beta2) = int(state["step"]), group["betas"]
+    count = int(state["step"])
+    (beta1, beta2) = group["betas"]
     state["exp_avg"].lerp_(gradient, 1 - beta1)
     state["exp_avg_sq"].mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
     # The corrections of both biases are in the scalars, which saves passes over the moments.
@@ -74,9 +76,11 @@ class AdamMini(UpdateRule):
         rows = math.prod(parameter.shape[:-1]) // group.get("block_rows", 1) if parameter.ndim > 1 else 1
         if "exp_avg" not in state:
             state["step"] = torch.tensor(0.0)
-            state["exp_avg"], state["exp_avg_sq"] = torch.zeros_like(parameter), parameter.new_zeros(rows)
+            state["exp_avg"] = torch.zeros_like(parameter)
+            state["exp_avg_sq"] = parameter.new_zeros(rows)
         state["step"] += 1
-        count, (beta1, beta2) = int(state["step"]), group["betas"]
+        count = int(state["step"])
+        (beta1, beta2) = group["betas"]
         state["exp_avg"].lerp_(gradient, 1 - beta1)
         state["exp_avg_sq"].lerp_(gradient.reshape(rows, -1).square().mean(1), 1 - beta2)
         scale = (state["exp_avg_sq"] / (1 - beta2**count)).sqrt_().add_(group["eps"]).mul_(1 - beta1**count)
@@ -90,7 +94,8 @@ class Lamb(UpdateRule):
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
         """See UpdateRule."""
         direction = adam_direction(group, gradient, state).add_(parameter, alpha=group["weight_decay"])
-        weight_norm, norm = parameter.norm(), direction.norm()
+        weight_norm = parameter.norm()
+        norm = direction.norm()
         ratio = torch.where((weight_norm > 0) & (norm > 0), weight_norm / norm, 1.0)
         parameter.addcmul_(direction, ratio, value=-group["lr"])
 
@@ -106,7 +111,8 @@ class Sophia(UpdateRule):
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
         """See UpdateRule."""
         if "hessian" not in state:
-            state["exp_avg"], state["hessian"] = torch.zeros_like(parameter), torch.zeros_like(parameter)
+            state["exp_avg"] = torch.zeros_like(parameter)
+            state["hessian"] = torch.zeros_like(parameter)
         beta1, beta2 = group["betas"]
         if labels := group.get("num_sampled_labels"):
             state["hessian"].mul_(beta2).addcmul_(gradient, gradient, value=(1 - beta2) * labels)

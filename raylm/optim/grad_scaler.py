@@ -25,7 +25,9 @@ class LossScaler:
     scale."""
 
     def __init__(self, *, initial: float = INITIAL, growth_interval: int = GROWTH_INTERVAL) -> None:
-        self.scale, self.growth_tracker, self.overflows = initial, 0, 0
+        self.scale = initial
+        self.growth_tracker = 0
+        self.overflows = 0
         self._interval = growth_interval
 
     def unscale(self, optimizer: Any) -> None:
@@ -43,7 +45,8 @@ class LossScaler:
         if math.isfinite(grad_norm):
             self.growth_tracker += 1
             if self.growth_tracker == self._interval:
-                self.scale, self.growth_tracker = self.scale * GROWTH, 0
+                self.scale = self.scale * GROWTH
+                self.growth_tracker = 0
             return True
         optimizer.zero_grad(set_to_none=True)
         self.scale, self.growth_tracker, self.overflows = self.scale * BACKOFF, 0, self.overflows + 1
@@ -67,4 +70,5 @@ class LossScaler:
         """Restores the state, if the checkpoint was written by an fp16 run."""
         if "scaler/scale" in state:
             self.scale, tracker, overflows = (float(state[f"scaler/{key}"]) for key in _KEYS)
-            self.growth_tracker, self.overflows = int(tracker), int(overflows)
+            self.growth_tracker = int(tracker)
+            self.overflows = int(overflows)

@@ -62,7 +62,9 @@ def orthogonalize(matrix: Tensor, steps: int) -> Tensor:
 
     matrix: (…, rows, columns).
     """
-    a, b, c = 3.4445, -4.7750, 2.0315
+    a = 3.4445
+    b = -4.7750
+    c = 2.0315
     tall = matrix.shape[-2] > matrix.shape[-1]
     x = matrix.to(torch.bfloat16 if has_native_bf16(matrix.device) else matrix.dtype)
     x = x.mT if tall else x

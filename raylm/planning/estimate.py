@@ -115,10 +115,12 @@ def plan_training(
     tokens = tokens_per_step * steps
     flops = module.flops(tokens=1.0, loss_tokens=data.loss_share)
     workers = config.cluster.max_workers
-    rate, rate_source = tokens_per_second, "given"
+    rate = tokens_per_second
+    rate_source = "given"
     if rate is None:
         peak = matmul_peak_flops(precision, device) * (workers if device.type == "cuda" else 1)
-        rate, rate_source = utilization * peak / flops, f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
+        rate = utilization * peak / flops
+        rate_source = f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
     limit, limit_source = _limit(device, workers, memory_gib)
     row_tokens = config.training.micro_batch_size * config.row_tokens // config.training.sequence_parallel_size
     memory = memory_table(
@@ -207,9 +209,11 @@ def _limit(device: torch.device, workers: int, memory_gib: float | None) -> tupl
     if device.type == "cuda" and memory_gib is None:
         return int(torch.cuda.get_device_properties(device).total_memory), torch.cuda.get_device_name(device)
     if memory_gib is None:
-        total, source = psutil.virtual_memory().total // workers, f"this machine's memory divided by {workers}"
+        total = psutil.virtual_memory().total // workers
+        source = f"this machine's memory divided by {workers}"
     else:
-        total, source = round(memory_gib * 2**30), "given"
+        total = round(memory_gib * 2**30)
+        source = "given"
     if device.type == "cuda":
         return total, source
     return total - PROGRAM_BYTES, f"{source}, less {PROGRAM_BYTES / 2**30:.2f} for Python and its libraries"

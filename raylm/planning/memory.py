@@ -154,12 +154,15 @@ def _memory(
     on_gpu: bool,
     chosen: bool,
 ) -> Memory:
-    is_fsdp, stage = config.strategy == "fsdp", _zero_stage(config)
+    is_fsdp = config.strategy == "fsdp"
+    stage = _zero_stage(config)
     ranks = 1 if config.strategy == "single" else config.cluster.max_workers
     shards = config.fsdp_or_default.shard_size or ranks
-    shards_weights, shards_state = config.shards_weights, is_fsdp or stage > 0
+    shards_weights = config.shards_weights
+    shards_state = is_fsdp or stage > 0
     named = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
-    names, trained = [name for name, _ in named], [parameter for _, parameter in named]
+    names = [name for name, _ in named]
+    trained = [parameter for _, parameter in named]
 
     full = _bytes(module.parameters())
     parts = _shapes(module.parameters(), shards if shards_weights else 1, by_rows=is_fsdp)
@@ -171,7 +174,8 @@ def _memory(
         full -= saved
         weights -= saved // shards if shards_weights else saved
     shapes = _shapes(trained, shards if shards_state else 1, by_rows=not stage)
-    gradients, exchanged = _elements(shapes) * FP32, 0
+    gradients = _elements(shapes) * FP32
+    exchanged = 0
     if stage:  # DeepSpeed's buffers include the blocks that LISA freezes
         gradients = _elements(_shapes([p for _, p in module.trainable()], ranks, by_rows=False)) * FP32
     if shards_state and optimizer_row(config.optimizer.name).from_full_weight:

@@ -42,7 +42,8 @@ def _bytes_of(section_json: str, shape: tuple[int, ...], hidden: bool) -> int:
     section = OptimizerSection.model_validate_json(section_json)
     row = optimizer_row(section.name)
     if row.eight_bit:  # the kernels of bitsandbytes do not support fake tensors
-        elements, smallest = math.prod(shape), {**row.options, **section.options}["min_8bit_size"]
+        elements = math.prod(shape)
+        smallest = {**row.options, **section.options}["min_8bit_size"]
         return row.eight_bit * (4 * elements if elements < smallest else elements + 4 * -(-elements // _BLOCK))
     with FakeTensorMode(allow_non_fake_inputs=True), _Scalars():
         parameter = nn.Parameter(torch.empty(shape))
@@ -63,7 +64,8 @@ def owned_bytes(named: Sequence[tuple[str, nn.Parameter]], config: TrainConfig, 
     """Returns the size of the largest optimizer state of a rank, and the memory that an update needs for communication:
     the ranges that are sent and received, and the full tensors, for weights and gradients."""
     owners = assign_owners({name: parameter.numel() for name, parameter in named}, ranks)
-    states, exchanges = [], []
+    states = []
+    exchanges = []
     for rank in range(ranks):
         shapes = {name: parameter.shape for name, parameter in named if owners[name] == rank}
         sizes = [shape.numel() for shape in shapes.values()]

@@ -15,7 +15,8 @@ _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communica
 
 def plan_lines(plan: Plan) -> list[str]:
     """Returns the output of `raylm plan`."""
-    sequences, rows = counted(plan.sequences, "sequence"), counted(plan.rows_per_step, "packed row")
+    sequences = counted(plan.sequences, "sequence")
+    rows = counted(plan.rows_per_step, "packed row")
     examples = counted(round(plan.sequences / max(1, plan.steps_per_epoch[0])), "sequence")
     share = 100 * plan.trainable_parameters / plan.parameters
     accuracy, source = {
@@ -55,7 +56,8 @@ def _totals(rows: Sequence[Memory]) -> list[str]:
     """Returns a table of the strategies with their total memory, at most 100 characters wide."""
     cells = [["", "workers", *_TOTALS, "fits"]]
     for row in rows:
-        name, fits = f"{'*' if row.chosen else ' '} {row.name}", "yes" if row.fits else "no"
+        name = f"{'*' if row.chosen else ' '} {row.name}"
+        fits = "yes" if row.fits else "no"
         cells.append([name, str(row.workers), *(_amount(getattr(row, total)) for total in _TOTALS), fits])
     return _align(cells)
 

@@ -81,10 +81,13 @@ def trace_micro_batch(
     try:
         with _Operators(loss_tokens, dtype), live:
             hidden = module.hidden(causal, batch)
-            activations, in_forward, live.peak = live.now, live.peak, live.now
+            activations = live.now
+            in_forward = live.peak
+            live.peak = live.now
             is_scorer = causal.get_output_embeddings() is None
             loss = causal.score(hidden[:sequences]).sum() if is_scorer else NextToken()(causal, hidden, batch, dtype)
-            in_loss, live.peak = live.peak, max(live.peak, in_forward)
+            in_loss = live.peak
+            live.peak = max(live.peak, in_forward)
             del hidden
             _backward(loss)
             del loss
@@ -139,7 +142,8 @@ class _Operators(TorchFunctionMode):
 
     def __init__(self, loss_tokens: int, dtype: torch.dtype) -> None:
         super().__init__()
-        self._loss_tokens, self._dtype = loss_tokens, dtype
+        self._loss_tokens = loss_tokens
+        self._dtype = dtype
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is Tensor.nonzero and args[0].device == META:

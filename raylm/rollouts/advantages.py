@@ -21,7 +21,8 @@ def has_signal(rewards: np.ndarray) -> np.ndarray:
     """Returns whether the answers to each prompt have different rewards, (prompts,) bool. Without a difference, there
     is no gradient."""
     known = np.isfinite(rewards)
-    highest, lowest = np.where(known, rewards, -np.inf).max(1), np.where(known, rewards, np.inf).min(1)
+    highest = np.where(known, rewards, -np.inf).max(1)
+    lowest = np.where(known, rewards, np.inf).min(1)
     return np.asarray(highest - lowest > 1e-6)
 
 

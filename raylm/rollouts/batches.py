@@ -26,7 +26,8 @@ def batches_of_step(
     shares_prompts: whether the common beginning of a group is computed once (shared_prefix.py), so that more answers
     fit into a micro-batch. It must be the same on all ranks.
     """
-    rows, is_pairs = table.filter(pc.equal(table["step"], step)), config.objective.name == "online_dpo"
+    rows = table.filter(pc.equal(table["step"], step))
+    is_pairs = config.objective.name == "online_dpo"
     prompts, answers, log_probs, steps = (
         [np.asarray(value.values) for value in rows[name]]
         for name in ("prompt_ids", "answer_ids", "log_probs", "weights_steps")
@@ -56,7 +57,9 @@ def batches_of_step(
             totals = np.bincount(answer_of, counts, len(first))
             is_truncated = rows["is_truncated"].to_numpy()[first]
             weights, is_trained = _weigh(rewards.ravel(), advantages, totals, is_truncated, config)
-            advantages, weights, is_used = advantages[answer_of], weights[answer_of], is_used & is_trained[answer_of]
+            advantages = advantages[answer_of]
+            weights = weights[answer_of]
+            is_used = is_used & is_trained[answer_of]
         by_prompt = np.split(np.arange(rows.num_rows), first[:: rewards.shape[1]][1:])
         groups = [part for group in by_prompt for part in _split(group[is_used[group]], size, capacity)]
     sizes = np.array([size(group) for group in groups], int)
@@ -99,7 +102,8 @@ def _weigh(
     All arrays are (answers,). counts: number of sampled tokens.
     """
     assert config.rollout is not None
-    settings, number = config.objective.settings, len(counts)
+    settings = config.objective.settings
+    number = len(counts)
     is_masked = is_truncated & settings["mask_truncated"]
     weights = {
         "tokens": np.full(number, 1 / max(1, counts[~is_masked].sum())),

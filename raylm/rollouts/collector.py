@@ -112,9 +112,14 @@ class RoundMaker:
         all rounds are recorded.
         evaluation: prompts of `data.eval`. attempt: number of this start of the run."""
         assert config.rollout is not None
-        self._config, self._section, self._settings = config, config.rollout, config.objective.settings
-        self._folder, self._prompts, self._plan = folder, prompts, plan
-        self._has_engines, self._evaluation = bool(engines), evaluation
+        self._config = config
+        self._section = config.rollout
+        self._settings = config.objective.settings
+        self._folder = folder
+        self._prompts = prompts
+        self._plan = plan
+        self._has_engines = bool(engines)
+        self._evaluation = evaluation
         self._attempt = attempt
         if engines:
             tokenizer = tokenizer_source(config.model).load()
@@ -160,7 +165,8 @@ class RoundMaker:
             self._engines.load(weights)
         first = number * self._section.steps_per_round
         steps = range(first, min(first + self._section.steps_per_round, self._plan.num_steps))
-        known, size = self.recorded(number), self._plan.global_batch_size
+        known = self.recorded(number)
+        size = self._plan.global_batch_size
         missing = [step for step in steps if step not in known["step"].to_pylist()]
         indices = [(step, index) for step in missing for index in self._plan.rows(step, 0, size)[1].tolist()]
         self._folder.mkdir(parents=True, exist_ok=True)

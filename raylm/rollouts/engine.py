@@ -164,13 +164,16 @@ class RolloutEngine:
 
         log_actor_to_events(run_dir, "engine")
         assert config.rollout is not None
-        self._config, self._section, data = config, config.rollout, config.data
+        self._config = config
+        self._section = config.rollout
+        data = config.data
         source = tokenizer_source(config.model)
         self._tokenizer = source.load()
         self._stop_token_ids = end_token_ids(self._tokenizer, config.model.path, data)
         self._loaded: Weights | None = None
         self._lock = asyncio.Lock()
-        self._can_sleep, self._sleeps = bool(gpu_share and gpu_share < 1 and not self._section.max_age), False
+        self._can_sleep = bool(gpu_share and gpu_share < 1 and not self._section.max_age)
+        self._sleeps = False
         on_gpu = {"gpu_memory_utilization": (gpu_share or 1) * _GPU_MEMORY, "enable_sleep_mode": self._can_sleep}
         options = {
             **(on_gpu if gpu_share else {"block_size": _CPU_BLOCK_SIZE}),
@@ -248,7 +251,8 @@ class RolloutEngine:
 
         limits: Any = {"n": request.samples, "max_tokens": request.max_tokens}
         given = SamplingParams(**limits, output_kind=RequestOutputKind.FINAL_ONLY)
-        prompt, ids = {"prompt_token_ids": list(request.prompt.ids)}, request.prompt.ids
+        prompt = {"prompt_token_ids": list(request.prompt.ids)}
+        ids = request.prompt.ids
         outputs = [one async for one in self._engine.generate(prompt, self._sampling(given, request.key), uuid4().hex)]
         answers = []
         for one in sorted(outputs[-1].outputs, key=lambda one: one.index):
@@ -259,7 +263,8 @@ class RolloutEngine:
     async def _converse(self, request: Request, programs: Programs) -> list[Answer]:
         async with self._lock:
             self._endpoint = self._endpoint or await start_endpoint(self._engine, self._tokenizer, self._config.data)
-        key, sampling = request.key, self._sampling
+        key = request.key
+        sampling = self._sampling
         conversation = Conversation(
             self._tokenizer,
             lambda given, call: sampling(given, key and f"{key}:{call}"),

@@ -154,7 +154,8 @@ class FunctionScorer:
 
     def __init__(self, path: str, markers: Sequence[Markers] = ()) -> None:
         self._markers = markers
-        self._function, self._loop = load_function(path), asyncio.Runner()
+        self._function = load_function(path)
+        self._loop = asyncio.Runner()
         parameters = inspect.signature(self._function).parameters.values()
         self._names = None if any(one.kind == one.VAR_KEYWORD for one in parameters) else {p.name for p in parameters}
 
@@ -175,7 +176,8 @@ class FunctionScorer:
     def _call(self, group: Group, state: TrainerState | None) -> Any:
         loaded: Mapping[str, Any] = json.loads(group.row)
         answers = group.answers
-        prompt, count = loaded["prompt"], len(answers)
+        prompt = loaded["prompt"]
+        count = len(answers)
         completions = _as_turns(answers) if isinstance(prompt, list) else list(answers)
         arguments: dict[str, Any] = {key: [value] * count for key, value in loaded["columns"].items()}
         arguments |= {"prompts": [prompt] * count, "completions": completions}

@@ -115,10 +115,12 @@ class Tail:
 
     def __init__(self, path: Path, *, from_start: bool) -> None:
         self._path = path
-        self._offset, self._file = 0, 0
+        self._offset = 0
+        self._file = 0
         if not from_start and path.is_file():
             status = path.stat()
-            self._offset, self._file = status.st_size, status.st_ino
+            self._offset = status.st_size
+            self._file = status.st_ino
 
     def read(self) -> list[dict[str, Any]]:
         """Returns the lines that were added since the last call."""
@@ -126,7 +128,8 @@ class Tail:
             with self._path.open("rb") as file:
                 status = os.fstat(file.fileno())
                 if status.st_ino != self._file or status.st_size < self._offset:
-                    self._offset, self._file = 0, status.st_ino
+                    self._offset = 0
+                    self._file = status.st_ino
                 file.seek(self._offset)
                 text = file.read()
         except FileNotFoundError:

@@ -60,7 +60,8 @@ def show_progress(
 @contextmanager
 def show_phases(first: str) -> Iterator[Callable[[str], None]]:
     """Shows the current phase and the elapsed time until the block ends. Yields a function that sets the next phase."""
-    phase, began = first, time.monotonic()
+    phase = first
+    began = time.monotonic()
 
     def begin(name: str) -> None:
         nonlocal phase
@@ -84,7 +85,9 @@ class _RunProgress:
         self._worker_log = WorkerLog()
         self._started = time.monotonic()
         self._ended: float | None = None
-        self._phase, self._num_steps, self._model = "starting", 0, ""
+        self._phase = "starting"
+        self._num_steps = 0
+        self._model = ""
         self._takes_steps = False
         """Whether more steps follow the phase without a restart."""
         self._newest: dict[str, Any] = {}
@@ -157,16 +160,19 @@ def _draw_on(terminal: TextIO) -> Callable[[Sequence[str], bool], None]:
 
 
 def _log_at_intervals(max_interval_s: float) -> Callable[[Sequence[str], bool], None]:
-    due, interval = time.monotonic() + FIRST_INTERVAL_S, FIRST_INTERVAL_S
+    due = time.monotonic() + FIRST_INTERVAL_S
+    interval = FIRST_INTERVAL_S
     phases: list[str] = []
     logged: Sequence[str] = ()
 
     def show(lines: Sequence[str], is_last: bool) -> None:
         nonlocal due, interval, phases, logged
-        former, phases = phases, [re.sub(r"\d+", "", line.partition("  ")[0]) for line in lines]
+        former = phases
+        phases = [re.sub(r"\d+", "", line.partition("  ")[0]) for line in lines]
         if phases != former or (is_last and lines != logged) or time.monotonic() >= due:
             interval = min(2 * interval, max_interval_s)
-            due, logged = time.monotonic() + interval, lines
+            due = time.monotonic() + interval
+            logged = lines
             for line in lines:
                 logger.info("%s", line)
 

@@ -198,7 +198,8 @@ def storage_address(config: TrainConfig) -> str | None:
     storage = config.run.storage_path
     if not storage or not scheme_of(storage):
         return None
-    path, base = locate_run_dir(config), _local_base(storage)
+    path = locate_run_dir(config)
+    base = _local_base(storage)
     if not path.is_relative_to(base):
         raise RunDirError(
             "run.dir", f"{config.run.dir} is not relative to {shown(storage)}.", "Set run.dir to a name, such as run-1."
@@ -218,7 +219,8 @@ def check_run_dir(config: TrainConfig) -> RunDir:
     reads and would delete.
     """
     run = RunDir(locate_run_dir(config))
-    path, mirror = run.path, config.checkpoint.mirror or ""
+    path = run.path
+    mirror = config.checkpoint.mirror or ""
     if mirror and not scheme_of(mirror) and Path(mirror).expanduser().resolve().is_relative_to(path.resolve()):
         raise RunDirError("checkpoint.mirror", f"{mirror} is inside run.dir.", "Use a folder on another disk.")
     if path.exists() and not path.is_dir():

@@ -95,7 +95,8 @@ def _deployment(replica: type, model: PlannedModel) -> Any:
     """Returns the Serve deployment of a model."""
     from ray import serve
 
-    args, gpus = model.args, model.num_gpus
+    args = model.args
+    gpus = model.num_gpus
     options: dict[str, Any] = {"num_replicas": args.num_replicas}
     if args.is_autoscaled:
         scaling = {key: getattr(args, key) for key in ("min_replicas", "max_replicas", "downscale_delay_s")}

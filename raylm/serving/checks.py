@@ -85,7 +85,8 @@ def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Map
         sizes = [(args, float(args.num_cpus) if kind == "CPU" else num_gpus) for args, num_gpus in models]
         needed = sum(max(args.min_replicas, 1) * size for args, size in sizes)
         sizes_of_nodes = [node.get(kind, 0) for node in nodes]
-        total, largest = sum(sizes_of_nodes), max(sizes_of_nodes)
+        total = sum(sizes_of_nodes)
+        largest = max(sizes_of_nodes)
         if needed > total:
             problem = f"the replicas need {counted(needed, kind)}, but the cluster has {total:g}."
             raise ClusterError("num_replicas", problem, f"Use fewer replicas, or set num_{kind.lower()}s.")

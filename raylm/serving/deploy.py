@@ -31,7 +31,8 @@ from raylm.utils.formatting import join_names
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.5
-_LOCK, _RELEASE_S = "raylm-deploy", 3.0
+_LOCK = "raylm-deploy"
+_RELEASE_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +203,8 @@ def _identify_files(paths: Sequence[str]) -> dict[str, str]:
 
 
 def _describe() -> Deployment:
-    application, proxy = find_application(), find_proxy()
+    application = find_application()
+    proxy = find_proxy()
     if application is None or proxy is None:
         raise ServingError("cluster", "has nothing deployed.", "Deploy a model: raylm deploy MODEL")
     running = read_running_plans()[0]
@@ -248,7 +250,8 @@ def _exclusively() -> Iterator[None]:
     """Holds the cluster's deployment lock. Raises ServingError if another process holds it."""
     import ray
 
-    lock, deadline = None, time.monotonic() + _RELEASE_S
+    lock = None
+    deadline = time.monotonic() + _RELEASE_S
     while lock is None:
         try:
             lock = ray.remote(num_cpus=0)(_Lock).options(name=_LOCK, namespace=_LOCK).remote()

@@ -25,15 +25,19 @@ def curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) ->
     messages = [{"role": "user", "content": "Who are you?"}]
     if has_score_head(read_model_config(args.model).get("architectures")):
         messages.append({"role": "assistant", "content": "An assistant."})
-        path, body = "classify", {"model": model, "messages": messages}
+        path = "classify"
+        body = {"model": model, "messages": messages}
     elif is_pooling(args):
-        path, body = "v1/embeddings", {"model": model, "input": "Who are you?"}
+        path = "v1/embeddings"
+        body = {"model": model, "input": "Who are you?"}
     # Without max_tokens, curl could wait for minutes on a small machine before it prints the answer.
     elif refuses_chats(as_folder(args.model), args.engine):
-        path, body = "v1/completions", {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
+        path = "v1/completions"
+        body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:
         messages = _system_message(args.model) + messages
-        path, body = "v1/chat/completions", {"model": model, "messages": messages, "max_tokens": 64}
+        path = "v1/chat/completions"
+        body = {"model": model, "messages": messages, "max_tokens": 64}
     key = f"${KEY_VARIABLE}" if key_file or os.environ.get(KEY_VARIABLE) else ""
     if key_file and not key_file.endswith((".yaml", ".yml")):  # a YAML file lists several keys
         key = f"$(head -n 1 {shlex.quote(key_file)})"

@@ -124,7 +124,8 @@ def too_many(content: Mapping[str, Any]) -> tuple[str, str] | None:
         # A list of token ids is one prompt, and so is a list of messages.
         if isinstance(value, list) and len(value) > MAX_ENTRIES and isinstance(value[0], str | list):
             return key, f"{key} has {len(value)} entries, and at most {MAX_ENTRIES} are allowed. Send several requests."
-    prompts, answers = content.get("prompt"), content.get("n")
+    prompts = content.get("prompt")
+    answers = content.get("n")
     if (
         isinstance(prompts, list)
         and isinstance(answers, int)

@@ -18,7 +18,8 @@ from raylm.serving.middleware.admission import guard_settings
 from raylm.serving.plan import ServePlan
 
 MAX_REVISIONS = 10
-_KEY, _NAMESPACE = b"plans", b"raylm"
+_KEY = b"plans"
+_NAMESPACE = b"raylm"
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,7 +38,8 @@ def run_application(app: Any, plan: ServePlan, url: str) -> None:
 
     serve.run_many([serve.RunTarget(app, name=APP_NAME, route_prefix="/")], wait_for_applications_running=False)
     where = plan.models[0].args.model if len(plan.models) == 1 else "models"
-    message, deadline = "", time.monotonic() + plan.config.start_timeout_s
+    message = ""
+    deadline = time.monotonic() + plan.config.start_timeout_s
     while time.monotonic() < deadline:
         if application := find_application():
             parts = [application.message, *(deployment.message for deployment in application.deployments.values())]

@@ -209,7 +209,8 @@ def evaluation_plan(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
     lengths, sets: (n,) number of tokens and number of the set for each sequence. Raises DataError if a set has no
     usable rows.
     """
-    section, micro = config.data, config.training.micro_batch_size
+    section = config.data
+    micro = config.training.micro_batch_size
     epochs = []
     for number in range(len(section.eval) or 1):
         sequences = np.flatnonzero(sets == number)
@@ -253,7 +254,9 @@ def describe_steps(plan: RunPlan) -> str:
 
 def warn_of_length(config: TrainConfig, num_steps: int) -> None:
     """Warns if the run has few steps, or a longer warm-up."""
-    training, warmup, steps = config.training, config.schedule.warmup_steps, counted(num_steps, "step")
+    training = config.training
+    warmup = config.schedule.warmup_steps
+    steps = counted(num_steps, "step")
     if num_steps < (training.max_steps or 0):
         logger.warning(
             "The run has only %s, not training.max_steps=%d, because of training.num_epochs=%d. Remove num_epochs to "
@@ -282,7 +285,9 @@ def warn_of_length(config: TrainConfig, num_steps: int) -> None:
 
 def expected_steps(config: TrainConfig, sample: "Survey") -> tuple[tuple[int, ...], int, int]:
     """Returns the steps per epoch, the steps of the run, and the tokens per step."""
-    lengths, weights, training = sample.table.lengths, sample.table.weights, config.training
+    lengths = sample.table.lengths
+    weights = sample.table.weights
+    training = config.training
     if config.data.window_tokens:  # the data are repeated until max_steps
         training = training.model_copy(update={"num_epochs": None})
         config = config.model_copy(update={"training": training})
@@ -291,7 +296,8 @@ def expected_steps(config: TrainConfig, sample: "Survey") -> tuple[tuple[int, ..
         return order.steps_per_epoch, order.num_steps, round(order.tokens_per_step(lengths))
     chosen = np.linspace(0, len(lengths) - 1, min(len(lengths), SAMPLE_SEQUENCES)).astype(np.int64)
     scale = sample.num_sequences / len(chosen)
-    lengths, weights = lengths[chosen], replace(weights, sources=weights.sources[chosen])
+    lengths = lengths[chosen]
+    weights = replace(weights, sources=weights.sources[chosen])
     epoch = plan_epoch(
         lengths,
         max_seq_len=config.row_tokens,

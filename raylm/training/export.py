@@ -83,7 +83,8 @@ class ExportResult:
 
 def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
     """Exports a checkpoint of a run. It replaces the exported model. See `raylm.export`."""
-    config, run = load_config(TrainConfig, run_dir / CONFIG_FILE), RunDir(run_dir)
+    config = load_config(TrainConfig, run_dir / CONFIG_FILE)
+    run = RunDir(run_dir)
     if dtype is not None:
         config = config.model_copy(
             update={"export": load_config(ExportSection, {**dict(config.export), "dtype": dtype})}

@@ -16,7 +16,8 @@ logger = logging.getLogger(__name__)
 
 def check_quantized_base(config: TrainConfig, stored: dict[str, Any]) -> None:
     """Raises ModelError if a run cannot use a model with quantized files. stored: its `quantization_config`."""
-    path, needs_merging = config.model.path, config.rollout or config.evaluation
+    path = config.model.path
+    needs_merging = config.rollout or config.evaluation
     if not stored.get("load_in_4bit") or not config.method.quantized or needs_merging:
         remedy = "Use the original model. 4-bit weights of bitsandbytes need training.method=qlora, without tasks."
         raise ModelError(
@@ -31,7 +32,10 @@ def check_method(config: TrainConfig, model_config: Any) -> None:
     parameter. Reads no weights."""
     from raylm.training.callbacks.lisa import check_lisa
 
-    section, method, training, scores = config.model, config.method, config.training, config.objective.row.scores
+    section = config.model
+    method = config.method
+    training = config.training
+    scores = config.objective.row.scores
     if method.quantized:
         check_bitsandbytes()
     if stored := getattr(model_config, "quantization_config", None):

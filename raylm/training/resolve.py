@@ -150,7 +150,8 @@ def _absolute_yaml(setting: str) -> str:
 
 def _at_absolute_path(source: SourceSection) -> SourceSection:
     """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
-    path, local = source.path, Path(source.path).expanduser()
+    path = source.path
+    local = Path(source.path).expanduser()
     is_local = not scheme_of(path) and (local.exists() or any(sign in path for sign in "*?["))
     template = source.template and _absolute_yaml(source.template)
     return source.model_copy(update={"path": os.path.abspath(local) if is_local else path, "template": template})

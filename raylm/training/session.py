@@ -122,7 +122,8 @@ class Channel:
 
     def __init__(self, num_workers: int) -> None:
         self._calls = [asyncio.Queue[Any]() for _ in range(num_workers)]
-        self._results, self._lock = asyncio.Queue[tuple[int, Any]](), asyncio.Lock()
+        self._results = asyncio.Queue[tuple[int, Any]]()
+        self._lock = asyncio.Lock()
 
     async def call(self, name: str, arguments: Mapping[str, Any]) -> list[Any]:
         """Returns the results of all workers. An interrupted call still ends before the next one begins."""
@@ -223,7 +224,8 @@ class Session:
         """
         if self._gradients is None:
             raise TrainingError("optimizer_step", "there are no gradients.", "Call forward_backward first.")
-        results, self._gradients = self._gradients, None
+        results = self._gradients
+        self._gradients = None
         return float(self._call("optimizer_step", results=results, learning_rate=learning_rate)[0])
 
     def sample(
@@ -386,7 +388,9 @@ def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[Trai
     if name in OBJECTIVES and OBJECTIVES[name].rows == PROMPTS:  # else the error would ask for rewards
         raise ConfigError(f"objective.name={name}", "cannot be used in a session.", "See docs/sessions.md.")
     config = load_config(TrainConfig, {"model.path": str(model), **_DEFAULTS}, _without_unused(others))
-    objective, training, optimizer = config.objective, config.training, config.optimizer
+    objective = config.objective
+    training = config.training
+    optimizer = config.optimizer
     unsupported = {
         f"objective.name={objective.name}": objective.row.rows not in (ANSWERS, PAIRS) or objective.distills,
         f"optimizer.name={optimizer.name}": optimizer_row(optimizer.name).estimates_curvature,

@@ -51,15 +51,20 @@ class Session:
         self, candidates: Candidates, search: Search, journal: Journal, resources: Resources, *, retry_failed: bool
     ) -> None:
         """retry_failed: trials that failed before continue from their newest checkpoint."""
-        self._candidates, self._search = candidates, search
-        self.journal, self._resources = journal, resources
-        self.config, self.sweep_dir, self.trial_dir = candidates.config, candidates.sweep_dir, candidates.trial_dir
+        self._candidates = candidates
+        self._search = search
+        self.journal = journal
+        self._resources = resources
+        self.config = candidates.config
+        self.sweep_dir = candidates.sweep_dir
+        self.trial_dir = candidates.trial_dir
         self._waiting = [
             trial.number
             for trial in self.state.trials.values()
             if not trial.has_ended or (retry_failed and trial.state == "failed")
         ]
-        self._former_seconds, self._started = self.state.seconds, time.monotonic()
+        self._former_seconds = self.state.seconds
+        self._started = time.monotonic()
         self._followers: dict[int, list[Follower]] = {}
         """Running trial -> its trackers. Each trial is a separate run in them."""
         self._closing: list[Follower] = []
@@ -145,7 +150,8 @@ class Session:
 
         is_lost: see Trial.
         """
-        trial, run = self.state.trials[number], RunDir(self.trial_dir(number))
+        trial = self.state.trials[number]
+        run = RunDir(self.trial_dir(number))
         last = trial.last
         if state == "finished" and run.stopped.is_file() and last and last.progress < 100:
             reason = run.stopped.read_text()

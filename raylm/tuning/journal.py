@@ -131,9 +131,11 @@ class Journal:
         content = (json.dumps(line) + "\n").encode()
         size = os.fstat(self._file).st_size
         try:
-            written, problem = os.write(self._file, content), "no space"
+            written = os.write(self._file, content)
+            problem = "no space"
         except OSError as error:
-            written, problem = 0, error.strerror or str(error)
+            written = 0
+            problem = error.strerror or str(error)
         if written < len(content):
             os.ftruncate(self._file, size)
             remedy = "Free disk space, then continue with raylm sweep --resume."
@@ -184,7 +186,8 @@ def _remove_partial_line(path: Path) -> None:
 
 def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
     """Applies an event to the state: `session`, `trial`, `start`, `report` or `end`."""
-    event, details = line["event"], {key: value for key, value in line.items() if key not in ("event", "time")}
+    event = line["event"]
+    details = {key: value for key, value in line.items() if key not in ("event", "time")}
     if event == "session":
         end_session(state)
         state.folder = state.folder or details["folder"]
@@ -194,9 +197,11 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
     else:
         trial = state.trials[details.pop("number")]
         if event == "start":
-            trial.state, trial.reason = "running", ""
+            trial.state = "running"
+            trial.reason = ""
         elif event == "report":
             trial.reports.append(Report(**details))
         else:
-            trial.state, trial.reason = details["state"], details["reason"]
+            trial.state = details["state"]
+            trial.reason = details["reason"]
             trial.is_lost = details.get("is_lost", False)

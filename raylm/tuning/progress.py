@@ -50,7 +50,10 @@ class SweepProgress:
                     log.show(event)
 
     def _row(self, trial: Trial, mode: str) -> list[str]:
-        best, step, state, left = trial.best(mode), trial.last.step if trial.last else 0, trial.state, ""
+        best = trial.best(mode)
+        step = trial.last.step if trial.last else 0
+        state = trial.state
+        left = ""
         if state == "running":
             run_dir = self._session.trial_dir(trial.number)
             tail, newest = self._metrics.setdefault(trial.number, (Tail(run_dir / METRICS_FILE, from_start=True), {}))
@@ -66,7 +69,8 @@ class SweepProgress:
 
     def _summary(self, state: SweepState) -> str:
         """Returns the number of trials by state, and the best trial."""
-        total, states = self._session.num_trials, sorted(trial.state for trial in state.trials.values())
+        total = self._session.num_trials
+        states = sorted(trial.state for trial in state.trials.values())
         parts = ", ".join(f"{states.count(name)} {name}" for name in dict.fromkeys(states)) or "none yet"
         text = f"{len(states)} of {counted(total, 'trial')}: {parts}" if total else f"{len(states)} trials: {parts}"
         if best := state.best(self._session.config.mode):

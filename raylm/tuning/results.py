@@ -23,7 +23,9 @@ from raylm.utils.files import write_whole
 
 logger = logging.getLogger(__name__)
 
-BEST_FILE, BEST_LINK, RESULTS_FILE = "best.yaml", "best", "results.csv"
+BEST_FILE = "best.yaml"
+BEST_LINK = "best"
+RESULTS_FILE = "results.csv"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +79,8 @@ def finish_sweep(candidates: Candidates, state: SweepState, *, interrupted: bool
 def _keep_best(candidates: Candidates, trial: Trial, report: Report) -> tuple[str, str | None, str | None]:
     """Writes best.yaml, makes `best` a link to the best trial, and exports its model if `export_best` is set. Returns
     the paths of the file, the best checkpoint and the model."""
-    path, link = candidates.sweep_dir / BEST_FILE, candidates.sweep_dir / BEST_LINK
+    path = candidates.sweep_dir / BEST_FILE
+    link = candidates.sweep_dir / BEST_LINK
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
     write_whole(path, heading + dump_yaml(with_absolute_inputs(candidates.merge(trial.settings))))
     link.unlink(missing_ok=True)
@@ -104,7 +107,8 @@ def trial_rows(candidates: Candidates, state: SweepState) -> list[dict[str, Any]
     """Returns a row for each trial, the best first."""
     rows = []
     for trial in state.ranking(candidates.config.mode):
-        best, last = trial.best(candidates.config.mode), trial.last
+        best = trial.best(candidates.config.mode)
+        last = trial.last
         row: dict[str, Any] = {
             "trial": trial.number,
             "state": trial.state,

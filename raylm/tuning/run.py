@@ -101,7 +101,8 @@ def resume_sweep(sweep_dir: str | Path, overrides: Any = (), *, retry_failed: bo
     file = folder / SWEEP_FILE
     if not file.is_file() or not (folder / MARKER).is_file():
         raise RunDirError(str(folder), "contains no sweep.", "Use the dir of a sweep.")
-    former, resumed = load_config(SweepConfig, file), load_config(SweepConfig, file, overrides)
+    former = load_config(SweepConfig, file)
+    resumed = load_config(SweepConfig, file, overrides)
     for name in SweepConfig.model_fields:
         if name not in (*_MAY_CHANGE, "dir") and getattr(former, name) != getattr(resumed, name):
             raise ConfigError(
@@ -167,7 +168,9 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
 def _run(
     candidates: Candidates, search: Search, built: Sequence[TrainConfig], source: str, *, retry_failed: bool
 ) -> SweepResult:
-    started, config, address = time.monotonic(), candidates.config, built[0].cluster.address
+    started = time.monotonic()
+    config = candidates.config
+    address = built[0].cluster.address
     num_cpus = local_cpus(built, config.concurrency) if is_local(address) else 1
     with closing(Journal(candidates.sweep_dir)) as journal:
         with ray_session(address, num_cpus=num_cpus) as ray:

@@ -19,7 +19,8 @@ class Search:
     """Chooses the settings of trials."""
 
     def __init__(self, candidates: Candidates) -> None:
-        self._config, self._base = candidates.config, candidates.base_settings
+        self._config = candidates.config
+        self._base = candidates.base_settings
         self._points = candidates.grid() if self._config.search.name == "grid" else None
         if self._points and self._config.scheduler.name != "none":
             # Schedulers compare a trial with earlier ones. They would never stop one if the trials got better in order.

@@ -61,7 +61,8 @@ class RunningTrial:
     def next_report(self) -> tuple[Report | None, bool]:
         """Lets the training continue to its next report. Returns it, and whether the training has ended. The report is
         None if the training ended without a new one. Raises the error with which it ended."""
-        interval, next_step = self._plan.interval, 0
+        interval = self._plan.interval
+        next_step = 0
         if interval:
             next_step = (self._reported // interval + 1) * interval
             hold(self._run.path, next_step)
@@ -79,7 +80,8 @@ class RunningTrial:
     def _report(self, checkpoint: Path) -> Report | None:
         """Returns the report in a checkpoint. None if it was reported before, or has no metric, as before a
         preemption."""
-        meta, former = read_meta(checkpoint), self._reported
+        meta = read_meta(checkpoint)
+        former = self._reported
         self._reported = meta.step
         if meta.score is None or meta.step <= former:
             return None
@@ -149,7 +151,8 @@ class SweepTrial(Trainable):
     def cleanup(self) -> None:
         """Stops the training and waits until it has released its resources."""
         if self._running is not None:
-            running, self._running = self._running, None
+            running = self._running
+            self._running = None
             running.stop()
 
 

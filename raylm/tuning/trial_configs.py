@@ -61,7 +61,8 @@ class Candidates:
     def __init__(self, config: SweepConfig, sweep_dir: Path) -> None:
         """Raises ConfigError if a key, a condition or the metric is wrong, or the base is not valid."""
         self._base_name = f"base {config.base}" if isinstance(config.base, str) else "base"
-        self.config, self.sweep_dir = inline_base(config), sweep_dir
+        self.config = inline_base(config)
+        self.sweep_dir = sweep_dir
         self._base: dict[str, Any] = flat_overrides(self.config.base)  # type: ignore[assignment]
         self._passed: set[str] = set()
         earlier = read_journal(sweep_dir)
@@ -121,7 +122,8 @@ class Candidates:
 
     def build(self, number: int, settings: Mapping[str, Any]) -> TrainConfig:
         """Returns the complete configuration of a trial. Raises ConfigError."""
-        merged, resources = self.merge(settings), self.config.resources
+        merged = self.merge(settings)
+        resources = self.config.resources
         interval = self.report_interval(merged)
         if merged.cluster.is_elastic and resources.num_workers is None:
             raise ConfigError(

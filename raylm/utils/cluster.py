@@ -108,7 +108,8 @@ def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[
         logger.info("started a local Ray with %s%s", counted(num_cpus, "logical CPU"), machine)
     # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
     variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
-    is_over, gcs_address = threading.Event(), ray.get_runtime_context().gcs_address
+    is_over = threading.Event()
+    gcs_address = ray.get_runtime_context().gcs_address
     if not remote:
         threading.Thread(target=_exit_after_ray, args=(ray, gcs_address, is_over), daemon=True).start()
     try:
@@ -155,7 +156,8 @@ def check_address(address: str | None) -> None:
     needs a minute to notice that the machine is not a node. Does nothing if Ray is already connected."""
     import psutil
 
-    ray, address = sys.modules.get("ray"), address or os.environ.get("RAY_ADDRESS")
+    ray = sys.modules.get("ray")
+    address = address or os.environ.get("RAY_ADDRESS")
     if not address or (ray and ray.is_initialized()):
         return
     job = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
@@ -284,7 +286,9 @@ def _keep_sigterm_handler() -> Iterator[None]:
     import ray._private.services as services
     import ray._private.worker as worker
 
-    connect, popen, former = worker.connect, services.ConsolePopen, signal.getsignal(signal.SIGTERM)
+    connect = worker.connect
+    popen = services.ConsolePopen
+    former = signal.getsignal(signal.SIGTERM)
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -298,11 +302,13 @@ def _keep_sigterm_handler() -> Iterator[None]:
             signal.signal(signal.SIGTERM, former if had_handler else signal.getsignal(signal.SIGTERM))
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
-    worker.connect, services.ConsolePopen = connect_without_sigterm, partial(popen, process_group=0)
+    worker.connect = connect_without_sigterm
+    services.ConsolePopen = partial(popen, process_group=0)
     try:
         yield
     finally:
-        worker.connect, services.ConsolePopen = connect, popen
+        worker.connect = connect
+        services.ConsolePopen = popen
 
 
 def inside_ray_job() -> bool:

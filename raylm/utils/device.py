@@ -62,7 +62,8 @@ def matmul_peak_flops(precision: str, device: torch.device) -> float:
     best = 0.0
     for size in (512, 1024) if device.type == "cpu" else (8192,):
         one, other = (torch.randn(size, size, device=device).to(dtype) for _ in range(2))
-        begun, repeats = time.perf_counter(), 0
+        begun = time.perf_counter()
+        repeats = 0
         while repeats < 3 or time.perf_counter() - begun < _PEAK_S:
             _wait(device)
             started = time.perf_counter()
@@ -82,7 +83,10 @@ def keep_freed_memory() -> None:
     A step on a CPU allocates the same activations and gradients each time. Page faults would take about a tenth of its
     time. No effect if the C library has no mallopt.
     """
-    arena_max, mmap_max, trim_threshold = -8, -4, -1  # malloc.h
+    # malloc.h
+    arena_max = -8
+    mmap_max = -4
+    trim_threshold = -1
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         for parameter, value in ((arena_max, 1), (mmap_max, 0), (trim_threshold, -1)):

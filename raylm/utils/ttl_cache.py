@@ -16,7 +16,8 @@ class Cached(Generic[T]):
     """
 
     def __init__(self, call: Callable[[], Coroutine[Any, Any, T]], seconds: float) -> None:
-        self._call, self._seconds = call, seconds
+        self._call = call
+        self._seconds = seconds
         self._task: asyncio.Task[T] | None = None
         self._ended_s = 0.0
 

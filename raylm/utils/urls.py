@@ -45,9 +45,12 @@ def hide_secrets(value: Any) -> Any:
     if match is None:
         return value
     on_web = match["scheme"].lower() in ("http", "https")
-    user, location, query = match["user"], match["location"], match["query"] or ""
+    user = match["user"]
+    location = match["location"]
+    query = match["query"] or ""
     if on_web and "#" in location:  # in object storage, keys may contain it
-        location, query = location.partition("#")[0], "#"
+        location = location.partition("#")[0]
+        query = "#"
     if user and (on_web or ":" in user):
         user = _HIDDEN
     if query and (on_web or not _HARMLESS.fullmatch(query)):

@@ -69,7 +69,8 @@ class DistillResult:
 def run_distillation(config: DistillConfig) -> DistillResult:
     """Creates, trains and measures a draft. Raises RaylmError, if possible before a model is loaded."""
     output = Path(config.output).expanduser().resolve()
-    target, work = as_folder(config.model), output / _WORK
+    target = as_folder(config.model)
+    work = output / _WORK
     if output.exists() and (not output.is_dir() or {path.name for path in output.iterdir()} - {_WORK}):
         raise ModelError(str(output), "exists and is not an empty folder.", "Choose another output.")
     section = ModelSection(path=config.model)

@@ -182,7 +182,8 @@ def check_file(file: Path, kind: str) -> None:
 
 def _write_shape(writer: Any, config: Any, architecture: Architecture) -> None:
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-    window, context = getattr(config, "sliding_window", None), max_positions(config)
+    window = getattr(config, "sliding_window", None)
+    context = max_positions(config)
     if window and getattr(config, "use_sliding_window", True):
         if architecture.has_windows:
             writer.add_sliding_window(window)

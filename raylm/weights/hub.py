@@ -40,7 +40,8 @@ def local_folder(model: str) -> Path:
     If the run has a newer checkpoint than its exported model, that is exported first.
     """
     run = RunDir(Path(model).expanduser().resolve())
-    exported, newest = run.export / "config.json", newest_checkpoint(run.checkpoints)
+    exported = run.export / "config.json"
+    newest = newest_checkpoint(run.checkpoints)
     if newest and (not exported.is_file() or exported.stat().st_mtime < newest.stat().st_mtime):
         from raylm.training.export import export_run
 

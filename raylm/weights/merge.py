@@ -45,7 +45,8 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     base: default: the model that the adapter names. dtype: as `export.dtype`. Raises RaylmError, also if the logits of
     the merged model differ from those of base and adapter.
     """
-    adapter, output = adapter.expanduser(), output.expanduser()
+    adapter = adapter.expanduser()
+    output = output.expanduser()
     check_output(output)
     load_settings(ExportSection, {"dtype": dtype})
     base = base or read_peft_config(adapter).base_model_name_or_path

@@ -54,7 +54,8 @@ def test_locks_satisfy_the_project_and_contain_no_address(device: str) -> None:
 
 def test_both_locks_have_equal_versions_of_the_dependencies() -> None:
     names = [Requirement(text).name.lower() for text in PROJECT["dependencies"]]
-    cpu, gpu = _lock("cpu"), _lock("gpu")
+    cpu = _lock("cpu")
+    gpu = _lock("gpu")
     assert {name: cpu[name].removesuffix("+cpu") for name in names} == {name: gpu[name] for name in names}
 
 

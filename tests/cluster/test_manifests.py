@@ -56,7 +56,8 @@ def test_the_options_are_found() -> None:
 @pytest.mark.parametrize("name", VARIANTS)
 def test_a_manifest_follows_the_rules_of_the_operator(name: str) -> None:
     """The rules of KubeRay 1.7 that its schemas do not contain (validation.go)."""
-    manifest, cluster = VARIANTS[name], _cluster(VARIANTS[name])
+    manifest = VARIANTS[name]
+    cluster = _cluster(VARIANTS[name])
     assert re.fullmatch(r"[a-z]([a-z0-9-]{0,45}[a-z0-9])?", manifest["metadata"]["name"])
     assert cluster["authOptions"] == {"mode": "token"}  # needs rayVersion
     autoscaled = cluster.get("enableInTreeAutoscaling", False)

@@ -23,7 +23,8 @@ SECRET = "raylm-test-secret"
 
 
 def _arrow_file(kind: str) -> bytes:
-    table, sink = pa.Table.from_pylist(ROWS), io.BytesIO()
+    table = pa.Table.from_pylist(ROWS)
+    sink = io.BytesIO()
     if kind == "parquet":
         pq.write_table(table, sink)
     elif kind == "csv":

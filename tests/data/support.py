@@ -36,7 +36,8 @@ def chat(*contents: str) -> dict[str, Any]:
 
 def rows_of(tokenizer: Any, template: str = "auto", form: str = "auto", **options: Any) -> RowTokenizer:
     section = DataSection.model_validate({"train": "a.json", "max_seq_len": 512, "template": template, **options})
-    files, source = [SourceFile("a.json", format=form)], TokenizerSource("m", "m")
+    files = [SourceFile("a.json", format=form)]
+    source = TokenizerSource("m", "m")
     return row_tokenizer(files, section, source, tokenizer, text_only=True)
 
 

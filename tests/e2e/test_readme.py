@@ -49,7 +49,8 @@ def test_there_are_commands_to_look_at() -> None:
     assert len(_commands()) > 15
 
 
-HUB_MODEL, MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct", "models/SmolLM2-135M-Instruct"
+HUB_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MODEL = "models/SmolLM2-135M-Instruct"
 WAITS = {"chat", "serve", "deploy"}
 """Commands that wait for a user, or need a cluster. tests/serving runs them."""
 

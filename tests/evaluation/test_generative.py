@@ -33,7 +33,8 @@ def test_the_last_match_of_the_pattern_is_the_answer(text: str, answer: str | No
 
 
 def test_a_truncated_answer_is_wrong_and_a_failed_one_has_no_score() -> None:
-    task, question = TaskSection(data="d", prompt="p"), Question(0, ("?",), (), ("the  Answer",), 0)
+    task = TaskSection(data="d", prompt="p")
+    question = Question(0, ("?",), (), ("the  Answer",), 0)
     assert judge(task, question, {"answer": " The answer\n", "finish_reason": "stop"})["correct"]
     line = judge(task, question, {"answer": " The answer\n", "finish_reason": "length"})
     assert (line["answer"], line["correct"], line["notes"]) == ("The answer", False, ["truncated"])

@@ -48,7 +48,8 @@ class Endpoint(BaseHTTPRequestHandler):
 @pytest.fixture
 def url() -> Iterator[str]:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Endpoint)
-    Endpoint.requests, Endpoint.fails_after = [], 1000
+    Endpoint.requests = []
+    Endpoint.fails_after = 1000
     threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     yield f"http://127.0.0.1:{server.server_port}/v1"
     server.shutdown()
@@ -68,7 +69,8 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
     Endpoint.fails_after = 40
     with pytest.raises(ServingError, match=r"127.0.0.1:\d+/v1/?: refuses the request .* run the same command again"):
         raylm.judge(config)
-    Endpoint.requests, Endpoint.fails_after = [], 1000
+    Endpoint.requests = []
+    Endpoint.fails_after = 1000
     result = raylm.judge(config)
     assert len(Endpoint.requests) == 2 * (24 - 16 - 1)  # without the first batch, and the pair without an answer
     assert (result.wins, result.ties, result.losses, result.failed) == (20, 1, 1, 2)
@@ -113,7 +115,8 @@ def test_a_sentence_is_understood_or_no_verdict(
     """The new answer is A in the first request and B in the second."""
     verdicts = {"new": of_first, "old": of_second}
     monkeypatch.setattr(Endpoint, "verdict", staticmethod(lambda first, second: verdicts[first]))
-    old, new = _answers(tmp_path / "old.jsonl", ["old"]), _answers(tmp_path / "new.jsonl", ["new"])
+    old = _answers(tmp_path / "old.jsonl", ["old"])
+    new = _answers(tmp_path / "new.jsonl", ["new"])
     raylm.judge({"old": old, "new": new, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")})
     assert json.loads((tmp_path / "verdicts.jsonl").read_text()).get("points") == points
 
@@ -148,7 +151,8 @@ def test_conversations_are_judged_with_their_reference_answers(url: str, tmp_pat
 
 
 def test_answers_to_other_questions_are_refused(url: str, tmp_path: Path) -> None:
-    old, new = _answers(tmp_path / "old.jsonl", ["yes"]), _answers(tmp_path / "new.jsonl", ["yes", "no"])
+    old = _answers(tmp_path / "old.jsonl", ["yes"])
+    new = _answers(tmp_path / "new.jsonl", ["yes", "no"])
     with pytest.raises(DataError, match="has other questions than"):
         raylm.judge({"old": old, "new": new, "url": url, "model": "judge"})
     with pytest.raises(ConfigError, match=r"output='folder' is not valid"):

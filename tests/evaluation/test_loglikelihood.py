@@ -32,8 +32,10 @@ def _scorer(folder: Path, *, needs_chat: bool = False, **settings: Any) -> Score
 
 def _expected(folder: Path, prompt: str, completion: str) -> float:
     """The log-likelihood of a completion by transformers."""
-    model, tokenizer = AutoModelForCausalLM.from_pretrained(folder), AutoTokenizer.from_pretrained(folder)
-    start, ids = len(tokenizer(prompt).input_ids), tokenizer(prompt + completion, return_tensors="pt").input_ids
+    model = AutoModelForCausalLM.from_pretrained(folder)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    start = len(tokenizer(prompt).input_ids)
+    ids = tokenizer(prompt + completion, return_tensors="pt").input_ids
     with torch.no_grad():
         log_probs = model(ids).logits[0].log_softmax(-1)
     return float(log_probs[range(start - 1, ids.shape[1] - 1), ids[0, start:]].sum())
@@ -93,10 +95,8 @@ def test_a_chat_task_needs_a_chat_template(tiny_model_dir: Path, tmp_path: Path)
 
 
 def test_a_single_choice_is_correct_if_the_model_would_write_it(tiny_model_dir: Path) -> None:
-    model, tokenizer = (
-        AutoModelForCausalLM.from_pretrained(tiny_model_dir),
-        AutoTokenizer.from_pretrained(tiny_model_dir),
-    )
+    model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
+    tokenizer = AutoTokenizer.from_pretrained(tiny_model_dir)
     ids = tokenizer("who are", return_tensors="pt").input_ids
     written = tokenizer.decode(model(ids).logits[0, -1].argmax())
     questions = [Question(0, ("who are",), (text,), (text,), 0) for text in (written, "?" if written != "?" else "!")]

@@ -41,7 +41,8 @@ def test_results_with_other_rows_say_so(tmp_path: Path) -> None:
 
 
 def test_rows_that_one_model_could_not_score_are_left_out_and_counted() -> None:
-    old, new = _choices(30), _choices(30)
+    old = _choices(30)
+    new = _choices(30)
     old[0] = {"id": 0, "error": "has 9 tokens", "error_kind": "too_long"}
     new[1]["notes"] = ["truncated"]
     models = {"old": {"a": old}, "new": {"a": new}}

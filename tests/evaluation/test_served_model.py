@@ -77,7 +77,8 @@ def settings(tmp_path: Path) -> dict[str, Any]:
     rows = [{"prompt": f"question {n}", "completion": "yes", "limit": 20 if n else 5} for n in range(20)]
     (tmp_path / "rows.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
     (tmp_path / "score.py").write_text(SCORE)
-    data, rewards = str(tmp_path / "rows.jsonl"), f"{tmp_path}/score.py:short"
+    data = str(tmp_path / "rows.jsonl")
+    rewards = f"{tmp_path}/score.py:short"
     return {"data": data, "rewards": rewards, "output": str(tmp_path / "evals")}
 
 

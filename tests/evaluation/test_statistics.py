@@ -5,7 +5,9 @@ import pytest
 
 from raylm.evaluation.statistics import METRICS, chance, compare, correct_p_values, estimate, mcnemar
 
-ACCURACY, NLL, PERPLEXITY = METRICS["accuracy"], METRICS["nll"], METRICS["perplexity"]
+ACCURACY = METRICS["accuracy"]
+NLL = METRICS["nll"]
+PERPLEXITY = METRICS["perplexity"]
 
 
 def _lines(correct: np.ndarray) -> list[dict[str, bool]]:
@@ -26,7 +28,8 @@ def test_equal_models_differ_significantly_in_five_percent_of_comparisons() -> N
 
 
 def test_intervals_contain_the_true_difference_in_95_percent_of_comparisons() -> None:
-    rng, gain = np.random.default_rng(1), 0.1
+    rng = np.random.default_rng(1)
+    gain = 0.1
     true = 0.1 - 0.1**2 / 2  # the difficulty cannot exceed 1
     found = [compare(ACCURACY, *map(_lines, _simulate(rng, 200, gain))) for _ in range(1000)]
     assert 0.93 <= np.mean([one.low <= true <= one.high for one in found]) <= 0.97
@@ -42,7 +45,8 @@ def test_the_exact_test_is_the_binomial_test_of_the_changed_answers(gained: int,
 
 def test_intervals_of_losses_are_those_of_a_paired_test() -> None:
     rng = np.random.default_rng(2)
-    before, after = rng.normal(3, 1, 400), rng.normal(2.95, 1, 400)
+    before = rng.normal(3, 1, 400)
+    after = rng.normal(2.95, 1, 400)
     old, new = ([{"nats": value, "tokens": 1} for value in side] for side in (before, after))
     found = compare(NLL, old, new)
     assert (found.low, found.high, found.p_value) == pytest.approx(

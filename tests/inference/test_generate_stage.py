@@ -33,7 +33,8 @@ class Loop:
     def __init__(self, logprobs: dict[int, float] | None = None, finish_reason: str = "stop") -> None:
         self.seeds: list[int] = []
         self.images: list[tuple[int, int]] = []
-        self._logprobs, self._finish_reason = logprobs, finish_reason
+        self._logprobs = logprobs
+        self._finish_reason = finish_reason
 
     def check(self, params: Any) -> None:
         pass

@@ -31,7 +31,8 @@ class Holder:
         # Random weights would write white space for ever, which JSON allows.
         options = {"structured_outputs_config": {"backend": "xgrammar", "disable_any_whitespace": True}}
         llm = load_engine(folder, dtype="float32", max_model_len=MAX_MODEL_LEN, seed=0, use_gpu=False, options=options)
-        self._loop, self._tokenizer = EngineLoop(llm.llm_engine), load_tokenizer(folder)
+        self._loop = EngineLoop(llm.llm_engine)
+        self._tokenizer = load_tokenizer(folder)
 
     def answered(self, config: GenerateConfig, batch_size: int, done: list[tuple[int, int]]) -> Any:
         """Answers several batches at the same time. Returns them and the mean number of requests per engine step, or a
@@ -51,7 +52,8 @@ class Holder:
             for batch in batches_of(read_rows(file.path), number, done, batch_size)
         ]
         assert PROMPTS not in range(len(files))
-        steps, scheduled = self._loop.steps, self._loop.scheduled
+        steps = self._loop.steps
+        scheduled = self._loop.scheduled
         with ThreadPoolExecutor(8) as pool:
             found = list(pool.map(answerer.answer, batches))
         return found, (self._loop.scheduled - scheduled) / max(1, self._loop.steps - steps)
@@ -72,7 +74,8 @@ with Client(sys.argv[1]) as test:
 @pytest.fixture(scope="module")
 def holder(vllm: VllmPrograms, asked_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """The connection to a process with a Holder."""
-    folder, variables = tmp_path_factory.mktemp("holder"), engine_environment(1.0, {}, use_gpu=False)
+    folder = tmp_path_factory.mktemp("holder")
+    variables = engine_environment(1.0, {}, use_gpu=False)
     with (
         Listener(family="AF_UNIX") as listener,
         vllm.running(PROGRAM, folder, [str(listener.address), str(asked_model_dir)], variables),

@@ -32,7 +32,8 @@ def row(file: int, number: int) -> dict[str, Any]:
 
 def answered(batch: dict[str, Any]) -> dict[str, Any]:
     """Returns a batch as the engine's stage would. The first row of a file is too long."""
-    start, size = batch["start"], len(batch["rows"])
+    start = batch["start"]
+    size = len(batch["rows"])
     rows = [row(batch["file"], number) for number in range(start, start + size)]
     sums = {
         "answers": size,
@@ -87,7 +88,8 @@ def finish(output: Path, run: dict[str, Any] = RUN, sizes: tuple[int, ...] = (5,
 
 def test_a_finished_run_is_not_done_again_and_keeps_its_counts(tmp_path: Path) -> None:
     output = tmp_path / "out.jsonl"
-    first, again = finish(output), finish(output)
+    first = finish(output)
+    again = finish(output)
     assert (first.is_finished, again.is_finished) == (False, True)
     assert again.totals == first.totals
     assert again.totals.failed == {"too_long": 2}
@@ -146,7 +148,8 @@ def test_answers_of_other_settings_or_input_are_not_mixed(
 
 
 def test_a_run_that_replaces_answers_keeps_them_until_it_is_complete(tmp_path: Path) -> None:
-    output, other = tmp_path / "out.jsonl", {**RUN, "settings": {"seed": 2}}
+    output = tmp_path / "out.jsonl"
+    other = {**RUN, "settings": {"seed": 2}}
     finish(output)
     before = output.read_bytes()
     with ResultLog(str(output), other, overwrite=True) as answers:

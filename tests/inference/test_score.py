@@ -52,7 +52,8 @@ def _expected(folder: Path, *answers: str) -> list[float]:
 def test_answers_of_each_format_get_their_scores_and_a_killed_call_resumes(
     reward_model: Path, tmp_path: Path, ray_cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data, output = tmp_path / "data.jsonl", tmp_path / "scores.jsonl"
+    data = tmp_path / "data.jsonl"
+    output = tmp_path / "scores.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in ROWS))
     config = {"model": str(reward_model), "data": str(data), "output": str(output), "batch_size": 4}
     add = ResultLog.add

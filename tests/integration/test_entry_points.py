@@ -271,7 +271,8 @@ def check_train_session_train(case: Case, folder: Path) -> None:
         assert session.save().name == "step-00000005"
     assert case.train(run, resume="auto").steps == NUM_STEPS + 3
     for step in (3, 4):
-        expected, rows = raylm.explain(case.run, step=step), raylm.explain(run, step=step + 3)
+        expected = raylm.explain(case.run, step=step)
+        rows = raylm.explain(run, step=step + 3)
         assert {row.row for row in rows} == {row.row for row in expected}
         assert read_steps(run, "train/learning_rate")[step + 3] == read_steps(case.run, "train/learning_rate")[step]
     with pytest.raises(RunDirError, match="a session has taken step 3"):

@@ -151,7 +151,8 @@ def test_a_run_continues_with_a_repaired_agent(
     settings: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """All conversations of the second step fail, before the first regular checkpoint. The first step is not lost."""
-    run, agent = tmp_path / "run", tmp_path / "agent.py"
+    run = tmp_path / "run"
+    agent = tmp_path / "agent.py"
     agent.write_text(SANDBOX_AGENT)
     changed = {"rollout.rewards": [], "rollout.agent": f"{agent}:solve", "data.eval": [], "data.shuffle": False}
     changed |= {
@@ -216,7 +217,8 @@ def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
     (engine,) = start_engines(config, use_gpu=False, gpu_share=1.0, run_dir=tmp_path)
     first = Weights(0, tmp_path / "run/checkpoints/step-00000001")
     ray.get(engine.load.remote(first))
-    answering, step = engine.answer.remote(first, Request(Prompt("", [5, 6, 7], "{}"), "key", 64)), 0
+    answering = engine.answer.remote(first, Request(Prompt("", [5, 6, 7], "{}"), "key", 64))
+    step = 0
     while not ray.wait([answering], timeout=0)[0]:
         step += 1
         newer = tmp_path / f"step-{step + 1:08d}"
@@ -289,14 +291,16 @@ def test_kills_in_the_middle_of_a_round_lose_no_answer(settings: dict[str, Any],
     (tmp_path / "run.yaml").write_text(dump_yaml(config))
     command = [str(Path(sys.executable).parent / "raylm"), "train", str(tmp_path / "run.yaml"), "training.resume=auto"]
     environment = {key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"}
-    digests, answered = dict[Path, str](), set[str]()
+    digests = dict[Path, str]()
+    answered = set[str]()
 
     def complete_lines() -> set[str]:
         logs = sorted(run.glob("rounds/answers-*"))  # one, that of the current round
         return {line for log in logs for line in log.read_text().split("\n")[1:-1]}
 
     for _ in range(2):
-        process, before = psutil.Popen(command, env=environment), complete_lines()
+        process = psutil.Popen(command, env=environment)
+        before = complete_lines()
         while len(complete_lines() - before) < 2:
             assert process.poll() is None
             time.sleep(0.05)

@@ -25,7 +25,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def sweep_file(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> Callable[..., Path]:
-    data, evaluation = write_dataset(PAIRS), write_dataset(PAIRS[:6], "e.json")
+    data = write_dataset(PAIRS)
+    evaluation = write_dataset(PAIRS[:6], "e.json")
     return lambda **settings: write_sweep(tmp_path, tiny_model_dir, data, evaluation, **settings)
 
 
@@ -87,7 +88,8 @@ def test_asha_stops_what_lags_behind_and_frees_its_processes(sweep_file: Callabl
         space={"optimizer.learning_rate": {"choice": [1e-2, 1e-7, 2e-7, 3e-7]}},
         scheduler={"name": "asha", "reduction_factor": 2, "grace_percent": 25},
     )
-    driver, seen = sweep_process(str(file), "--json", stderr=subprocess.DEVNULL), set[psutil.Process]()
+    driver = sweep_process(str(file), "--json", stderr=subprocess.DEVNULL)
+    seen = set[psutil.Process]()
     most = 0
     while driver.poll() is None:
         children = psutil.Process(driver.pid).children(recursive=True)

@@ -130,7 +130,8 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
     assert "died" in lost
     for key in ("eval/loss", "eval/loss_tokens"):
         assert two.metrics[key] == pytest.approx(one.metrics[key], rel=1e-5)
-    first, second = _final_state(one.run_dir), _final_state(two.run_dir)
+    first = _final_state(one.run_dir)
+    second = _final_state(two.run_dir)
     assert all(torch.allclose(first[name], second[name], atol=1e-4) for name in first)
     assert two.export_dir is not None
     exported = Path(two.export_dir)
@@ -160,7 +161,8 @@ def test_two_workers_of_zero_equal_one(settings: dict[str, Any], write_dataset: 
     two = in_driver.train({**settings, **evaluation}, {"run.dir": str(tmp_path / "two"), **zero})
     np.testing.assert_allclose(_losses(two.run_dir), _losses(one.run_dir), rtol=1e-5)
     assert two.metrics["eval/loss"] == pytest.approx(one.metrics["eval/loss"], rel=1e-5)
-    first, second = _final_state(one.run_dir), _final_state(two.run_dir)
+    first = _final_state(one.run_dir)
+    second = _final_state(two.run_dir)
     assert first.keys() == second.keys()
     assert all(torch.allclose(first[name], second[name], atol=1e-4) for name in first)
     assert two.export_dir is not None

@@ -42,7 +42,8 @@ def _answer(folder: str | None) -> list[str]:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     assert folder is not None
-    tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    model = AutoModelForCausalLM.from_pretrained(folder)
     prompt = tokenizer.apply_chat_template(
         [{"role": "user", "content": "question 3"}], add_generation_prompt=True, return_dict=False
     )

@@ -51,7 +51,8 @@ def test_a_run_changes_nothing_of_the_caller_and_reports_its_warnings(
     settings = ["training.max_steps=1", "training.method=lora", "optimizer.learning_rates={layers.1: 0.1}"]
     settings += [f"data.train={write_dataset(PAIRS)}", f"cluster.num_workers={num_workers}"]
     torch.manual_seed(1234)
-    before, callback = random_states(), Talkative()
+    before = random_states()
+    callback = Talkative()
     with caplog.at_level("INFO", "raylm"):
         result = raylm.train(make_config(tiny_model_dir, tmp_path / "run", *settings), callbacks=[callback])
     raylm.export(result.run_dir)

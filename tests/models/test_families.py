@@ -28,7 +28,8 @@ from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 
 CPU = torch.device("cpu")
-DOCS, END = Path(__file__).parents[2] / "docs" / "models.md", "<!-- end families -->\n"
+DOCS = Path(__file__).parents[2] / "docs" / "models.md"
+END = "<!-- end families -->\n"
 SMALL: dict[str, Any] = {
     "vocab_size": 64,
     "hidden_size": 32,
@@ -252,9 +253,11 @@ def _without(family: str, settings: dict[str, Any], off: dict[str, Any]) -> Any:
 @pytest.mark.parametrize("family", FAMILIES)
 def test_packed_rows_equal_eager_attention_one_sequence_at_a_time(family: str) -> None:
     row = FAMILIES[family]
-    module, plain = LossModule(_model(family, row.settings)).eval(), _model(family, row.settings, "eager")
+    module = LossModule(_model(family, row.settings)).eval()
+    plain = _model(family, row.settings, "eager")
     check_model(module, family, packing=True)
-    loss, expected = module(BATCH)[0], _eager_losses(plain)
+    loss = module(BATCH)[0]
+    expected = _eager_losses(plain)
     torch.testing.assert_close(loss, expected.sum(), rtol=1e-5, atol=0)
     with torch.no_grad():
         for feature, off in row.features.items():
@@ -271,7 +274,8 @@ def test_packed_rows_equal_eager_attention_one_sequence_at_a_time(family: str) -
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None:
-    row, cells = FAMILIES[family], []
+    row = FAMILIES[family]
+    cells = []
     for method in ("full", "lora", "lisa"):
         model = _model(family, row.settings)
         module = LossModule(add_lora(model, LoraSection(), seed=0) if method == "lora" else model).train()

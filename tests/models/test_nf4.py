@@ -50,7 +50,8 @@ def double_dequantized(weight: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor
     magnitudes = np.abs(blocks).max(1)
     mean = magnitudes.mean()
     rest = magnitudes - mean
-    known, sure = np.empty_like(rest), np.empty(rest.shape, bool)
+    known = np.empty_like(rest)
+    sure = np.empty(rest.shape, bool)
     for start in range(0, len(rest), 256):
         part = slice(start, start + 256)
         scale = np.abs(rest[part]).max()
@@ -79,7 +80,8 @@ def _quantized(folder: Path, dtype: torch.dtype = torch.float32) -> Any:
 
 def _pairs(folder: Path, dtype: torch.dtype = torch.float32) -> list[tuple[Any, Any]]:
     """Quantised linear modules beside those they were made of."""
-    quantized, plain = _quantized(folder, dtype), load_model(ModelSection(path=str(folder)), CPU)
+    quantized = _quantized(folder, dtype)
+    plain = load_model(ModelSection(path=str(folder)), CPU)
     others = dict(quantized.named_modules())
     return [
         (others[name], module)

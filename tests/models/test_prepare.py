@@ -65,7 +65,8 @@ def test_only_the_next_token_loss_is_trained_with_dropout(tmp_path: Path, name: 
         torch.nn.init.normal_(parameter, std=0.1)  # the adapters have an effect
     ids = torch.arange(3, 43)[None]
     with torch.no_grad():
-        trained, evaluated = model.train()(ids).logits, model.eval()(ids).logits
+        trained = model.train()(ids).logits
+        evaluated = model.eval()(ids).logits
     assert torch.equal(trained, evaluated) != has_dropout
 
 

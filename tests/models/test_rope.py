@@ -15,7 +15,10 @@ from raylm.models.load import check_max_seq_len, load_model
 from raylm.models.load import load_config as load_model_config
 from raylm.models.rope import max_positions, scale_rope
 
-THETA, DIM, ORIGINAL, FACTOR = 10_000.0, 8, 256, 4.0
+THETA = 10_000.0
+DIM = 8
+ORIGINAL = 256
+FACTOR = 4.0
 PLAIN = [THETA ** (-2 * i / DIM) for i in range(DIM // 2)]
 TYPES: list[Any] = ["linear", "ntk", "yarn", "llama3"]
 
@@ -26,7 +29,8 @@ def _yarn() -> list[float]:
     def dimension(turns: float) -> float:
         return DIM * math.log(ORIGINAL / (turns * 2 * math.pi)) / (2 * math.log(THETA))
 
-    low, high = max(math.floor(dimension(32)), 0), min(math.ceil(dimension(1)), DIM - 1)
+    low = max(math.floor(dimension(32)), 0)
+    high = min(math.ceil(dimension(1)), DIM - 1)
     found = []
     for i, frequency in enumerate(PLAIN):
         ramp = min(max((i - low) / (high - low), 0), 1)

@@ -18,7 +18,8 @@ from tests.tiny import build_tiny_model, build_tokenizer
 from tests.vllm_programs import VllmPrograms
 
 TEXTS = ["the whales sing to other whales, and the smaller whales listen.", "every whale has a song."]
-EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
+EMBEDDING = "model.embed_tokens.weight"
+HEAD = "lm_head.weight"
 
 
 @pytest.fixture
@@ -41,15 +42,18 @@ def _weights(folder: Path) -> dict[str, torch.Tensor]:
 def test_new_rows_are_the_mean_of_what_their_text_was_and_all_else_is_the_same(
     tmp_path: Path, corpus: Path, tied: bool, dtype: torch.dtype
 ) -> None:
-    base, output = build_tiny_model(tmp_path / "base", tie_word_embeddings=tied), tmp_path / "out"
+    base = build_tiny_model(tmp_path / "base", tie_word_embeddings=tied)
+    output = tmp_path / "out"
     AutoModelForCausalLM.from_pretrained(base).to(dtype).save_pretrained(base)
     result = _extend(base, output, corpus=str(corpus), size=20, special=["<|act|>"], tokens=["blowhole"])
-    before, after = _weights(base), _weights(output)
+    before = _weights(base)
+    after = _weights(output)
     assert before.keys() == after.keys()
     assert (HEAD in after) is not tied
     rows = before[EMBEDDING].shape[0]
     assert (result.rows_before, result.rows, result.first_new_id) == (rows, rows + 22, rows)
-    old, new = AutoTokenizer.from_pretrained(base), AutoTokenizer.from_pretrained(output)
+    old = AutoTokenizer.from_pretrained(base)
+    new = AutoTokenizer.from_pretrained(output)
     assert len(new) == rows + 22
     for name, tensor in before.items():
         assert after[name].dtype == dtype
@@ -76,7 +80,8 @@ def test_new_rows_are_the_mean_of_what_their_text_was_and_all_else_is_the_same(
 
 @torch.no_grad()
 def test_a_text_without_new_pieces_has_the_same_logits_for_the_old_tokens(tmp_path: Path, corpus: Path) -> None:
-    base, output = build_tiny_model(tmp_path / "base"), tmp_path / "out"
+    base = build_tiny_model(tmp_path / "base")
+    output = tmp_path / "out"
     _extend(base, output, corpus=str(corpus), size=10)
     ids = torch.tensor([AutoTokenizer.from_pretrained(output).encode("hello world")])
     old, new = (AutoModelForCausalLM.from_pretrained(folder)(input_ids=ids).logits for folder in (base, output))
@@ -91,7 +96,8 @@ def test_the_bias_of_an_output_layer_is_extended_alike() -> None:
         PhiConfig(vocab_size=20, hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=2)
     )
     torch.nn.init.normal_(model.lm_head.bias)
-    weight, bias = model.lm_head.weight.clone(), model.lm_head.bias.clone()
+    weight = model.lm_head.weight.clone()
+    bias = model.lm_head.bias.clone()
     extend_rows(model, {20: (3, 5), 21: (7,)}, num_rows=22)
     assert torch.equal(model.lm_head.weight[:20], weight)
     assert torch.equal(model.lm_head.bias[:20], bias)
@@ -101,10 +107,12 @@ def test_the_bias_of_an_output_layer_is_extended_alike() -> None:
 
 def test_rows_that_a_model_has_to_spare_are_used_first(tmp_path: Path) -> None:
     tokens = len(build_tokenizer())
-    base, output = build_tiny_model(tmp_path / "base", vocab_size=tokens + 4), tmp_path / "out"
+    base = build_tiny_model(tmp_path / "base", vocab_size=tokens + 4)
+    output = tmp_path / "out"
     result = _extend(base, output, special=["<|act|>", "<|obs|>"])
     assert (result.rows, result.first_new_id) == (tokens + 4, tokens)
-    before, after = _weights(base)[EMBEDDING], _weights(output)[EMBEDDING]
+    before = _weights(base)[EMBEDDING]
+    after = _weights(output)[EMBEDDING]
     assert torch.equal(after[:tokens], before[:tokens])
     assert torch.equal(after[tokens + 2 :], before[tokens + 2 :])
     parts = AutoTokenizer.from_pretrained(base).encode("<|obs|>")
@@ -165,7 +173,8 @@ def test_an_adapter_and_a_quantised_model_are_refused(tmp_path: Path, tiny_model
 def test_the_folder_is_whole_or_absent_and_keeps_what_lay_beside(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    base, output = build_tiny_model(tmp_path / "base"), tmp_path / "out"
+    base = build_tiny_model(tmp_path / "base")
+    output = tmp_path / "out"
     (base / "LICENSE.txt").write_text("free")
     (base / "generation_config.json").write_text(json.dumps({"eos_token_id": 2, "max_length": 77}))
     output.mkdir()  # an empty folder may be there
@@ -198,7 +207,8 @@ def test_an_extended_vision_language_model_keeps_its_image_processor(vision_mode
 
 
 def test_the_command_line(tmp_path: Path, corpus: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    base, listed = build_tiny_model(tmp_path / "base"), tmp_path / "tokens.txt"
+    base = build_tiny_model(tmp_path / "base")
+    listed = tmp_path / "tokens.txt"
     listed.write_text("blowhole\ndeep sea\n")
     command = ["vocab", "extend", str(base), "--json", "--output"]
     options = ["--corpus", str(corpus), "--size", "7", "--min-frequency", "3", "--tokens", str(listed)]
@@ -218,7 +228,8 @@ def test_the_command_line(tmp_path: Path, corpus: Path, capsys: pytest.CaptureFi
 
 
 def test_vllm_loads_the_folder_and_samples_tokens_only(vllm: VllmPrograms, tmp_path: Path, corpus: Path) -> None:
-    base, output = build_tiny_model(tmp_path / "base", hidden_size=128), tmp_path / "out"
+    base = build_tiny_model(tmp_path / "base", hidden_size=128)
+    output = tmp_path / "out"
     _extend(base, output, corpus=str(corpus), size=20, special=["<|act|>"])
     code = f"""
 import json

@@ -45,7 +45,8 @@ def test_smoothed_labels(chunk: int) -> None:
 
 def test_nothing_carries_loss() -> None:
     """The loss and the gradients are exactly 0."""
-    hidden, weight = torch.randn(4, 8, requires_grad=True), torch.randn(16, 8, requires_grad=True)
+    hidden = torch.randn(4, 8, requires_grad=True)
+    weight = torch.randn(16, 8, requires_grad=True)
     loss = next_token_loss(hidden, OutputLayer(weight), torch.full((4,), IGNORE_INDEX))
     loss.backward()
     assert loss.item() == 0
@@ -56,14 +57,16 @@ def test_nothing_carries_loss() -> None:
 
 
 def test_a_frozen_head_gets_no_gradient() -> None:
-    hidden, weight = torch.randn(4, 8, requires_grad=True), torch.randn(16, 8)
+    hidden = torch.randn(4, 8, requires_grad=True)
+    weight = torch.randn(16, 8)
     next_token_loss(hidden, OutputLayer(weight), torch.tensor([1, 2, 3, 4])).backward()
     assert weight.grad is None
     assert hidden.grad is not None
 
 
 def test_nothing_is_computed_for_gradients_that_nobody_asks_for() -> None:
-    hidden, weight = torch.randn(4, 8), torch.randn(16, 8, requires_grad=True)
+    hidden = torch.randn(4, 8)
+    weight = torch.randn(16, 8, requires_grad=True)
     labels = torch.tensor([1, 2, 3, 4])
     with torch.no_grad(), torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as seen:
         quiet = next_token_loss(hidden, OutputLayer(weight), labels)
@@ -73,7 +76,8 @@ def test_nothing_is_computed_for_gradients_that_nobody_asks_for() -> None:
 
 def test_autocast_computes_in_bf16_close_to_fp32() -> None:
     torch.manual_seed(0)
-    hidden, weight = torch.randn(32, 64, requires_grad=True), torch.randn(100, 64, requires_grad=True)
+    hidden = torch.randn(32, 64, requires_grad=True)
+    weight = torch.randn(100, 64, requires_grad=True)
     labels = torch.randint(0, 100, (32,))
     exact = next_token_loss(hidden, OutputLayer(weight), labels)
     with torch.autocast("cpu", torch.bfloat16):

@@ -23,7 +23,8 @@ def test_value_and_gradients_are_those_of_autograd(reverse: bool, cap: float | N
     than the others."""
     torch.manual_seed(0)
     hidden, weight, bias = (torch.randn(*size, requires_grad=True) for size in ((7, 8), (16, 8), (16,)))
-    known, teacher = torch.randn(7, 6), OutputLayer(torch.randn(18, 6), None, 3.0)
+    known = torch.randn(7, 6)
+    teacher = OutputLayer(torch.randn(18, 6), None, 3.0)
     logits = linear(hidden, weight, bias)
     own = (cap * torch.tanh(logits / cap) if cap else logits).log_softmax(-1)
     other = (3 * torch.tanh(linear(known, teacher.weight) / 3))[:, :16].log_softmax(-1)

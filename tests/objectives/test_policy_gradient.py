@@ -24,7 +24,8 @@ from raylm.objectives.shared_prefix import share_prompts
 from raylm.rollouts.batches import batches_of_step
 from raylm.rollouts.collector import ROUND_SCHEMA
 
-VOCABULARY, WIDTH = 6, 5
+VOCABULARY = 6
+WIDTH = 5
 ANSWERS = torch.tensor(list(product(range(VOCABULARY), repeat=2)))
 """All answers of two tokens, (36, 2)."""
 POLICIES = [name for name, row in OBJECTIVES.items() if "advantages" in row.settings]
@@ -76,7 +77,8 @@ def per_token(values: Tensor) -> Tensor:
 
 @pytest.mark.parametrize("name", POLICIES)
 def test_the_expected_gradient_is_that_of_the_expected_reward(name: str) -> None:
-    policy, rewards = TinyPolicy(0), torch.randn(len(ANSWERS), dtype=torch.float64)
+    policy = TinyPolicy(0)
+    rewards = torch.randn(len(ANSWERS), dtype=torch.float64)
     log_probs = policy.log_probs(temperature=0.6)
     probabilities = log_probs.sum(1).exp()
     expected = gradient(-(probabilities * rewards).sum(), policy)
@@ -87,8 +89,10 @@ def test_the_expected_gradient_is_that_of_the_expected_reward(name: str) -> None
 
 
 def test_the_gradient_of_the_kl_term_is_that_of_the_divergence_at_each_token() -> None:
-    policy, first = TinyPolicy(0), TinyPolicy(1)
-    log_probs, reference = policy.log_probs(), first.log_probs().detach()
+    policy = TinyPolicy(0)
+    first = TinyPolicy(1)
+    log_probs = policy.log_probs()
+    reference = first.log_probs().detach()
     logits = log_softmax(policy.logits(), -1)
     before = log_softmax(first.logits(), -1).detach()
     divergences = (logits.exp() * (logits - before)).sum(-1).view(-1, 2)
@@ -219,7 +223,8 @@ def test_online_dpo_gets_the_best_and_the_worst_answer() -> None:
     table = make_round([[0.5, 0, 1], [1, 1, 1], [NAN, 0, 1]])
     [batch] = batches_of_step(table, 0, config_of("online_dpo"), rank=0, world_size=1, shares_prompts=True)
     chosen = [ids.tolist() for ids in batch.input_ids[0].split(batch.seq_lengths.tolist())]
-    first, last = [10, 11], [10, 11, 12, 13]
+    first = [10, 11]
+    last = [10, 11, 12, 13]
     assert chosen == [first + [100] * 3, first + [100] * 2, last + [102] * 3, last + [102] * 2]
     assert (len(batch.values), batch.digests.tolist(), batch.samples) == (2, [0, 1], None)
 

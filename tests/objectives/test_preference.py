@@ -41,11 +41,13 @@ def test_log_probabilities_and_gradients_equal_log_softmax(
     torch.manual_seed(0)
     hidden, weight = (torch.randn(n, 8, dtype=torch.float64, requires_grad=True) for n in (7, 16))
     bias = torch.randn(16, dtype=torch.float64, requires_grad=True) if with_bias else None
-    labels, factors = torch.randint(0, 16, (7,)), torch.randn(7)
+    labels = torch.randint(0, 16, (7,))
+    factors = torch.randn(7)
     wanted = [tensor for tensor in (hidden, weight, bias) if tensor is not None]
     if is_frozen:
         wanted = [hidden]
-        weight, bias = weight.detach(), None if bias is None else bias.detach()
+        weight = weight.detach()
+        bias = None if bias is None else bias.detach()
     logits = torch.nn.functional.linear(hidden, weight, bias)
     logits = cap * torch.tanh(logits / cap) if cap else logits
     expected = log_softmax(logits, -1).gather(1, labels[:, None])[:, 0]
@@ -78,11 +80,14 @@ def _log_prob(model: Any, ids: np.ndarray, mask: np.ndarray) -> Tensor:
 
 def _by_formula(name: str, model: Any, row: int, before: Tensor) -> Tensor:
     """Returns the loss of one pair with the formula of the paper, from the logits of each answer."""
-    sums, means = [], []
+    sums = []
+    means = []
     for ids, mask in ROWS.sides[row]:
         sums.append(_log_prob(model, ids, mask))
         means.append(sums[-1] / mask.sum())
-    (won, lost), (won_mean, lost_mean), (won_before, lost_before) = sums, means, before.double()
+    (won, lost) = sums
+    (won_mean, lost_mean) = means
+    (won_before, lost_before) = before.double()
     ratio = won - won_before - (lost - lost_before)
     lengths = [int(mask.sum()) for _, mask in ROWS.sides[row]]
     if name == "dpo":
@@ -132,7 +137,9 @@ def test_losses_and_gradients_equal_the_formulas_of_the_papers(name: str, tiny_m
 
 def test_metrics_are_those_of_the_rewards(tiny_model_dir: Path) -> None:
     module = _module(tiny_model_dir, name="dpo", beta=0.5)
-    won, accuracy, rewards = [], [], []
+    won = []
+    accuracy = []
+    rewards = []
     for row in range(5):
         with torch.no_grad():
             _, accurate, margin, chosen, rejected = module(ROWS.batch([row])).tolist()
@@ -146,7 +153,8 @@ def test_metrics_are_those_of_the_rewards(tiny_model_dir: Path) -> None:
 def test_dpo_reaches_its_closed_form_optimum(tiny_model_dir: Path) -> None:
     """The numbers of pairs follow the Bradley-Terry model with rewards 0, log 3 and 2 log 3. The optimum is the
     reference model times exp(reward / beta): arXiv:2305.18290, Eq. 4."""
-    answers, prompt = (50, 60, 70), np.array([5, 9, 7], np.int32)
+    answers = (50, 60, 70)
+    prompt = np.array([5, 9, 7], np.int32)
     shares = {(1, 0): 3, (0, 1): 1, (2, 1): 3, (1, 2): 1, (2, 0): 9, (0, 2): 1}
     rows = PairRows(0)
     for pair, count in shares.items():
@@ -272,7 +280,8 @@ def test_an_own_loss_is_a_function_of_log_probabilities(tiny_model_dir: Path, tm
     settings = ["training.max_steps=3", "data.eval=unused.json", "training.eval_interval_steps=1"]
 
     def losses(name: str, *more: str) -> list[float]:
-        config, rows = make_config(tiny_model_dir, tmp_path / name, *settings, *more), Rows()
+        config = make_config(tiny_model_dir, tmp_path / name, *settings, *more)
+        rows = Rows()
         lines = run_in_process(config, rows, evaluation=lambda: list(rows.stream(make_plan(config, rows), 1)))
         return [line[key] for line in lines for key in ("train/loss", "eval/loss") if key in line]
 

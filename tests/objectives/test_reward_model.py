@@ -55,7 +55,8 @@ def test_the_loss_is_bradley_terry_with_margin_and_centering(tiny_model_dir: Pat
     wanted = [parameter for _, parameter in module.trainable()]
     loss = module(ROWS.batch(range(5)))[0]
     torch.testing.assert_close(loss, expected, rtol=1e-5, atol=1e-5)
-    found, gradients = torch.autograd.grad(loss, wanted), torch.autograd.grad(expected, wanted)
+    found = torch.autograd.grad(loss, wanted)
+    gradients = torch.autograd.grad(expected, wanted)
     for one, other in zip(found, gradients, strict=True):
         torch.testing.assert_close(one, other, rtol=1e-3, atol=float(other.abs().max()) * 1e-4)
 
@@ -107,7 +108,8 @@ def test_architectures_without_a_classifier_are_named(vision_model_dir: Path) ->
 
 
 def test_adapters_of_reward_models_and_language_models_are_kept_apart(tiny_model_dir: Path, tmp_path: Path) -> None:
-    section, model = LoraSection(rank=2), ModelSection(path=str(tiny_model_dir))
+    section = LoraSection(rank=2)
+    model = ModelSection(path=str(tiny_model_dir))
     for scores in (False, True):
         adapter = tmp_path / str(scores)
         add_lora(load_model(model, CPU, scores=scores), section, seed=0).save_pretrained(adapter)
@@ -134,7 +136,8 @@ def test_padding_never_changes_the_score_of_an_exported_model(
         ((CHATML, "<|im_end|>"), (CHATML.replace("<|im_end|>\n", "<|im_end|>"), None))
     ):
         own = copy.deepcopy(tokenizer)
-        own.pad_token, own.chat_template = "<|im_end|>", template
+        own.pad_token = "<|im_end|>"
+        own.chat_template = template
         scorer = load_model(ModelSection(path=str(tiny_model_dir)), CPU, scores=True)
         export_model(scorer, own, tmp_path / str(number), dtype=torch.float32, end_tokens=[])
         expected = None if padding is None else own.convert_tokens_to_ids(padding)

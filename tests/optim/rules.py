@@ -20,7 +20,8 @@ def steps_of(gradients: Sequence[Array], rates: Sequence[float]) -> Iterator[tup
 def adamw(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float, l2: bool = False
 ) -> Iterator[Array]:
-    m, v = np.zeros_like(w), np.zeros_like(w)
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
     for t, g, lr in steps_of(gradients, rates):
         if l2:
             g = g + decay * w
@@ -37,7 +38,8 @@ def adam(*arguments: Any, **options: Any) -> Iterator[Array]:
 
 
 def adabelief(w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float) -> Iterator[Array]:
-    m, s = np.zeros_like(w), np.zeros_like(w)
+    m = np.zeros_like(w)
+    s = np.zeros_like(w)
     for t, g, lr in steps_of(gradients, rates):
         w = w - lr * decay * w
         m = betas[0] * m + (1 - betas[0]) * g
@@ -49,7 +51,9 @@ def adabelief(w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any,
 def adabound(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, final_lr: float, gamma: float, eps: float
 ) -> Iterator[Array]:
-    m, v, peak = np.zeros_like(w), np.zeros_like(w), max(rates)
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
+    peak = max(rates)
     for t, g, lr in steps_of(gradients, rates):
         w = w - lr * decay * w
         m = betas[0] * m + (1 - betas[0]) * g
@@ -61,7 +65,8 @@ def adabound(
 
 
 def adadelta(w: Array, gradients: Any, rates: Any, decay: float, *, rho: float, eps: float) -> Iterator[Array]:
-    squares, changes = np.zeros_like(w), np.zeros_like(w)
+    squares = np.zeros_like(w)
+    changes = np.zeros_like(w)
     for _, g, lr in steps_of(gradients, rates):
         g = g + decay * w
         squares = rho * squares + (1 - rho) * g**2
@@ -78,7 +83,9 @@ def _rms(value: Array) -> float:
 def adafactor(
     w: Array, gradients: Any, rates: Any, decay: float, *, beta2_decay: float, eps: Any, d: float
 ) -> Iterator[Array]:
-    rows, columns, v = 0.0, 0.0, 0.0
+    rows = 0.0
+    columns = 0.0
+    v = 0.0
     for t, g, lr in steps_of(gradients, rates):
         share = 1 - t**beta2_decay
         pace = max(eps[1], _rms(w)) * min(lr, 1 / np.sqrt(t))
@@ -104,7 +111,8 @@ def adagrad(w: Array, gradients: Any, rates: Any, decay: float, *, eps: float) -
 
 
 def adamax(w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float) -> Iterator[Array]:
-    m, u = np.zeros_like(w), np.zeros_like(w)
+    m = np.zeros_like(w)
+    u = np.zeros_like(w)
     for t, g, lr in steps_of(gradients, rates):
         g = g + decay * w
         m = betas[0] * m + (1 - betas[0]) * g
@@ -121,7 +129,9 @@ def _project(w: Array, g: Array, update: Array, delta: float, wd_ratio: float) -
     if w.ndim < 2:
         return update, 1.0
     for view in (lambda x: x.reshape(len(x), -1), lambda x: x.reshape(1, -1)):
-        flat, slope, moved = view(w), view(g), view(update)
+        flat = view(w)
+        slope = view(g)
+        moved = view(update)
         lengths = np.linalg.norm(flat, axis=1)
         cosines = np.abs((flat * slope).sum(1)) / (lengths * np.linalg.norm(slope, axis=1))
         if cosines.max() < delta / np.sqrt(flat.shape[1]):
@@ -133,7 +143,8 @@ def _project(w: Array, g: Array, update: Array, delta: float, wd_ratio: float) -
 def adamp(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float, delta: float, wd_ratio: float
 ) -> Iterator[Array]:
-    m, v = np.zeros_like(w), np.zeros_like(w)
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
     for t, g, lr in steps_of(gradients, rates):
         m = betas[0] * m + (1 - betas[0]) * g
         v = betas[1] * v + (1 - betas[1]) * g**2
@@ -156,14 +167,18 @@ def sgdp(
 
 
 def adan(w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float) -> Iterator[Array]:
-    m, v, n, before = np.zeros_like(w), np.zeros_like(w), np.zeros_like(w), gradients[0]
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
+    n = np.zeros_like(w)
+    before = gradients[0]
     for t, g, lr in steps_of(gradients, rates):
         m = betas[0] * m + (1 - betas[0]) * g
         v = betas[1] * v + (1 - betas[1]) * (g - before)
         n = betas[2] * n + (1 - betas[2]) * (g + betas[1] * (g - before)) ** 2
         root = np.sqrt(n / (1 - betas[2] ** t)) + eps
         update = (m / (1 - betas[0] ** t) + betas[1] * v / (1 - betas[1] ** t)) / root
-        w, before = (w - lr * update) / (1 + lr * decay), g
+        w = (w - lr * update) / (1 + lr * decay)
+        before = g
         yield w
 
 
@@ -179,11 +194,16 @@ def ademamix(
     weight_decouple: bool = True,
     t_alpha_beta3: float = 0.0,
 ) -> Iterator[Array]:
-    fast, slow, v = np.zeros_like(w), np.zeros_like(w), np.zeros_like(w)
+    fast = np.zeros_like(w)
+    slow = np.zeros_like(w)
+    v = np.zeros_like(w)
     for t, g, lr in steps_of(gradients, rates):
-        share, beta3 = alpha, betas[2]
+        share = alpha
+        beta3 = betas[2]
         if t_alpha_beta3:
-            part, first, last = t / t_alpha_beta3, np.log(betas[0]), np.log(betas[2])
+            part = t / t_alpha_beta3
+            first = np.log(betas[0])
+            last = np.log(betas[2])
             share = min(part, 1.0) * alpha
             beta3 = min(np.exp(first * last / ((1 - part) * last + part * first)), betas[2])
         w = w - lr * decay * w
@@ -197,7 +217,12 @@ def ademamix(
 def came(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps1: float, eps2: float, clip_threshold: float
 ) -> Iterator[Array]:
-    m, v, rows, columns, doubt_rows, doubt_columns = np.zeros_like(w), 0.0, 0.0, 0.0, 0.0, 0.0
+    m = np.zeros_like(w)
+    v = 0.0
+    rows = 0.0
+    columns = 0.0
+    doubt_rows = 0.0
+    doubt_columns = 0.0
     for _, g, lr in steps_of(gradients, rates):
         w = w - lr * decay * w
         square = g**2 + eps1
@@ -221,7 +246,8 @@ def came(
 
 
 def lamb(w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float) -> Iterator[Array]:
-    m, v = np.zeros_like(w), np.zeros_like(w)
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
     for t, g, lr in steps_of(gradients, rates):
         m = betas[0] * m + (1 - betas[0]) * g
         v = betas[1] * v + (1 - betas[1]) * g**2
@@ -255,7 +281,8 @@ def muon(
     w: Array, gradients: Any, rates: Any, decay: float, *, momentum: float, ns_steps: int, **others: Any
 ) -> Iterator[Array]:
     """Uses the coefficients of the paper, in float64."""
-    buffer, (a, b, c) = np.zeros_like(w), (3.4445, -4.7750, 2.0315)
+    buffer = np.zeros_like(w)
+    (a, b, c) = (3.4445, -4.7750, 2.0315)
     for _, g, lr in steps_of(gradients, rates):
         buffer = momentum * buffer + g
         x = g + momentum * buffer
@@ -280,7 +307,9 @@ def nadam(
     momentum_decay: float,
     decoupled_weight_decay: bool,
 ) -> Iterator[Array]:
-    m, v, product = np.zeros_like(w), np.zeros_like(w), 1.0
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
+    product = 1.0
     for t, g, lr in steps_of(gradients, rates):
         w = w - lr * decay * w
         now, then = (betas[0] * (1 - 0.5 * 0.96 ** (i * momentum_decay)) for i in (t, t + 1))
@@ -293,7 +322,8 @@ def nadam(
 
 
 def novograd(w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float) -> Iterator[Array]:
-    m, v = np.zeros_like(w), 0.0
+    m = np.zeros_like(w)
+    v = 0.0
     for t, g, lr in steps_of(gradients, rates):
         square = np.sum(g**2)
         v = square if t == 1 else betas[1] * v + (1 - betas[1]) * square
@@ -306,7 +336,9 @@ def novograd(w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, 
 def radam(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float, decoupled_weight_decay: bool
 ) -> Iterator[Array]:
-    m, v, longest = np.zeros_like(w), np.zeros_like(w), 2 / (1 - betas[1]) - 1
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
+    longest = 2 / (1 - betas[1]) - 1
     for t, g, lr in steps_of(gradients, rates):
         w = w - lr * decay * w
         m = betas[0] * m + (1 - betas[0]) * g
@@ -341,7 +373,11 @@ def schedulefree_adamw(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float, averages: bool = False
 ) -> Iterator[Array]:
     """Yields x, the averaged weights, not y, at which gradients are computed."""
-    x, z, v, total, highest = w, w, np.zeros_like(w), 0.0, 0.0
+    x = w
+    z = w
+    v = np.zeros_like(w)
+    total = 0.0
+    highest = 0.0
     for t, g, lr in steps_of(gradients, rates):
         y = (1 - betas[0]) * z + betas[0] * x
         v = betas[1] * v + (1 - betas[1]) * g**2
@@ -355,7 +391,10 @@ def schedulefree_adamw(
 def schedulefree_sgd(
     w: Array, gradients: Any, rates: Any, decay: float, *, momentum: float, averages: bool = False
 ) -> Iterator[Array]:
-    x, z, total, highest = w, w, 0.0, 0.0
+    x = w
+    z = w
+    total = 0.0
+    highest = 0.0
     for _, g, lr in steps_of(gradients, rates):
         y = (1 - momentum) * z + momentum * x
         z = z - lr * (g + decay * y)
@@ -378,7 +417,8 @@ def sophia(
     labels: int = 50,
 ) -> Iterator[Array]:
     """Estimates the Hessian from the same gradients."""
-    m, h = np.zeros_like(w), np.zeros_like(w)
+    m = np.zeros_like(w)
+    h = np.zeros_like(w)
     for t, g, lr in steps_of(gradients, rates):
         m = betas[0] * m + (1 - betas[0]) * g
         if t % hessian_interval_steps == 1 % hessian_interval_steps:
@@ -391,7 +431,8 @@ def sophia(
 def yogi(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, initial_accumulator: float, eps: float
 ) -> Iterator[Array]:
-    m, v = np.full_like(w, initial_accumulator), np.full_like(w, initial_accumulator)
+    m = np.full_like(w, initial_accumulator)
+    v = np.full_like(w, initial_accumulator)
     for t, g, lr in steps_of(gradients, rates):
         w = w - lr * decay * w
         m = betas[0] * m + (1 - betas[0]) * g

@@ -15,7 +15,8 @@ from tests.optim.rules import Array, Rule, steps_of
 def adam_mini(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float, block_rows: int = 1
 ) -> Iterator[Array]:
-    m, v = np.zeros_like(w), 0.0
+    m = np.zeros_like(w)
+    v = 0.0
     for t, g, lr in steps_of(gradients, rates):
         m = betas[0] * m + (1 - betas[0]) * g
         blocks = g.reshape(-1, block_rows, g.shape[1]) if g.ndim == 2 else g.reshape(1, -1, 1)
@@ -37,7 +38,10 @@ def soap(
     max_precondition_dim: int,
 ) -> Iterator[Array]:
     """The first step only initializes the bases. Later, one round of power iteration refines them."""
-    m, v, sides, bases = np.zeros_like(w), np.zeros_like(w), [], []
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
+    sides = []
+    bases = []
     matrix = w.ndim == 2
 
     def turned(x: Array, back: bool = False) -> Array:
@@ -83,7 +87,9 @@ def _low_rank(
     projection: Callable[[Array, int], Array],
     update: Callable[[Array, Array, Array, Array], Array],
 ) -> Iterator[Array]:
-    m, v, basis = 0.0, 0.0, np.zeros(0)
+    m = 0.0
+    v = 0.0
+    basis = np.zeros(0)
     tall = w.shape[0] >= w.shape[1]
     for t, g, lr in steps_of(gradients, rates):
         g = g.T if tall else g
@@ -145,7 +151,8 @@ def apollo(
         scaled = g * np.linalg.norm(step, axis=axis) / np.linalg.norm(low, axis=axis)
         norm = float(np.linalg.norm(scaled))
         if norms and norm > max_growth * norms[-1]:
-            scaled, norm = scaled * max_growth * norms[-1] / norm, max_growth * norms[-1]
+            scaled = scaled * max_growth * norms[-1] / norm
+            norm = max_growth * norms[-1]
         norms.append(norm)
         return scale * scaled
 
@@ -155,7 +162,8 @@ def apollo(
 def dynamic_map(signed: bool) -> Array:
     """Returns the 256 values of dynamic tree quantization (arXiv:2110.02861, section 2.1): a sign bit, zeros for the
     exponent, an indicator bit, and a linear fraction."""
-    exponents, values = 7, [0.0, 1.0]
+    exponents = 7
+    values = [0.0, 1.0]
     for exponent in range(exponents):
         bounds = np.linspace(0.1, 1, 2 ** (exponent + (0 if signed else 1)) + 1, dtype=np.float32)
         means = (bounds[:-1] + bounds[1:]) / 2
@@ -183,13 +191,15 @@ def _kept(x: Array, signed: bool, min_8bit_size: int) -> Array:
 def adamw_8bit(
     w: Array, gradients: Any, rates: Any, decay: float, *, betas: Any, eps: float, min_8bit_size: int
 ) -> Iterator[Array]:
-    m, v = np.zeros_like(w), np.zeros_like(w)
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
     for t, g, lr in steps_of(gradients, rates):
         m = betas[0] * m + (1 - betas[0]) * g
         v = betas[1] * v + (1 - betas[1]) * g**2
         w = w - lr * decay * w
         w = w - lr * (m / (1 - betas[0] ** t)) / (np.sqrt(v / (1 - betas[1] ** t)) + eps)
-        m, v = _kept(m, True, min_8bit_size), _kept(v, False, min_8bit_size)
+        m = _kept(m, True, min_8bit_size)
+        v = _kept(v, False, min_8bit_size)
         yield w
 
 

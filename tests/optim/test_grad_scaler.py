@@ -25,7 +25,9 @@ from tests.training.support import make_config, whole_state
 
 CPU = torch.device("cpu")
 OPTIMIZER = OptimizerSection(learning_rate=1e-2)
-STEPS, INTERVAL, INITIAL = 14, 4, 2.0**24
+STEPS = 14
+INTERVAL = 4
+INITIAL = 2.0**24
 
 
 def _batch(step: int) -> Batch:
@@ -87,9 +89,11 @@ def test_it_is_torchs_scaler(tiny_model_dir: Path) -> None:
     assert any(after > before for before, after in pairwise(scales)), "it grows again"
     for name, parameter in strategy.module.trainable():
         assert torch.equal(parameter, weights[name])
-    half, first = _single(tiny_model_dir), _scaler()
+    half = _single(tiny_model_dir)
+    first = _scaler()
     _run(half, first, range(5))
-    again, second = _single(tiny_model_dir), _scaler()
+    again = _single(tiny_model_dir)
+    second = _scaler()
     again.load_state({**whole_state(half), **first.state()})
     second.load_state(first.state())
     assert _run(again, second, range(5, STEPS)) == found[5:]
@@ -112,7 +116,8 @@ def _rank(rank: int, world_size: int, folder: str, name: str, more: int) -> list
 
 
 def test_gradients_that_are_never_finite_stop_the_run(tiny_model_dir: Path) -> None:
-    strategy, scaler = _single(tiny_model_dir), LossScaler(initial=4.0)
+    strategy = _single(tiny_model_dir)
+    scaler = LossScaler(initial=4.0)
     weight = strategy.module.trainable()[0][1]
     weight.register_hook(lambda grad: grad * float("inf"))
     before = weight.detach().clone()

@@ -14,11 +14,14 @@ from raylm.optim.registry import OPTIMIZERS
 def test_adamw_matches_the_algorithm_of_its_paper() -> None:
     """Algorithm 2 of arXiv:1711.05101, for 20 steps in float64."""
     rng = np.random.default_rng(0)
-    start, gradients = rng.standard_normal((4, 3)), rng.standard_normal((20, 4, 3))
+    start = rng.standard_normal((4, 3))
+    gradients = rng.standard_normal((20, 4, 3))
     weight = torch.nn.Parameter(torch.tensor(start, dtype=torch.float64))
     section = OptimizerSection(learning_rate=1e-2, weight_decay=0.1, options={"betas": (0.8, 0.95), "eps": 1e-6})
     optimizer = build_optimizer([("w", weight)], section)
-    expected, first, second = start.copy(), np.zeros_like(start), np.zeros_like(start)
+    expected = start.copy()
+    first = np.zeros_like(start)
+    second = np.zeros_like(start)
     for step, gradient in enumerate(gradients, 1):
         weight.grad = torch.tensor(gradient)
         optimizer.step()

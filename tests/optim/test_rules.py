@@ -16,7 +16,8 @@ from tests.optim import rules, rules_small_state
 
 RULES = rules.RULES | rules_small_state.RULES
 
-STEPS, DECAY = 20, 0.1
+STEPS = 20
+DECAY = 0.1
 RNG = np.random.default_rng(7)
 START = {"layers.0.weight": RNG.standard_normal((4, 3)), "norm.weight": RNG.standard_normal(5)}
 GRADIENTS = {name: RNG.standard_normal((STEPS, *value.shape)) for name, value in START.items()}
@@ -88,7 +89,8 @@ def test_every_optimizer_matches_its_update_rule(name: str, options: dict[str, A
     for step in range(STEPS):
         _step(optimizer, named, step)
         for key, parameter in named:
-            found, wanted = parameter.detach().numpy(), expected[key][step]
+            found = parameter.detach().numpy()
+            wanted = expected[key][step]
             if name == "muon" and parameter.ndim == 2:  # computes in bfloat16 if the processor supports it
                 moved = np.linalg.norm(wanted - START[key])
                 assert np.linalg.norm(found - wanted) < 0.02 * moved
@@ -152,13 +154,15 @@ def test_each_expert_is_updated_as_a_separate_matrix(
     # In bfloat16, the order of a sum changes the result too much.
     monkeypatch.setattr("raylm.optim.matrix_optimizers.has_native_bf16", lambda device: False)
     rng = np.random.default_rng(3)
-    start, gradients = rng.standard_normal(shape), rng.standard_normal((STEPS, *shape))
+    start = rng.standard_normal(shape)
+    gradients = rng.standard_normal((STEPS, *shape))
     whole = [("layers.0.mlp.experts.down_proj", torch.nn.Parameter(torch.tensor(start)))]
     alone = [
         (f"layers.0.mlp.experts.{place}.weight", torch.nn.Parameter(torch.tensor(part)))
         for place, part in enumerate(start)
     ]
-    stacked, apart = build_optimizer(whole, _section(name, options)), build_optimizer(alone, _section(name, options))
+    stacked = build_optimizer(whole, _section(name, options))
+    apart = build_optimizer(alone, _section(name, options))
     for step in range(STEPS):
         for optimizer in (stacked, apart):
             for group in optimizer.param_groups:
@@ -183,10 +187,8 @@ def test_convolution_kernels_are_not_treated_as_experts() -> None:
 
 @pytest.mark.parametrize("name", ["adamp", "sgdp"])
 def test_the_cases_cover_steps_with_and_without_projection(name: str) -> None:
-    usual, never = (
-        _expected(name, "layers.0.weight", {"delta": 0.9}),
-        _expected(name, "layers.0.weight", {"delta": 0.0}),
-    )
+    usual = _expected(name, "layers.0.weight", {"delta": 0.9})
+    never = _expected(name, "layers.0.weight", {"delta": 0.0})
     always = _expected(name, "layers.0.weight", {"delta": 9.0})
     assert not np.allclose(usual[-1], never[-1])
     assert not np.allclose(usual[-1], always[-1])
@@ -211,14 +213,17 @@ def test_planned_state_size_equals_the_real_one(name: str) -> None:
 
 
 def test_muon_keeps_adamws_state_for_embeddings() -> None:
-    shapes, names = [(30, 20), (50, 20), (20,)], ["layers.0.mlp.weight", "embed_tokens.weight", "norm.weight"]
+    shapes = [(30, 20), (50, 20), (20,)]
+    names = ["layers.0.mlp.weight", "embed_tokens.weight", "norm.weight"]
     assert state_bytes(_section("muon"), shapes, names=names) == 4 * 600 + (2 * 4 * 1000 + 4) + (2 * 4 * 20 + 4)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_restored_optimizer_takes_identical_steps(name: str) -> None:
-    straight, before = _named(torch.float32), _named(torch.float32)
-    first, second = build_optimizer(straight, _section(name)), build_optimizer(before, _section(name))
+    straight = _named(torch.float32)
+    before = _named(torch.float32)
+    first = build_optimizer(straight, _section(name))
+    second = build_optimizer(before, _section(name))
     for step in range(STEPS):
         _step(first, straight, step)
     for step in range(STEPS // 2):
@@ -229,7 +234,8 @@ def test_a_restored_optimizer_takes_identical_steps(name: str) -> None:
     restore_state(after, third, state)
     for step in range(STEPS // 2, STEPS):
         _step(third, after, step)
-    left, right = collect_state(straight, first), collect_state(after, third)
+    left = collect_state(straight, first)
+    right = collect_state(after, third)
     assert left.keys() == right.keys()
     for key, value in left.items():
         assert torch.equal(value, right[key]), key
@@ -240,7 +246,8 @@ def test_a_parameter_without_state_restarts_from_the_first_step(name: str) -> No
     """LISA freezes layers and deletes their state. When such a layer is trained again, it is updated like a new one."""
     named = _named(_dtype(name))
     optimizer = build_optimizer(named, _section(name))
-    matrix, vector = named[0][1], named[1][1]
+    matrix = named[0][1]
+    vector = named[1][1]
     for step in range(5):
         _step(optimizer, named, step)
     names = frozenset(name for name, _ in named)

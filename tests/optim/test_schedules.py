@@ -27,7 +27,8 @@ def test_learning_rate_factors(section: dict[str, object], expected: list[float]
 
 def test_a_warm_up_can_be_a_fraction_of_the_steps() -> None:
     """Rounded up, as in transformers."""
-    ratio, steps = ScheduleSection(warmup_ratio=0.25), ScheduleSection(warmup_steps=3)
+    ratio = ScheduleSection(warmup_ratio=0.25)
+    steps = ScheduleSection(warmup_steps=3)
     factors = [[learning_rate_factor(section, step, 10) for step in range(10)] for section in (ratio, steps)]
     assert factors[0] == factors[1]
 

@@ -114,7 +114,8 @@ def test_models_with_experts_are_planned(make_plan: Any, tmp_path: Path) -> None
     """Two of eight experts are active: a token has a quarter of their operations, and the step all of their memory."""
     from transformers import MixtralConfig, MixtralForCausalLM
 
-    folder, tokenizer = tmp_path / "experts", build_tokenizer()
+    folder = tmp_path / "experts"
+    tokenizer = build_tokenizer()
     sizes: Any = {**SIZES, "num_local_experts": 8, "num_attention_heads": 4, "num_key_value_heads": 2}
     MixtralForCausalLM(MixtralConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
@@ -127,7 +128,8 @@ def test_models_with_experts_are_planned(make_plan: Any, tmp_path: Path) -> None
 
 
 def test_bf16_keeps_products_in_half_the_bytes(make_plan: Any) -> None:
-    one, other = make_plan().chosen, make_plan("training.precision=bf16").chosen
+    one = make_plan().chosen
+    other = make_plan("training.precision=bf16").chosen
     assert one.weights == other.weights
     assert other.activations < one.activations
 
@@ -246,7 +248,8 @@ def test_the_tables_of_a_plan_have_at_most_100_characters() -> None:
     sizes = {field.name: 1234 * 2**30 for field in fields(Memory) if field.type is int} | {"workers": 64}
     name = "deepspeed stage=3 offload_optimizer=true offload_param=true"
     row = Memory(name=name, chosen=True, fits=False, **sizes)
-    totals, parts = _totals([row]), _parts(row)
+    totals = _totals([row])
+    parts = _parts(row)
     assert totals[1] == f"* {name}       64  1234.00  1234.00    no"
     assert parts[0] == "    weights  gradients  optimizer  activations     loss  communication  loading  exporting"
     assert max(map(len, totals + parts)) <= 100
@@ -361,7 +364,8 @@ def test_quantised_weights_and_averages_are_counted(model: Path, make_plan: Any)
     quantised = make_plan("training.method=qlora")
     assert quantised.chosen.weights == pytest.approx(held, rel=0.02)
     assert not any(row.name.startswith("deepspeed") for row in quantised.memory)
-    plain, averaged = make_plan().chosen, make_plan("training.ema_decay=0.9").chosen
+    plain = make_plan().chosen
+    averaged = make_plan("training.ema_decay=0.9").chosen
     assert averaged.optimizer - plain.optimizer == plain.weights
 
 

@@ -405,10 +405,12 @@ def test_a_conversation_without_an_answer_says_why(tokenizer: Any) -> None:
 
     class Engine(RolloutEngine):
         def __init__(self) -> None:
-            self._tokenizer, self._section = tokenizer, RolloutSection(agent="true")
+            self._tokenizer = tokenizer
+            self._section = RolloutSection(agent="true")
             settings = ("objective.name=grpo", "rollout.agent=true", "rollout.max_tokens=8")
             self._config = make_config(Path("model"), Path("run"), *settings)
-            self._lock, self._endpoint = asyncio.Lock(), Endpoint(None, 0)
+            self._lock = asyncio.Lock()
+            self._endpoint = Endpoint(None, 0)
 
     programs = AsyncMock(**{"run.return_value": Outcome(1.0, "has reached data.max_seq_len")})
     (answer,) = asyncio.run(Engine()._converse(Request(Prompt("", [], ""), "a", 1), programs))
@@ -427,7 +429,8 @@ def test_a_lost_engine_is_replaced(
     class Engine(RolloutEngine):
         def __init__(self, config: TrainConfig, *, gpu_share: float | None, run_dir: Path) -> None:
             log_actor_to_events(run_dir, "engine")
-            self._engine, self._programs = SimpleNamespace(errored=True), None
+            self._engine = SimpleNamespace(errored=True)
+            self._programs = None
 
         async def load(self, weights: Weights) -> None:
             pass

@@ -211,7 +211,8 @@ def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir
     tokenizer = AutoTokenizer.from_pretrained(tiny_model_dir)
     tokenizer.chat_template = "{{ tools }}{{ mood }}" + tokenizer.chat_template
     tokenizer.save_pretrained(tmp_path)
-    system, asked = {"role": "system", "content": "Be brief."}, {"role": "user", "content": "Who are you?"}
+    system = {"role": "system", "content": "Be brief."}
+    asked = {"role": "user", "content": "Who are you?"}
     rows = prompts_of(
         tiny_model_dir,
         {"messages": [system, asked]},

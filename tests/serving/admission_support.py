@@ -12,7 +12,8 @@ import httpx
 from tests.serving.servers import KEY, Running
 from tests.waiting import wait_until
 
-LIMITED_KEY, PRIVATE_KEY = "s3cret-" + "l" * 24, "s3cret-" + "p" * 24
+LIMITED_KEY = "s3cret-" + "l" * 24
+PRIVATE_KEY = "s3cret-" + "p" * 24
 KEYS = f"""
 - {{name: main, key: {KEY}, record: true}}
 - {{name: limited, key: {LIMITED_KEY}, requests_per_minute: 2, tokens_per_minute: 60000}}
@@ -77,6 +78,7 @@ def self_signed(folder: Path) -> tuple[Path, Path]:
     )
     (folder / "cert.pem").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
     plain = serialization.NoEncryption()
-    pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    pem = serialization.Encoding.PEM
+    pkcs8 = serialization.PrivateFormat.PKCS8
     (folder / "key.pem").write_bytes(key.private_bytes(pem, pkcs8, plain))
     return folder / "cert.pem", folder / "key.pem"

@@ -225,7 +225,8 @@ def replica_process(vllm: VllmPrograms, options: Sequence[str], folder: Path, **
     arguments = [str(folder / "access_raylm_engine_0.log"), f"port={port}", *options]
     variables = replica_environment(ModelArgs(model="m"), on_cpu=True) | variables
     with vllm.running(REPLICA, folder, arguments, variables) as pid:
-        process, url = psutil.Process(pid), f"http://127.0.0.1:{port}"
+        process = psutil.Process(pid)
+        url = f"http://127.0.0.1:{port}"
         try:
             wait_until(lambda: _answers(url) or not process.is_running(), "the replica answers", interval_s=0.25)
             assert process.is_running(), (folder / "log").read_text()

@@ -67,7 +67,8 @@ def test_the_limit_of_a_model_is_that_of_vllm(tmp_path: Path, config: dict[str, 
 
 def test_what_will_surprise_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Python code of the model runs only if it is enabled."""
-    model, mute = write_model(tmp_path / "m"), write_model(tmp_path / "mute", template=False)
+    model = write_model(tmp_path / "m")
+    mute = write_model(tmp_path / "mute", template=False)
     (tmp_path / "t.jinja").write_text("{{ messages }}")
     given = {"chat_template": str(tmp_path / "t.jinja")}
     for path, engine, warning in (

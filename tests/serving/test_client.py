@@ -75,7 +75,9 @@ def test_a_call_that_the_model_chose_is_the_same_whole_and_in_deltas(client: Ope
     (called,) = choice.message.tool_calls or ()
     assert called.type == "function"
     assert (called.function.name, json.loads(called.function.arguments)) == ("pick", {"n": 7})
-    names, arguments, reasons = [], "", []
+    names = []
+    arguments = ""
+    reasons = []
     for chunk in client.chat.completions.create(**request, stream=True):
         for part in chunk.choices[0].delta.tool_calls or ():
             assert part.function is not None

@@ -43,7 +43,8 @@ def test_every_answer_is_that_of_bare_vllm(server: Running, bare: str) -> None:
     differences = []
     for name, request in ALL.items():
         for stream in (False, True) if request.stream_too else (False,):
-            expected, ours = send(bare, request, stream=stream), send(server.url, request, key=KEY, stream=stream)
+            expected = send(bare, request, stream=stream)
+            ours = send(server.url, request, key=KEY, stream=stream)
             if (expected.status != ours.status) if name in LIMITED else (expected != ours):
                 differences.append(f"{name}, stream={stream}:\n  bare {expected}\n  ours {ours}")
             if expected.status != request.status:

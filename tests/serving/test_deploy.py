@@ -174,7 +174,9 @@ class Load:
     def __init__(self, url: str, model: str) -> None:
         self.answers: Counter[str] = Counter()
         self.failures: list[str] = []
-        self._url, self._model, self._ended = url, model, threading.Event()
+        self._url = url
+        self._model = model
+        self._ended = threading.Event()
 
     @contextmanager
     def running(self) -> Iterator["Load"]:
@@ -280,7 +282,8 @@ def test_models_come_and_go_behind_a_gateway_while_another_answers(ray_cluster: 
     staying = {"model": str(models["one"]), "name": "staying"}
     first = deploy_app(of(staying, {"model": str(models["two"]), "name": "leaving"}))
     try:
-        one, two = text_of(first.url, "staying"), text_of(first.url, "leaving")
+        one = text_of(first.url, "staying")
+        two = text_of(first.url, "leaving")
         before = engine_processes()
         with Load(first.url, "staying").running() as load:
             with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps answering"):

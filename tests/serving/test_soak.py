@@ -21,7 +21,8 @@ def test_memory_stays_flat_under_load() -> None:
     )
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout.splitlines()[-1])
-    requests, growth = result["requests"], result["growth_mib"]
+    requests = result["requests"]
+    growth = result["growth_mib"]
     assert requests["failed"] == 0, requests
     assert min(requests[kind] for kind in ("answered", "streamed", "dropped", "refused")) > 20, requests
     assert {"replica", "engine"} <= growth.keys()

@@ -122,7 +122,8 @@ def answers(
     """
     folder = tmp_path_factory.mktemp("speculation")
     draft = near(target, folder / "draft", noise=0.05)
-    few, many = prompts(12, vocabulary), prompts(48, vocabulary, seed=1)
+    few = prompts(12, vocabulary)
+    many = prompts(48, vocabulary, seed=1)
     rounds = [{"prompts": few, "sampling": GREEDY}, {"prompts": many, "sampling": GREEDY}]
     rounds += [{"prompts": few[:8], "sampling": sampling} for sampling in FEATURES.values()]
     refused = [{"prompts": few[:1], "sampling": sampling} for sampling in REFUSED.values()]
@@ -172,7 +173,8 @@ def test_log_probabilities_are_those_of_transformers(answers: dict[str, Any], ta
 def test_nothing_is_guessed_above_the_limit(answers: dict[str, Any], name: str) -> None:
     """Speculation is used for 12 requests at a time. Of 48 requests with 16 at a time, it is used only for the last
     ones."""
-    few, many = answers[name][0]["counters"], answers[name][1]["counters"]
+    few = answers[name][0]["counters"]
+    many = answers[name][1]["counters"]
     assert few["drafts"] > 50
     assert many["drafts"] < few["drafts"] / 2 if name == "ngram" else many["drafts"] < few["drafts"]
 
@@ -231,7 +233,8 @@ def eagle_head(target: Path, folder: Path) -> str:
 def eagle3_head(target: Path, folder: Path) -> str:
     """A random decoder layer on the hidden states of three layers, with its own output layer."""
     config = json.loads((target / "config.json").read_text())
-    hidden, inner = config["hidden_size"], config["intermediate_size"]
+    hidden = config["hidden_size"]
+    inner = config["intermediate_size"]
     keys = hidden // config["num_attention_heads"] * config["num_key_value_heads"]
     shapes = {
         "fc": (hidden, 3 * hidden),
@@ -260,10 +263,8 @@ def test_every_method_gives_the_same_200_answers(
     """N-grams, draft models with the same and with padded vocabularies, EAGLE and EAGLE-3."""
     rounds = [{"prompts": prompts(200, vocabulary, seed=2), "sampling": {**GREEDY, "max_tokens": 32}}]
     rounds += [{"prompts": prompts(8, vocabulary, seed=3), "sampling": sampling} for sampling in FEATURES.values()]
-    draft, padded = (
-        near(target, tmp_path / "draft", noise=0.05),
-        near(target, tmp_path / "padded", noise=0.05, vocab_size=352),
-    )
+    draft = near(target, tmp_path / "draft", noise=0.05)
+    padded = near(target, tmp_path / "padded", noise=0.05, vocab_size=352)
     speculations: dict[str, Any] = {
         "none": None,
         "ngram": {**NGRAM, "off_above": None},
@@ -373,9 +374,12 @@ def p_value(ids: list[list[int]], probabilities: torch.Tensor, vocabulary: int) 
 @pytest.mark.slow
 def test_sampled_answers_have_the_models_distribution(vllm: VllmPrograms, tmp_path: Path) -> None:
     """Four tokens with a vocabulary of five: all 625 continuations, compared with their exact probabilities."""
-    words, length, draws = 5, 4, 20_000
+    words = 5
+    length = 4
+    draws = 20_000
     tiny = {"hidden_size": 128, "vocab_size": words, "eos_token_id": None, "initializer_range": 0.2}
-    target, draft = build_tiny_model(tmp_path / "target", **tiny), near_words(tmp_path, tiny)
+    target = build_tiny_model(tmp_path / "target", **tiny)
+    draft = near_words(tmp_path, tiny)
     prompt = [1, 2, 3, 1, 2, 3, 1, 2]
     exact, other = (sequence_probabilities(m, prompt, vocabulary=words, length=length) for m in (target, draft))
     sampling = {"max_tokens": length, "temperature": 1, "ignore_eos": True, "detokenize": False}

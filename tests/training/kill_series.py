@@ -29,14 +29,16 @@ STEPS = 60
 def main(model: str, run_dir: str, kills: int, seed: int, mirror: str | None = None) -> None:
     """Runs the program."""
     torch.set_num_threads(1)
-    run, moments = Path(run_dir), random.Random(seed)
+    run = Path(run_dir)
+    moments = random.Random(seed)
     settings = ["checkpoint.interval_steps=1", f"training.max_steps={STEPS}", "training.num_epochs=40"]
     if mirror:
         settings.append(f"checkpoint.mirror={mirror}")
     config = make_config(Path(model), run, *settings)
     with tempfile.TemporaryDirectory() as folder:  # imports what is imported on use
         run_in_process(make_config(Path(model), Path(folder), "training.max_steps=1"), Rows())
-    killed_at, unfinished = [], 0
+    killed_at = []
+    unfinished = 0
     while True:
         newest = newest_checkpoint(run / "checkpoints")
         start = read_meta(newest).step if newest else 0

@@ -38,7 +38,8 @@ def test_what_is_frozen_keeps_every_bit_and_has_no_state(
     assert len(frozen) == 3
     count = sum(base.get_parameter(name).numel() for name in frozen)
     assert f"training.freeze keeps {count:,} of" in caplog.text
-    state, exported = _state(tmp_path), load_file(tmp_path / "export" / "model.safetensors")
+    state = _state(tmp_path)
+    exported = load_file(tmp_path / "export" / "model.safetensors")
     for name, parameter in base.named_parameters():
         held = [key for key in state if key.startswith((f"model/{name}", f"optimizer/{name}/"))]
         assert torch.equal(exported[name], parameter) == (name in frozen)
@@ -50,7 +51,8 @@ def test_the_first_step_of_the_others_is_that_of_all(tiny_model_dir: Path, tmp_p
     settings = ["training.max_steps=1", "optimizer.max_grad_norm=1e9"]
     run_in_process(make_config(tiny_model_dir, tmp_path / "all", *settings), ROWS)
     run_in_process(make_config(tiny_model_dir, tmp_path / "some", *settings, "training.freeze=[embed_tokens]"), ROWS)
-    whole, part = _state(tmp_path / "all"), _state(tmp_path / "some")
+    whole = _state(tmp_path / "all")
+    part = _state(tmp_path / "some")
     assert {name for name in whole if "embed_tokens" not in name} == set(part)
     assert all(torch.allclose(value, whole[name], rtol=1e-5, atol=1e-7) for name, value in part.items())
 

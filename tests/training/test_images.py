@@ -159,7 +159,8 @@ def test_with_a_blank_image_gradients_have_the_order_of_a_batch_with_images(
     for name, parameter in module.trainable():
         parameter.register_post_accumulate_grad_hook(lambda _, name=name: order.append(name))
     module(rows.batch([0])).backward()
-    expected, text = order.copy(), rows.batch([17])
+    expected = order.copy()
+    text = rows.batch([17])
     module.zero_grad()
     order.clear()
     states = module.hidden(module.model, text)

@@ -59,7 +59,8 @@ def test_the_first_step_is_that_of_the_merged_model(tiny_model_dir: Path, adapte
     losses = [[line["train/loss"] for line in run_in_process(config, ROWS)] for config in (continued, fresh)]
     assert losses[0][0] == pytest.approx(losses[1][0], rel=1e-5)
     assert losses[0][-1] < losses[0][0]
-    before, after = load_file(adapter / WEIGHTS), load_file(tmp_path / "a" / "run" / "adapter" / WEIGHTS)
+    before = load_file(adapter / WEIGHTS)
+    after = load_file(tmp_path / "a" / "run" / "adapter" / WEIGHTS)
     assert before.keys() == after.keys()
     assert not any(torch.equal(before[name], after[name]) for name in before)
     result = raylm.merge_adapter(tmp_path / "a" / "run" / "adapter", tmp_path / "again")
@@ -147,7 +148,8 @@ def test_an_adapter_of_another_model_is_refused_before_weights_load(adapter: Pat
 @pytest.fixture(scope="module")
 def gpt2(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A tiny GPT-2. Its linear modules are of transformers' class Conv1D."""
-    folder, tokenizer = tmp_path_factory.mktemp("gpt2") / "model", build_tokenizer()
+    folder = tmp_path_factory.mktemp("gpt2") / "model"
+    tokenizer = build_tokenizer()
     config = GPT2Config(vocab_size=len(tokenizer), n_embd=32, n_layer=2, n_head=4, n_positions=128)
     GPT2LMHeadModel(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)

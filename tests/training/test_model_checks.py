@@ -21,7 +21,8 @@ from tests.tiny import CHATML, build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
 
 Check = Callable[..., str]
-IM_START, IM_END = 1, 2
+IM_START = 1
+IM_END = 2
 LORA = ("data.template=chatml", "training.method=lora")
 ONLINE = ("objective.name=online_distill", "rollout.max_tokens=8")
 

@@ -32,7 +32,8 @@ CPU = torch.device("cpu")
 
 def test_the_run_is_that_of_lora_over_dequantised_weights(tiny_model_dir: Path, tmp_path: Path) -> None:
     section = ModelSection(path=str(tiny_model_dir))
-    plain, quantized = load_model(section, CPU), load_model(section, CPU)
+    plain = load_model(section, CPU)
+    quantized = load_model(section, CPU)
     use_4bit(quantized.requires_grad_(False), CPU, compute_dtype=torch.float32)
     quantize_weights(quantized, CPU)
     with torch.no_grad():
@@ -56,7 +57,8 @@ def test_adapter_and_export_are_on_the_base_as_it_is_stored(tiny_model_dir: Path
     run_in_process(make_config(tiny_model_dir, tmp_path, *settings), ROWS)
     newest = newest_checkpoint(tmp_path / "checkpoints")
     assert newest is not None
-    state, exported = read_checkpoint(newest), load_file(tmp_path / "export" / "model.safetensors")
+    state = read_checkpoint(newest)
+    exported = load_file(tmp_path / "export" / "model.safetensors")
     base = load_model(ModelSection(path=str(tiny_model_dir)), CPU)
     for name, weight in exported.items():
         expected = base.get_parameter(name)

@@ -113,7 +113,8 @@ def test_a_setting_of_only_one_version_does_not_prevent_a_resume(
 
 def test_the_base_model_may_move_but_not_change(tiny_model_dir: Path, tmp_path: Path) -> None:
     """Its weights may also be sharded in another way, and they may change if the checkpoint has all weights."""
-    moved, lora = tmp_path / "moved", "training.method=lora"
+    moved = tmp_path / "moved"
+    lora = "training.method=lora"
     model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
     before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path, lora))
     shutil.copytree(tiny_model_dir, moved, ignore=shutil.ignore_patterns("*.safetensors"))

@@ -50,7 +50,8 @@ def run(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple
 
 def test_evaluation_and_export_use_the_averages(run: Any, tiny_model_dir: Path) -> None:
     folder, lines = run
-    exported, averages = load_file(folder / "export" / "model.safetensors"), _averages(folder)
+    exported = load_file(folder / "export" / "model.safetensors")
+    averages = _averages(folder)
     trained = read_checkpoint(list_checkpoints(folder / "checkpoints")[-1])
     assert exported.keys() == averages.keys()
     for name, tensor in exported.items():

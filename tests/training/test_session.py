@@ -68,7 +68,8 @@ def test_gradients_of_two_calls_are_those_of_one(session: Session) -> None:
 
 
 def test_an_own_function_gives_the_loss_of_the_objective(session: Session) -> None:
-    expected, found = session.forward_backward(ROWS[:1]), session.forward_backward(ROWS[:1], next_token)
+    expected = session.forward_backward(ROWS[:1])
+    found = session.forward_backward(ROWS[:1], next_token)
     assert found.loss == pytest.approx(expected.loss, rel=1e-5)
     assert expected.log_probs[0].mean() == pytest.approx(-expected.loss, rel=1e-5)
     torch.testing.assert_close(found.log_probs, expected.log_probs)

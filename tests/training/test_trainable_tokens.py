@@ -25,7 +25,8 @@ from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
 
 CPU = torch.device("cpu")
-EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
+EMBEDDING = "model.embed_tokens.weight"
+HEAD = "lm_head.weight"
 
 
 def extended_model(folder: Path, *, tied: bool = True) -> Path:
@@ -62,10 +63,12 @@ def _logits(model: Any, ids: np.ndarray) -> torch.Tensor:
 @pytest.mark.parametrize("tied", [True, False])
 def test_only_the_new_rows_change_also_under_weight_decay(tmp_path: Path, tied: bool) -> None:
     """The old rows are identical, bit for bit."""
-    model, run = extended_model(tmp_path, tied=tied), tmp_path / "run"
+    model = extended_model(tmp_path, tied=tied)
+    run = tmp_path / "run"
     lines = run_in_process(_config(model, run, "new_rows"), rows_with_new_tokens(model))
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]
-    before, after = _weights(model), _weights(run / "export")
+    before = _weights(model)
+    after = _weights(run / "export")
     assert before.keys() == after.keys()
     assert (HEAD in after) is not tied
     first, number = json.loads((run / "export" / "config.json").read_text())["raylm_new_rows"]
@@ -85,7 +88,8 @@ def test_only_the_new_rows_change_also_under_weight_decay(tmp_path: Path, tied: 
 @pytest.mark.parametrize("tied", [True, False])
 def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: bool) -> None:
     """Compared with AdamW on a copy of these rows, for two steps."""
-    model, run = extended_model(tmp_path, tied=tied), tmp_path / "run"
+    model = extended_model(tmp_path, tied=tied)
+    run = tmp_path / "run"
     rows = rows_with_new_tokens(model)
     config = _config(model, run, "new_rows", "training.max_steps=2", "schedule.name=constant")
     run_in_process(config, rows)
@@ -99,10 +103,12 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
     for step in range(2):
         full = {name: torch.cat([weights[name][:first], part]) for name, part in parts.items()}
         full.setdefault(HEAD, full[EMBEDDING])
-        total, count = torch.zeros(()), 0
+        total = torch.zeros(())
+        count = 0
         for place in range(4):
             for sequence in plan.rows(step, place)[1]:
-                ids, mask = rows.ids[sequence], rows.masks[sequence]
+                ids = rows.ids[sequence]
+                mask = rows.masks[sequence]
                 tokens = torch.tensor(ids.astype(np.int64))[None]
                 logits = torch.func.functional_call(
                     reference, full, (), {"input_ids": tokens}, tie_weights=False
@@ -123,10 +129,12 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
 def test_lora_trains_and_saves_the_new_rows(tmp_path: Path, tied: bool) -> None:
     """The adapter on its base, the merged export and the live model give the same outputs. The tokenizer
     is saved too."""
-    model, run = extended_model(tmp_path, tied=tied), tmp_path / "run"
+    model = extended_model(tmp_path, tied=tied)
+    run = tmp_path / "run"
     rows = rows_with_new_tokens(model)
     run_in_process(_config(model, run, "lora", "lora.rank=4"), rows)
-    base, exported = _weights(model), _weights(run / "export")
+    base = _weights(model)
+    exported = _weights(run / "export")
     first, number = json.loads((model / "config.json").read_text())["raylm_new_rows"]
     for name in (EMBEDDING, HEAD) if not tied else (EMBEDDING,):
         assert torch.equal(exported[name][:first], base[name][:first])
@@ -154,7 +162,8 @@ def test_resuming_equals_the_uninterrupted_run_bit_for_bit(tmp_path: Path, metho
     newest = newest_checkpoint(tmp_path / "cut" / "checkpoints")
     assert newest is not None
     run_in_process(config, rows, start_from=newest, start=2)
-    whole, cut = _weights(tmp_path / "whole" / "export"), _weights(tmp_path / "cut" / "export")
+    whole = _weights(tmp_path / "whole" / "export")
+    cut = _weights(tmp_path / "cut" / "export")
     assert all(torch.equal(whole[name], cut[name]) for name in whole)
 
 

@@ -21,7 +21,8 @@ from tests.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_mo
 def _inputs(processor: Any, folder: Path, line: str) -> dict[str, torch.Tensor]:
     """Returns what transformers needs for a row."""
     row = json.loads(line)
-    (question, answer), names = (message["content"] for message in row["messages"]), row.get("images", [])
+    (question, answer) = (message["content"] for message in row["messages"])
+    names = row.get("images", [])
     parts = [*[{"type": "image"}] * len(names), {"type": "text", "text": question.replace("<image>", "")}]
     reply = {"role": "assistant", "content": [{"type": "text", "text": answer}]}
     text = processor.apply_chat_template([{"role": "user", "content": parts}, reply], tokenize=False)
@@ -57,7 +58,8 @@ def test_attention_of_gemma3_follows_the_batch(tmp_path: Path) -> None:
     """Image tokens need a mask. Gradient checkpointing computes layers again in the backward pass."""
     folder = build_vision_model("gemma3", tmp_path / "model")
     rows = PictureRows(folder, tmp_path)
-    gradients, used = [], []
+    gradients = []
+    used = []
     for attention in ("segments", "sdpa"):
         options = (f"model.attention={attention}", "training.gradient_checkpointing=true")
         module = load_module(make_config(folder, tmp_path, *options), CPU, "fp32").train()

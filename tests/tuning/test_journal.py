@@ -25,7 +25,8 @@ def test_the_best_trial_is_the_one_with_the_best_single_report(tmp_path: Path) -
     write_reports(journal, 0, [1.0, 0.2, 0.9])
     write_reports(journal, 1, [0.5, 0.5, 0.5])
     write_reports(journal, 2, [math.nan, math.nan])
-    best, worst = journal.state.best("min"), journal.state.best("max")
+    best = journal.state.best("min")
+    worst = journal.state.best("max")
     assert best is not None
     assert worst is not None
     assert (best[0].number, best[1].step, best[1].value) == (0, 2, 0.2)
@@ -108,7 +109,8 @@ def test_a_full_disk_leaves_no_part_of_a_line(tmp_path: Path) -> None:
     journal = Journal(tmp_path)
     write_reports(journal, 0, [1.0])
     path = tmp_path / JOURNAL_FILE
-    before, limits = path.read_bytes(), resource.getrlimit(resource.RLIMIT_FSIZE)
+    before = path.read_bytes()
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     for room in (10, 0):
         resource.setrlimit(resource.RLIMIT_FSIZE, (len(before) + room, limits[1]))
         try:

@@ -31,7 +31,8 @@ def sweep(tmp_path: Path) -> tuple[Candidates, SweepState]:
         }
         reports = [Report(step, 2.0 - number / 10 - step / 100, 2, step * 8) for step in (1, 2)]
         trials[number] = Trial(number, settings, "finished", reports=reports)
-    trials[5].state, trials[5].reason = "failed", "<b>out</b> of memory"
+    trials[5].state = "failed"
+    trials[5].reason = "<b>out</b> of memory"
     trials[6] = Trial(6, {"optimizer.name": "sgd"}, "failed", "the loss is nan")
     return Candidates(config, tmp_path), SweepState(trials, seconds=61.0)
 
@@ -58,6 +59,7 @@ def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_
     trial = Trial(0, {"optimizer.learning_rate": 0.5}, "finished", reports=[Report(1, 2.0, 1, 8)])
     result = finish_sweep(candidates, SweepState({0: trial}), interrupted=False, started=0.0)
     assert result.best_config is not None
-    best, expected = load_config(TrainConfig, result.best_config), load_config(TrainConfig, base)
+    best = load_config(TrainConfig, result.best_config)
+    expected = load_config(TrainConfig, base)
     assert (best.run, best.checkpoint) == (expected.run, expected.checkpoint)
     assert (best.data.train[0].path, best.optimizer.learning_rate) == (str(tmp_path / "rows.json"), 0.5)

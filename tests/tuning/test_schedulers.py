@@ -9,7 +9,8 @@ from raylm.config.sweep import SchedulerSection
 from raylm.tuning.journal import Report, SweepState, Trial
 from raylm.tuning.ray_tune import make_scheduler
 
-STOP, CONTINUE = "STOP", "CONTINUE"
+STOP = "STOP"
+CONTINUE = "CONTINUE"
 
 
 def made(name: str, state: SweepState, **settings: Any) -> Any:

@@ -35,7 +35,8 @@ def report(value: float, step: int = 10) -> Report:
 def run(found: Candidates, objective: Any, count: int, *, until: int | None = None) -> list[Trial]:
     """Runs `count` trials in sequence. until: number of trials after which the search is created again, as if the sweep
     was resumed."""
-    search, state = Search(found), SweepState()
+    search = Search(found)
+    state = SweepState()
     for number in range(count):
         if number == until:
             search = Search(found)
@@ -83,7 +84,8 @@ def test_a_resumed_tpe_search_suggests_the_same_trials() -> None:
     def objective(settings: Any) -> float:
         return float(settings["optimizer.learning_rate"])
 
-    whole, resumed = run(found, objective, 10), run(found, objective, 10, until=4)
+    whole = run(found, objective, 10)
+    resumed = run(found, objective, 10, until=4)
     assert [trial.settings for trial in whole] == [trial.settings for trial in resumed]
     assert len({str(trial.settings) for trial in whole}) == 10
 
@@ -105,7 +107,8 @@ def test_tpe_avoids_settings_that_fail(has_report: bool) -> None:
     found = candidates(
         space={"optimizer.learning_rate": {"loguniform": [1e-5, 1.0]}}, search={"name": "optuna", "startup_trials": 6}
     )
-    search, state = Search(found), SweepState()
+    search = Search(found)
+    state = SweepState()
     for number in range(30):
         settings = search.suggest(number, state)
         assert settings is not None
@@ -125,7 +128,8 @@ def test_tpe_supports_conditions_choices_and_running_trials() -> None:
         "data.max_seq_len": {"log_integers": [32, 64]},
     }
     found = candidates(space=space, search={"name": "optuna", "startup_trials": 2})
-    search, state = Search(found), SweepState()
+    search = Search(found)
+    state = SweepState()
     for number in range(12):
         settings = search.suggest(number, state)
         assert settings is not None

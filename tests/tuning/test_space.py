@@ -94,13 +94,15 @@ def test_drawn_values_are_in_the_range(seed: int, kind: str, edges: bool) -> Non
 
 
 def test_logarithmic_draws_are_uniform_over_orders_of_magnitude() -> None:
-    rates, rng = space(a={"loguniform": [1e-6, 1e-2]}), random.Random(0)
+    rates = space(a={"loguniform": [1e-6, 1e-2]})
+    rng = random.Random(0)
     orders = [math.floor(math.log10(draw(rates, {}, rng)["a"])) for _ in range(4000)]
     for order in (-6, -5, -4, -3):
         assert orders.count(order) == pytest.approx(1000, abs=120)
 
 
 def test_draws_follow_the_conditions() -> None:
-    found, rng = sweep(CONDITIONAL).space, random.Random(0)
+    found = sweep(CONDITIONAL).space
+    rng = random.Random(0)
     drawn = {tuple(draw(found, {}, rng).values()) for _ in range(99)}
     assert drawn == {("adamw", 1), ("adamw", 2), ("sgd", 3), ("lamb",)}

@@ -47,7 +47,8 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Runn
 
 
 def save(run: Path, step: int, score: float | None) -> None:
-    hidden, folder = run / "new", run / "checkpoints" / checkpoint_name(step)
+    hidden = run / "new"
+    folder = run / "checkpoints" / checkpoint_name(step)
     hidden.mkdir()
     (hidden / "checkpoint.json").write_text(json.dumps(asdict(CheckpointMeta(step, {}, score=score))))
     folder.parent.mkdir(exist_ok=True)

@@ -103,7 +103,8 @@ def questions(count: int) -> list[tuple[str, str]]:
     draw = random.Random(0)
     pairs = []
     for _ in range(count):
-        first, second = draw.randrange(len(WORDS)), draw.randrange(1, 5)
+        first = draw.randrange(len(WORDS))
+        second = draw.randrange(1, 5)
         told = [WORDS[(first + place * second) % len(WORDS)] for place in range(12)]
         pairs.append((f"{WORDS[first]} {WORDS[second]}?", " ".join(told)))
     return pairs

@@ -193,7 +193,8 @@ def test_a_file_that_llama_cpp_would_misread_is_not_written(tmp_path: Path) -> N
     from safetensors.torch import load_file, save_file
 
     _save_model(tmp_path / "model", "llama", build_tokenizer())
-    weights, config = tmp_path / "model" / "model.safetensors", tmp_path / "model" / "config.json"
+    weights = tmp_path / "model" / "model.safetensors"
+    config = tmp_path / "model" / "config.json"
     tensors = load_file(weights)
     name = "model.layers.0.mlp.up_proj.weight"
     large = tensors.pop(name) * 1e8

@@ -62,7 +62,8 @@ def plan_epoch(
     order = rng.permutation(members) if shuffle else members
     if not packing:
         return EpochPlan(order.astype(np.int64), np.arange(len(order) + 1, dtype=np.int64))
-    sequences, sizes = [np.zeros(0, np.int64)], [np.zeros(1, np.int64)]
+    sequences = [np.zeros(0, np.int64)]
+    sizes = [np.zeros(1, np.int64)]
     for start in range(0, len(order), WINDOW):
         window = order[start : start + WINDOW]
         packed = best_fit(lengths[window], max_seq_len)
@@ -102,7 +103,8 @@ def best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
         position = bisect_left(space, (length, -1))
         if position == len(space):
             rows.append([member])
-            free, row = capacity - length, len(rows) - 1
+            free = capacity - length
+            row = len(rows) - 1
         else:
             free, row = space.pop(position)
             rows[row].append(member)
@@ -119,8 +121,10 @@ def join_sequences(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndar
     ranks take part in each collective.
     """
     if not input_ids:
-        input_ids, loss_masks = [np.zeros(1, np.int32)], [np.zeros(1, bool)]
-    ids, carries_loss = np.concatenate(input_ids), np.concatenate(loss_masks)
+        input_ids = [np.zeros(1, np.int32)]
+        loss_masks = [np.zeros(1, bool)]
+    ids = np.concatenate(input_ids)
+    carries_loss = np.concatenate(loss_masks)
     lengths = np.array([len(part) for part in input_ids], np.int32)
     carries_loss[np.cumsum(lengths) - lengths] = False  # nothing predicts the first token of a sequence
     labels = np.where(np.roll(carries_loss, -1), np.roll(ids, -1), IGNORE_INDEX)

@@ -41,6 +41,7 @@ def write_held_out(table: TokenTable, folder: Path) -> None:
         {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist()}
         for ids, mask in zip(found.input_ids, found.loss_masks, strict=True)
     )
-    file, text = folder / HELD_OUT, "".join(json.dumps(row) + "\n" for row in rows)
+    file = folder / HELD_OUT
+    text = "".join(json.dumps(row) + "\n" for row in rows)
     if not file.is_file() or file.read_text() != text:  # `raylm evaluate` would take a new file for other data
         write_whole(file, text)

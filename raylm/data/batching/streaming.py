@@ -34,7 +34,8 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
 from raylm.utils.cluster import results_of
 
-WINDOWS_FILE, REJECTED_FILE = "windows.jsonl", "rejected.jsonl"
+WINDOWS_FILE = "windows.jsonl"
+REJECTED_FILE = "rejected.jsonl"
 CPUS_PER_TOKENIZER = 8
 """CPUs of the cluster per tokenizing actor. One core tokenizes faster than most nodes train."""
 
@@ -119,7 +120,8 @@ class WindowReader:
                 start = _find_window(self._data.folder, step)
                 self._known, self._windows = [], _prefetch(read_windows(self._data, start))
             # An error ends the iterator. Then, no window is known, and the next call starts a new one.
-            former, self._known = self._known[-3:], []
+            former = self._known[-3:]
+            self._known = []
             self._known = [*former, next(self._windows)]
 
 
@@ -207,7 +209,8 @@ def _next_position(data: WindowedData, window: Window, heads: Sequence[pa.Table]
     """Returns the start of the next window in the same pass."""
     start = window.start
     rows = pa.concat_tables(heads)
-    files, indices = np.asarray(rows["file"]), np.asarray(rows["index"])
+    files = np.asarray(rows["file"])
+    indices = np.asarray(rows["index"])
     datasets = np.array([file.source for file in data.files])[files]
     read = dict(start.rows)
     for number in np.unique(datasets).tolist():
@@ -223,7 +226,8 @@ def split_windows(blocks: Iterable[pa.Table], window_tokens: int) -> Iterator[li
     blocks: TOKENS_SCHEMA. The result depends only on the rows, not on their division into blocks.
     """
     window: list[pa.Table] = []
-    tokens, last = 0, (-1, -1)
+    tokens = 0
+    last = (-1, -1)
     for block in blocks:
         if not block.num_rows:
             continue
@@ -235,10 +239,12 @@ def split_windows(blocks: Iterable[pa.Table], window_tokens: int) -> Iterator[li
         while len(ends := np.flatnonzero(is_new_row & (before >= window_tokens))):
             end = int(ends[0])
             yield [*window, block.slice(start, end - start)] if end > start else window
-            window, start = [], end
+            window = []
+            start = end
             before -= before[end]
         window.append(block.slice(start))
-        tokens, last = int(before[-1] + lengths[-1]), tuple(positions[-1])
+        tokens = int(before[-1] + lengths[-1])
+        last = tuple(positions[-1])
     if window:
         yield window
 

@@ -31,7 +31,8 @@ from raylm.utils.filesystem import key_of, open_object, reason, scheme_of, shown
 from raylm.utils.formatting import counted
 
 FORMATS = ("BMP", "GIF", "JPEG", "JPEG2000", "PNG", "PPM", "TIFF", "WEBP")
-MAX_BYTES, MAX_PIXELS = 64 * 2**20, 100_000_000
+MAX_BYTES = 64 * 2**20
+MAX_PIXELS = 100_000_000
 PLACEHOLDER = "<image>"
 """Position of an image in the texts of LLaVA and LLaMA-Factory."""
 _TRANSPOSED = (5, 6, 7, 8)
@@ -144,7 +145,8 @@ class ImageText:
         from PIL import Image
 
         options = {"return_text_replacement_offsets": True}
-        texts, images = [position_token(self._processor)], [[Image.new("RGB", size)]]
+        texts = [position_token(self._processor)]
+        images = [[Image.new("RGB", size)]]
         written = self._processor(text=texts, images=images, text_kwargs=options)
         return str(written["text_replacement_offsets"][0][0]["replacement"])
 

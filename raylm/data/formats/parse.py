@@ -308,7 +308,8 @@ def _tokens(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
 
     trained_text: text of the tokens with labels, with which the tokenizer is checked.
     """
-    ids, labels = instance["input_ids"], instance.get("labels", instance["input_ids"])
+    ids = instance["input_ids"]
+    labels = instance.get("labels", instance["input_ids"])
     padding = instance.get("attention_mask", [1] * len(ids) if isinstance(ids, list) else None)
     for name, values in (("input_ids", ids), ("labels", labels), ("attention_mask", padding)):
         if not isinstance(values, list) or not all(type(value) is int for value in values):

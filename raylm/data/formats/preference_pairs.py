@@ -103,7 +103,8 @@ def _pair_conversations(row: ParsedRow) -> RowConversations:
     """Returns the chosen and the rejected answer. If there are more, they are the best and the worst."""
     value = row.value
     if row.kind == "preference":
-        chosen, rejected = value["chosen"], value["rejected"]
+        chosen = value["chosen"]
+        rejected = value["rejected"]
     else:
         texts = value["outputs"]
         if row.kind == "scored":

@@ -107,7 +107,8 @@ def _read_lines(path: str) -> Iterator[RawRow]:
             raw = stream.readline(MAX_ROW_BYTES + 1)
             if not raw:
                 return
-            text, problem = None, ""
+            text = None
+            problem = ""
             if len(raw) > MAX_ROW_BYTES:
                 problem = _too_long()
                 while raw and not raw.endswith(b"\n"):
@@ -145,7 +146,9 @@ def _read_json(path: str) -> Iterator[RawRow]:
 
 def _json_rows(text: str, start: int, end: re.Pattern[str], form: str) -> Iterator[RawRow]:
     """Yields the JSON values from `start` up to `end`. Raises RowProblem and JSONDecodeError."""
-    at, line, counted = _skip_space(text, start), 1, 0
+    at = _skip_space(text, start)
+    line = 1
+    counted = 0
     for index in itertools.count():
         if closed := end.match(text, at):
             at = _skip_space(text, closed.end())
@@ -156,7 +159,8 @@ def _json_rows(text: str, start: int, end: re.Pattern[str], form: str) -> Iterat
             if text[at : at + 1] != ",":
                 raise json.JSONDecodeError("expected a comma or the end of the list", text, at)
             at = _skip_space(text, at + 1)
-        line, counted = line + text.count("\n", counted, at), at
+        line = line + text.count("\n", counted, at)
+        counted = at
         try:
             value, stop = DECODER.raw_decode(text, at)
         except json.JSONDecodeError:
@@ -190,7 +194,8 @@ def _read_table(path: str) -> Iterator[RawRow]:
             names = next(rows, [])
             if len(set(names)) != len(names):
                 raise RowProblem("two columns have the same name.", "Rename one.")
-            index, line = 0, rows.line_num + 1
+            index = 0
+            line = rows.line_num + 1
             for values in rows:
                 if values:
                     problem = "" if len(values) == len(names) else f"has {len(values)} values for {len(names)} columns."

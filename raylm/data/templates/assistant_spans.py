@@ -64,7 +64,8 @@ class AnswerRenderer:
 
     def __init__(self, render: Renderer, control_tokens: Sequence[str], eos_token: str) -> None:
         """control_tokens: control tokens of the tokenizer. eos_token: ends answers if the template does not."""
-        self._render, self._eos = render, eos_token
+        self._render = render
+        self._eos = eos_token
         self._control = re.compile("|".join(map(re.escape, control_tokens)) or r"(?!)")
 
     def sequences(self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any]) -> list[Rendered]:
@@ -183,7 +184,8 @@ class AnswerRenderer:
         other: Message = {"role": "assistant", "content": _OTHER}
         limit = prefix_length(rendered, self._render([*before, other], tools, options))
         start, matched = self._find_header(header, rendered, asked, limit)
-        opened, text = header[matched:], rendered[start:]
+        opened = header[matched:]
+        text = rendered[start:]
         if not opened.strip():  # other earlier messages: Mistral Nemo, Hermes, gpt-oss
             return text
         if block := _EMPTY_BLOCK.search(header):  # with enable_thinking=false: Qwen 3, GLM 4.6, Nemotron 3

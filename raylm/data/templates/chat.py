@@ -32,19 +32,23 @@ class ChatTemplate:
         template; None for the tokenizer's own. options: variables of the template, such as `enable_thinking`. suggest:
         returns the remedy for a conversation that the template does not support, from the text of `mark_texts`."""
         self.name = name
-        self._own, self._options, self._tokenizer = jinja, dict(options), tokenizer
+        self._own = jinja
+        self._options = dict(options)
+        self._tokenizer = tokenizer
         choose = tokenizer.get_chat_template
         self._render = Renderer(lambda tools: choose(jinja, tools), tokenizer.special_tokens_map, name)
         self._answers = AnswerRenderer(self._render, control_tokens(tokenizer), tokenizer.eos_token or "")
         # Limited, because rows can have variables of their own, such as a date.
-        self._dropped, self._remedy = lru_cache(maxsize=512)(self._find_dropped), lru_cache(maxsize=512)(suggest)
+        self._dropped = lru_cache(maxsize=512)(self._find_dropped)
+        self._remedy = lru_cache(maxsize=512)(suggest)
 
     def render(self, conversation: Mapping[str, Any]) -> Rendering:
         """Returns the sequences that train the answers of a conversation.
 
         Raises RowProblem if the template rejects the conversation, or drops a message, thinking or a tool call.
         """
-        messages, tools = conversation["messages"], conversation.get("tools")
+        messages = conversation["messages"]
+        tools = conversation.get("tools")
         options = self._options | conversation.get("chat_template_kwargs", {})
         marked = json.dumps([*mark_texts(messages, tools=bool(tools)), options])
         part, drops_tools = self._dropped(marked)
@@ -142,7 +146,8 @@ class ChatTemplate:
 
 
 def _segments(sequence: Rendered) -> list[Segment]:
-    segments, done = [], 0
+    segments = []
+    done = 0
     for start, end, message in sequence.answers:
         segments += [Segment(sequence.text[done:start], False), Segment(sequence.text[start:end], True, turn=message)]
         done = end

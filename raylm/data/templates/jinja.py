@@ -20,7 +20,9 @@ class Renderer:
             _compile_jinja_template,  # there is no public function for the sandbox
         )
 
-        self._choose, self._compile, self._name = choose, _compile_jinja_template, name
+        self._choose = choose
+        self._compile = _compile_jinja_template
+        self._name = name
         self._names = {"documents": None, **special_tokens}
         self._drops: dict[str, bool] = {}
 

@@ -101,7 +101,8 @@ class Encoder:
         ]
 
     def _masked(self, ids: list[int], offsets: list[tuple[int, int]], row: Sequence[Segment]) -> Tokens:
-        numbers, spans = np.array(ids, np.int32), np.array(offsets, np.int64).reshape(-1, 2)
+        numbers = np.array(ids, np.int32)
+        spans = np.array(offsets, np.int64).reshape(-1, 2)
         mask, joined = self._loss_mask(numbers, spans[:, 0], spans[:, 1], row, len)
         mask[:1] = False
         return Tokens(numbers, mask, is_joined=bool(joined.any()))

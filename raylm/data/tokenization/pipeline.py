@@ -269,7 +269,9 @@ def raw_tables(rows: Iterable[tuple[int, RawRow]]) -> Iterator[pa.Table]:
         size += len(row.text or "")
         if len(batch) == READ_ROWS or size > READ_BYTES:
             yield raw_table(numbers, batch)
-            numbers, batch, size = [], [], 0
+            numbers = []
+            batch = []
+            size = 0
     yield raw_table(numbers, batch)
 
 

@@ -72,7 +72,9 @@ class PromptReader:
         place = place_in_file(self._files[file].path, raw["index"], raw["line"])
         prompt = {**{name: raw[name] for name in ("file", "index", "line")}, "kind": PROMPTS, "place": place}
         ids: list[int] = []
-        reason, problem, text = "", raw["problem"], ""
+        reason = ""
+        problem = raw["problem"]
+        text = ""
         try:
             if raw["text"] is None:
                 raise RowProblem(problem)
@@ -80,7 +82,8 @@ class PromptReader:
             prompt |= self._unused_columns(raw["text"], raw["format"], file)
         except Exception as error:
             fault = as_row_problem(error)
-            reason, problem = fault.reason, str(fault)
+            reason = fault.reason
+            problem = str(fault)
         digests = {"digest": digest_of(text.encode(errors="surrogatepass")), "prompt": digest_of(str(ids).encode())}
         measures = {**digests, "length": len(ids), "loss_tokens": 0, "first": 0}
         tokens = {"input_ids": ids, "loss_mask": [False] * len(ids)}

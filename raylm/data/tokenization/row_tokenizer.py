@@ -88,10 +88,13 @@ class RowTokenizer:
         """files: the `file` of a row is an index of this list. templates: template of each file; None if the model has
         none, so that only plain text can be used. load_processor: see ImageText."""
         self.templates = templates
-        self._section, self._files = section, files
-        self._encoder, self._num_tokens = Encoder(tokenizer), len(tokenizer)
+        self._section = section
+        self._files = files
+        self._encoder = Encoder(tokenizer)
+        self._num_tokens = len(tokenizer)
         self._literals = Literals(() if section.allow_special_tokens else control_tokens(tokenizer))
-        self._bos, self._eos = automatic_bos(tokenizer), tokenizer.eos_token or ""
+        self._bos = automatic_bos(tokenizer)
+        self._eos = tokenizer.eos_token or ""
         self._text_bos = self._bos if section.allow_special_tokens else tokenizer.bos_token or ""  # removed from texts
         self._written = WrittenTokens(tokenizer)
         self._images = ImageText(load_processor)
@@ -107,13 +110,17 @@ class RowTokenizer:
         heads: list[dict[str, Any]] = []
         tokens = [_NO_TOKENS]
         for row, parsed, result in zip(raw, parsed_rows, rendered, strict=True):
-            kept, first, kind, value = [_NO_TOKENS], 0, None, None
+            kept = [_NO_TOKENS]
+            first = 0
+            kind = None
+            value = None
             problem: RowProblem | None = None
             unused: dict[str, Sequence[str] | None] = {}
             try:
                 if isinstance(result, RowProblem):
                     raise result
-                kind, value = result.sides.kind, result.sides.value
+                kind = result.sides.kind
+                value = result.sides.value
                 kept, omitted, first = self._fit(result, [next(encoded) for _ in result.sequences], row["file"])
                 unused["omitted"] = omitted or None
             except Exception as error:
@@ -339,7 +346,8 @@ class RowTokenizer:
         return Tokens(ids.astype(np.int32), mask)
 
     def _truncate(self, segments: list[Segment], tokens: Tokens, row: ParsedRow, file: int) -> list[Tokens]:
-        limit, how = self._section.max_seq_len, self._section.truncation
+        limit = self._section.max_seq_len
+        how = self._section.truncation
         if how == "keep_start" or (how == "keep_end" and row.kind == "text2text"):
             # Without an answer, the tokens after the last answer token that fits have no use.
             last = np.flatnonzero(tokens.loss_mask[:limit])

@@ -78,7 +78,8 @@ def gather(table: TokenTable, rows: np.ndarray) -> Gathered:
     for row in rows:
         block = _block(table.refs[int(table.blocks[row])])
         position = int(table.positions[row])
-        start, end = int(block.offsets[position]), int(block.offsets[position + 1])
+        start = int(block.offsets[position])
+        end = int(block.offsets[position + 1])
         places.append((*block.places[position], int(table.digests[row]) % 2**32))
         if block.images:
             images += block.images[position].as_py() or ()

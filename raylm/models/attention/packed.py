@@ -225,8 +225,10 @@ def _causal(
     sinks: Tensor | None,
 ) -> Tensor:
     """Causal attention of one sequence. If there are more keys than queries, the queries belong to the last keys."""
-    num_keys, mask = key.shape[2], None
-    is_windowed, needs_scores = window is not None and num_keys > window, softcap is not None or sinks is not None
+    num_keys = key.shape[2]
+    mask = None
+    is_windowed = window is not None and num_keys > window
+    needs_scores = softcap is not None or sinks is not None
     if is_windowed or num_keys > query.shape[2] or needs_scores:
         earlier = num_keys - query.shape[2]
         mask = torch.ones(query.shape[2], num_keys, dtype=torch.bool, device=query.device).tril(earlier)
@@ -292,9 +294,11 @@ def varlen_attention(
 
     others |= {"dropout": dropout or None}
     _check_arguments("varlen", module, query, attention_mask, is_causal, others)
-    tokens, dtype = query.shape[2], query.dtype
+    tokens = query.shape[2]
+    dtype = query.dtype
     if cu_seq_lens_q is None:
-        cu_seq_lens_q, max_length_q = torch.tensor([0, tokens], dtype=torch.int32, device=query.device), tokens
+        cu_seq_lens_q = torch.tensor([0, tokens], dtype=torch.int32, device=query.device)
+        max_length_q = tokens
     if dtype == torch.float32:  # norms of queries and keys, and rotary positions, return fp32
         dtype = torch.get_autocast_dtype(query.device.type)
     parts = [states[0].transpose(0, 1).to(dtype) for states in (query, key, value)]

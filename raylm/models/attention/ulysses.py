@@ -34,7 +34,8 @@ def attend_by_heads(
     attention: segments_attention, which documents the other arguments. group: process group of the ranks that share the
     row. query, key, value: (1, heads, own tokens, head_dim). Returns (1, own tokens, heads, head_dim).
     """
-    ranks, rank = dist.get_world_size(group), dist.get_rank(group)
+    ranks = dist.get_world_size(group)
+    rank = dist.get_rank(group)
     if (copies := ranks // key.shape[1]) > 1:  # several ranks need the same head
         key, value = (part.repeat_interleave(copies, dim=1) for part in (key, value))
     if s_aux is not None:
@@ -46,7 +47,8 @@ def attend_by_heads(
 
 def check_heads(model: Any, ranks: int) -> None:
     """Raises ModelError if the layers of a model cannot be split among ranks by heads. The model needs no weights."""
-    where, text = "training.sequence_parallel_size", model.config.get_text_config()
+    where = "training.sequence_parallel_size"
+    text = model.config.get_text_config()
     heads = text.num_attention_heads
     key_heads = getattr(text, "num_key_value_heads", None) or heads
     if find_mixers(model) or accepts_images(model.config):

@@ -13,7 +13,8 @@ from raylm.errors import ModelError
 from raylm.models.folder import read_json, without_progress_bars
 from raylm.models.structure import base_of, decoder_blocks
 
-MIN_SHARD_BYTES, MAX_SHARD_BYTES = 50 * 2**20, 5 * 2**30
+MIN_SHARD_BYTES = 50 * 2**20
+MAX_SHARD_BYTES = 5 * 2**30
 NUM_SHARDS = 20
 """Number of files of a model, if their size is within the limits."""
 
@@ -166,7 +167,8 @@ def _merge(weight: Tensor, layers: Iterable[Any]) -> Tensor:
     for layer in layers:
         layer.merge()
         layer.merged_adapters.clear()
-    merged, weight.data = weight.data, stored
+    merged = weight.data
+    weight.data = stored
     return merged
 
 

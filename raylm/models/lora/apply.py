@@ -124,7 +124,8 @@ def untie_adapted(model: Any) -> None:
 
 def row_layers(model: Any) -> list[str]:
     """Returns the names of the modules with a row per token: the embedding, and the output layer if it is not tied."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     layers = [embedding] if head is None or head.weight is embedding.weight else [embedding, head]
     return [name for layer in layers for name, module in model.named_modules() if module is layer]
 
@@ -168,7 +169,8 @@ def _is_linear(module: Any) -> bool:
 
 def _check_heads(model: Any, section: LoraSection) -> None:
     """Raises ModelError if the output layer gets an adapter, or if a copy of one of two tied layers is trained."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     targets = () if section.target_modules == "all-linear" else section.target_modules
     for name, module in model.named_modules():
         if module is head and _matches(name, targets):
@@ -199,7 +201,8 @@ def _check_token_indices(model: Any, section: LoraSection) -> None:
 
 def _check_names(model: Any, section: LoraSection, *, outside: str | None) -> None:
     """Raises ModelError if a name in the section has no effect. outside: pattern of modules without adapters."""
-    named, head = dict(model.named_modules()), head_of(model)
+    named = dict(model.named_modules())
+    head = head_of(model)
     linear = {name for name, module in named.items() if _is_linear(module) and module is not head}
     linear = {name for name in linear if not (outside and re.match(outside, name))}
     if section.target_modules == "all-linear":

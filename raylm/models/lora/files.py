@@ -100,7 +100,8 @@ def read_shapes(stream: BinaryIO, where: str, *, num_bytes: int | None = None) -
 
 def read_adapter(folder: Path, where: str) -> tuple[dict[str, Any], dict[str, Shape]]:
     """Returns the configuration and the shapes of the tensors of a local adapter folder. Raises ModelError."""
-    config, weights = folder / CONFIG_FILE, folder / WEIGHTS_FILE
+    config = folder / CONFIG_FILE
+    weights = folder / WEIGHTS_FILE
     if not config.is_file():
         remedy = "Use the folder of a PEFT adapter, such as RUN/adapter."
         raise ModelError(where, f"has no {CONFIG_FILE}, so it is not an adapter folder.", remedy)
@@ -217,7 +218,8 @@ def check_servable(
 
 def check_not_merged(folder: str, model: str) -> None:
     """Raises ModelError if the model is the export of the run that trained the adapter. It would apply twice."""
-    export, adapter = Path(model).expanduser().resolve(), Path(folder).expanduser().resolve()
+    export = Path(model).expanduser().resolve()
+    adapter = Path(folder).expanduser().resolve()
     if (export.name, adapter.name) == ("export", "adapter") and export.parent == adapter.parent:
         problem = f"is already part of {model}, into which the run has merged it."
         raise ModelError(
@@ -261,7 +263,8 @@ def linear_shapes(model: str) -> dict[str, Shape] | None:
         built = structure_of(ModelSection(path=model))
     except (ModelError, OSError, ValueError, ImportError, RuntimeError, KeyError, TypeError, AttributeError):
         return None
-    head, outside = built.get_output_embeddings(), outside_decoder(built)
+    head = built.get_output_embeddings()
+    outside = outside_decoder(built)
     weights = {
         f"{name}.weight": module.weight
         for name, module in built.named_modules()
@@ -319,7 +322,8 @@ def _check_module(
     linear: Mapping[str, Shape] | None,
 ) -> int:
     """Checks the two matrices of a module. Returns their rank."""
-    first, second = pair["A"], pair["B"]
+    first = pair["A"]
+    second = pair["B"]
     rank = _rank_of(config, name)
     if len(first) != 2 or len(second) != 2 or math.prod((*first, *second)) == 0:
         raise ModelError(where, f"the matrices of {name} have the shapes {first} and {second}.", _COPY)

@@ -124,7 +124,8 @@ def _converse(
     http = DefaultHttpxClient(verify=False, trust_env=False)
     client = OpenAI(base_url=assignment.address, api_key="none", timeout=None, max_retries=0, http_client=http)
     row = json.loads(assignment.row)
-    prompt, asked = row["prompt"], row.get("asked", {})
+    prompt = row["prompt"]
+    asked = row.get("asked", {})
     given = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
     messages = in_openai_format(asked.get("messages", given))
     if hasattr(environment, "reset"):
@@ -164,7 +165,8 @@ def _converse(
 
 def in_openai_format(messages: Sequence[Message]) -> list[Message]:
     """Returns messages in which each call has an id, which its result repeats, and its arguments are JSON text."""
-    changed, ids = list[Message](), deque[str]()
+    changed = list[Message]()
+    ids = deque[str]()
     for message in map(dict, messages):
         if calls := message.get("tool_calls"):
             message["tool_calls"] = []

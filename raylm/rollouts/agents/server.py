@@ -77,7 +77,8 @@ class Conversation:
         self._max_tokens = max_tokens
         self._program_limits: list[int] = []
         """Limits below `max_tokens` that the program has set. An answer of such a length is as long as it wants."""
-        self._tokenizer, self._sampling = tokenizer, sampling
+        self._tokenizer = tokenizer
+        self._sampling = sampling
         self.is_full = False
         """Whether the last prompt was refused as too long."""
         self._reader = reader
@@ -85,10 +86,12 @@ class Conversation:
         """The engine's text and the completion of each call."""
         self._calls: list[_Call] = []
         self._continued: set[int] = set()
-        self._num_calls, self._num_given = 0, 0
+        self._num_calls = 0
+        self._num_given = 0
         self._messages: list[dict[str, Any]] = []
         self._answered_messages: list[dict[str, Any]] = []
-        self.text, self.is_truncated = "", False
+        self.text = ""
+        self.is_truncated = False
 
     @property
     def sequences(self) -> list[Tokens]:
@@ -130,7 +133,8 @@ class Conversation:
             raise VLLMValidationError(
                 "Training supports requests with one answer, without images, a required format or a forced call."
             )
-        number, self._num_calls = self._num_calls, self._num_calls + 1
+        number = self._num_calls
+        self._num_calls = self._num_calls + 1
         before, tokens = self._begin(prompt["prompt_token_ids"])
         prompt_ids = tokens.prompt_ids + tokens.token_ids
         sampling = self._sampling(params, number).clone()
@@ -213,7 +217,8 @@ def record_calls(engine: Any) -> None:
     generate = engine.generate
 
     def recorded(prompt: Any, params: Any, *args: Any, **options: Any) -> AsyncIterator[Any]:
-        conversation, arguments = _CURRENT.get(), (prompt, params, *args)
+        conversation = _CURRENT.get()
+        arguments = (prompt, params, *args)
         return conversation.ask(generate, *arguments, **options) if conversation else generate(*arguments, **options)
 
     engine.generate = recorded
@@ -223,7 +228,8 @@ class Endpoint:
     """ASGI application: `/NAME/v1/…` is vLLM's `/v1/…` for the conversation NAME."""
 
     def __init__(self, app: Any, port: int) -> None:
-        self._app, self._port = app, port
+        self._app = app
+        self._port = port
         self._conversations: dict[str, Conversation] = {}
         self.server: asyncio.Task[None] | None = None
         """Python would delete a task without a reference."""
@@ -259,7 +265,8 @@ class Endpoint:
 
         async def receive_changed() -> Any:
             nonlocal message
-            first, message = message, None
+            first = message
+            message = None
             return first or await receive()
 
         is_error = False

@@ -180,7 +180,9 @@ class SavedState(Mapping[str, "Tensor"]):
         elements."""
         import torch
 
-        parts, position, end = [torch.empty(0)] * (count == 0), start, start + count
+        parts = [torch.empty(0)] * (count == 0)
+        position = start
+        end = start + count
         for first, file, key in sorted(self._pieces[name], key=lambda piece: piece[0]):
             piece = file.get_slice(key)
             stop = min(end, first + piece.get_shape()[0])

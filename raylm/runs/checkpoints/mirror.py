@@ -61,14 +61,16 @@ class Mirror:
 
     def __init__(self, address: str, root: Path) -> None:
         """address: destination, a folder or a URL of object storage. root: folder with the checkpoints of the run."""
-        self._address, self._root = address, root
+        self._address = address
+        self._root = root
         self._known = {path.name for path in list_checkpoints(root)}
         self._newest = max(list_checkpoints(root), default=None)
         self._problem = "it was not copied"  # the previous session may have ended before the copy
 
     def update(self, path: Path) -> None:
         """Copies a new checkpoint and all others that are missing. path: the newest checkpoint."""
-        self._newest, self._problem = path, ""
+        self._newest = path
+        self._problem = ""
         try:
             self._copy_all(path)
         except (OSError, RaylmError) as error:
@@ -159,7 +161,8 @@ def fetch(address: str, root: Path) -> Path:
     from pyarrow import fs
 
     name = name_in(address)
-    target, scratch = root / name, root / f".{name}.fetched"
+    target = root / name
+    scratch = root / f".{name}.fetched"
     shutil.rmtree(scratch, ignore_errors=True)
     try:
         system, base = _resolve(address)

@@ -65,9 +65,15 @@ class CheckpointWriter:
         have digests. keep_last: number of checkpoints to keep, None for all. send: moves a file to the node of rank 0,
         if this rank does not share a folder with it. step_file: gets the step of each complete checkpoint."""
         self._step_file = step_file
-        self._send, self._durable = send, durable
-        self._root, self._rank, self._world_size, self._token = root, rank, world_size, token
-        self._asynchronous, self._keep_last, self._keep_best = asynchronous, keep_last, keep_best
+        self._send = send
+        self._durable = durable
+        self._root = root
+        self._rank = rank
+        self._world_size = world_size
+        self._token = token
+        self._asynchronous = asynchronous
+        self._keep_last = keep_last
+        self._keep_best = keep_best
         self._mirror = mirror if rank == 0 else None
         self._thread: threading.Thread | None = None
         self._error: CheckpointError | None = None

@@ -102,7 +102,8 @@ def _explain_rows(
         chosen = sort_by_loss(chosen)[:count]
     else:
         loudest = loudest_rows(records, count)
-        chosen, copies = np.array([one.record for one in loudest]), [one.copies for one in loudest]
+        chosen = np.array([one.record for one in loudest])
+        copies = [one.copies for one in loudest]
     texts = _read_texts(config, paths, chosen["row"])
     return [
         ExplainedRow(
@@ -120,7 +121,9 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     """Reads and tokenizes rows again. Returns their texts by their records, if the tokens are still the same."""
     model = config.model
     source = TokenizerSource(as_folder(model.path, model.revision), model.path, model.revision, model.trust_remote_code)
-    files, tokenizer, texts = list_files(config.data.train), source.load(), dict[bytes, str]()
+    files = list_files(config.data.train)
+    tokenizer = source.load()
+    texts = dict[bytes, str]()
     rows_of = row_tokenizer(files, config.data, source, tokenizer)
     for number, (file, name) in enumerate(zip(files, name_files(files), strict=True)):
         wanted = rows[[paths[one] == name for one in rows["file"]]]
@@ -206,7 +209,8 @@ def _round_lines(rounds: Path) -> Iterator[dict[str, Any]]:
 
     for file in sorted(rounds.glob("round-*.feather")):
         table = feather.read_table(file, columns=["step", "group", "sample", "place", "prompt", "text", "reward"])
-        numbers, known = Counter[int](), set[tuple[int, int]]()
+        numbers = Counter[int]()
+        known = set[tuple[int, int]]()
         for line in table.to_pylist():
             numbers[line["step"]] += 1
             if (line["group"], line["sample"]) not in known:  # a conversation can have several sequences

@@ -134,7 +134,9 @@ def difference_lines(runs: Sequence[str], differences: Mapping[str, Sequence[Any
 
 
 def _summary(run: Path, folder: Path) -> RunSummary:
-    metrics, events, config = latest_metrics(run), read_events(run), _config(run)
+    metrics = latest_metrics(run)
+    events = read_events(run)
+    config = _config(run)
     names = [PurePath(source["path"]).name for source in config["data"]["train"]]
     result = ""
     for name in ("reward", "accuracy", "loss"):

@@ -41,7 +41,8 @@ def write_report(run_dir: Path) -> Path:
     config = None
     with suppress(ConfigError):  # written by another version of raylm
         config = load_config(TrainConfig, run_dir / CONFIG_FILE)
-    events, metrics = read_events(run_dir), read_metrics(run_dir)
+    events = read_events(run_dir)
+    metrics = read_metrics(run_dir)
     times = [time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])) for event in events]
     paths = {"data.train": run_dir / "data.json", "data.eval": run_dir / "data-eval.json"}
     data = {name: json.loads(path.read_text()) for name, path in paths.items() if path.is_file()}
@@ -107,7 +108,8 @@ def summarize(metrics: Sequence[dict[str, Any]]) -> str:
         values = {line["step"]: line[key] for line in metrics if key in line}
         if len(values) > 1:
             count = 1 if key == "eval/loss" else 1 + len(values) // 10  # values of single steps are noisy
-            first, last = fmean(list(values.values())[:count]), fmean(list(values.values())[-count:])
+            first = fmean(list(values.values())[:count])
+            last = fmean(list(values.values())[-count:])
             text = f"The {name} went from {first:.4g} to {last:.4g}."
             best = min(values, key=lambda step: values[step])
             is_overfit = key == "eval/loss" and last > 1.01 * values[best]
@@ -137,7 +139,8 @@ def _conspicuous(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, An
     records = trained_rows(run)
     if not len(records):
         return {}
-    loudest, steps = loudest_rows(records, 5), sudden_steps(metrics)
+    loudest = loudest_rows(records, 5)
+    steps = sudden_steps(metrics)
     for step in steps:
         rows = records[records["step"] == step["step"]]
         step["rows"] = ", ".join(row_names(run, sort_by_loss(rows)[:3]["row"]))
@@ -176,7 +179,8 @@ def _sample_answers(run: RunDir) -> list[dict[str, Any]]:
         return sorted(rows, key=lambda row: len(set(list(row.values())[2:])) == 1)
     from pyarrow import feather
 
-    files, answers = sorted(run.rounds.glob("round-*.feather")), []
+    files = sorted(run.rounds.glob("round-*.feather"))
+    answers = []
     for file in dict.fromkeys([*files[:1], *files[-1:]]):
         groups: dict[int, list[dict[str, Any]]] = {}
         for row in feather.read_table(file, columns=["step", "group", "prompt", "text", "reward"]).to_pylist():

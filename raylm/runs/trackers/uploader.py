@@ -116,11 +116,14 @@ class Follower(threading.Thread):
 
     def __init__(self, sink: str, config: TrainConfig, run_dir: Path) -> None:
         super().__init__(name=f"raylm-{sink}", daemon=True)
-        self.sink, self.run_dir, self._config = sink, run_dir, config
+        self.sink = sink
+        self.run_dir = run_dir
+        self._config = config
         self.problem = ""
         """The error of the last attempt to send; empty if it succeeded."""
         self._tracker: Tracker | None = None
-        self._ended, self._status = threading.Event(), ""
+        self._ended = threading.Event()
+        self._status = ""
         self._file = run_dir / FOLDER / f"{sink}.json"
         section = config.metrics
         servers = {"wandb": section.wandb_or_default.entity, "mlflow": section.mlflow_or_default.tracking_uri}
@@ -138,8 +141,10 @@ class Follower(threading.Thread):
 
     def run(self) -> None:
         """Sends new lines until `end` is called. Lines that could not be sent are retried with the next ones."""
-        tail, lines = Tail(self.run_dir / METRICS_FILE, from_start=True), list[dict[str, Any]]()
-        pause, ending = POLL_S, False
+        tail = Tail(self.run_dir / METRICS_FILE, from_start=True)
+        lines = list[dict[str, Any]]()
+        pause = POLL_S
+        ending = False
         while not ending:
             ending = self._ended.wait(pause)
             lines += tail.read()
@@ -147,7 +152,9 @@ class Follower(threading.Thread):
                 self._send(lines)
                 if ending and self._tracker:
                     self._tracker.close(self._status)
-                pause, lines, self.problem = POLL_S, [], ""
+                pause = POLL_S
+                lines = []
+                self.problem = ""
             except Exception as error:  # whatever a tracker's client raises
                 if not self.problem:
                     self.problem = without_secrets(f"{type(error).__name__}: {first_line(error)}")[:300]
@@ -163,7 +170,8 @@ class Follower(threading.Thread):
             self._tracker = tracker_class(self.sink)(self._config, self.run_dir, self._state["run_id"])
             if self._tracker.run_id != self._state["run_id"]:
                 self._save(run_id=self._tracker.run_id, sent={})
-        newest, unsent = dict(self._state["sent"]), []
+        newest = dict(self._state["sent"])
+        unsent = []
         for line in lines:
             stamp = {"step": line["step"], "time": line["time"]}
             metrics = {

@@ -213,7 +213,8 @@ async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes,
 
 async def _while_connected(work: Any, receive: Receive) -> None:
     """Awaits the work, or cancels it if the client disconnects. The request body must have been received."""
-    task, gone = asyncio.ensure_future(work), asyncio.ensure_future(receive())
+    task = asyncio.ensure_future(work)
+    gone = asyncio.ensure_future(receive())
     try:
         await asyncio.wait((task, gone), return_when=asyncio.FIRST_COMPLETED)
         # After a complete response, the server reports a disconnect immediately. The work then ends by itself.

@@ -52,7 +52,9 @@ class AdapterPool:
         verify: Callable[[str, Any], Awaitable[None]] | None = None,
     ) -> None:
         self._verify = verify
-        self._root, self._engine, self._folder = root, engine, folder
+        self._root = root
+        self._engine = engine
+        self._folder = folder
         self._check = partial(root.check, linear=linear, max_rank=max_rank)
         self.names = Cached(self._list, root.fresh_s)
         """Returns the names of all adapters, sorted. Raises ServingError if the root does not answer."""

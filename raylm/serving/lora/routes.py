@@ -82,7 +82,8 @@ class AdapterModels:
     """Makes vLLM's `OpenAIServingModels` name adapters BASE:NAME in responses and in the list of models."""
 
     def __init__(self, vllm_models: Any, pool: AdapterPool) -> None:
-        self._models, self._pool = vllm_models, pool
+        self._models = vllm_models
+        self._pool = pool
         self._base = vllm_models.base_model_paths[0].name
         vllm_models.model_name = self.model_name
         vllm_models.show_available_models = self.show_available_models

@@ -78,7 +78,10 @@ class Guard:
         clock: Callable[[], float] = time.monotonic,
         observe: Callable[[Mapping[str, Any]], None] = lambda _: None,
     ) -> None:
-        self._app, self._settings, self._clock, self._observe = app, settings, clock, observe
+        self._app = app
+        self._settings = settings
+        self._clock = clock
+        self._observe = observe
         limits = self._limits = settings.limits
         self._slots = Slots(limits.max_concurrent, limits.max_waiting) if limits.max_concurrent else None
         self._allowances = {
@@ -135,7 +138,8 @@ class Guard:
 
     async def _answer(self, exchange: "Exchange", receive: Receive) -> None:
         """Refuses the request or passes it to the app. Only POST requests count against rate limits and queue."""
-        scope, send = exchange.scope, exchange.send
+        scope = exchange.scope
+        send = exchange.send
         if exchange.is_health_check or is_preflight(scope):  # have no key, so their body is not buffered
             await self._app(scope, receive, send)
             return
@@ -184,7 +188,9 @@ class Guard:
 
         Returns a `receive` that repeats the body, or None if the client has disconnected or was refused.
         """
-        parts, has_more, limit = [], True, self._limits.max_request_bytes
+        parts = []
+        has_more = True
+        limit = self._limits.max_request_bytes
         while has_more:
             try:
                 async with asyncio.timeout(BODY_IDLE_S):
@@ -222,8 +228,10 @@ class Guard:
         """
         if slots.enter():
             return True
-        key, has_entered = exchange.log["key"], False
-        slot, gone = slots.wait(key), asyncio.ensure_future(receive())
+        key = exchange.log["key"]
+        has_entered = False
+        slot = slots.wait(key)
+        gone = asyncio.ensure_future(receive())
         try:
             await asyncio.wait((slot, gone), return_when=asyncio.FIRST_COMPLETED)
             has_entered = slot.done() and slot.result()
@@ -253,9 +261,13 @@ class Exchange:
     """One request and its response: what admission control needs of them."""
 
     def __init__(self, scope: Message, send: Send, clock: Callable[[], float]) -> None:
-        self.scope, self._send, self._clock, self._started_s = scope, send, clock, clock()
+        self.scope = scope
+        self._send = send
+        self._clock = clock
+        self._started_s = clock()
         self.headers = dict(scope["headers"])
-        self.allowance, self.has_ended = _UNLIMITED, False
+        self.allowance = _UNLIMITED
+        self.has_ended = False
         self._response_headers: list[tuple[bytes, bytes]] = []
         path = route_of(scope)
         self.is_health_check = path == "/health" and scope.get("method") in ("GET", "HEAD")
@@ -283,7 +295,8 @@ class Exchange:
 
     async def send(self, message: Message) -> None:
         """Forwards a message to the client and updates the log. Ignores messages after the end of the response."""
-        kind, log = message["type"], self.log
+        kind = message["type"]
+        log = self.log
         if kind == USAGE:
             log["model"] = message["model"]
             for tokens in ("prompt_tokens", "completion_tokens"):

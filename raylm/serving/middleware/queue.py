@@ -8,7 +8,8 @@ class Slots:
     """Slots for requests in the engine. If all are taken, requests wait in one queue for each key."""
 
     def __init__(self, count: int, max_waiting: int) -> None:
-        self._num_free, self._max_waiting = count, max_waiting
+        self._num_free = count
+        self._max_waiting = max_waiting
         self._queues: dict[str | None, deque[asyncio.Future[bool]]] = {}
         """Key -> its waiting requests. The first key gets the next slot."""
 

@@ -15,7 +15,8 @@ class Bucket:
 
     def __init__(self, per_minute: int, now: float) -> None:
         self.per_minute = per_minute
-        self._balance, self._at = float(per_minute), now
+        self._balance = float(per_minute)
+        self._at = now
 
     def balance(self, now: float) -> float:
         """Returns what is left. Negative if more was spent than was left."""

@@ -23,7 +23,8 @@ class RequestUsage:
         """Name of the API key; None if the server has no keys."""
         self.is_cancelled = False
         self.first_report: asyncio.Future[None] | None = None
-        self._send, self._base = send, base
+        self._send = send
+        self._base = base
         self._reported = (0, 0)
 
     async def report(self) -> None:
@@ -31,7 +32,8 @@ class RequestUsage:
         prompt = sum(state.prompt_len for state in self.states if state.request_index == 0)
         # Embeddings have no detokenizer.
         completion = sum(state.detokenizer.num_output_tokens() for state in self.states if state.detokenizer)
-        before, self._reported = self._reported, (prompt, completion)
+        before = self._reported
+        self._reported = (prompt, completion)
         if before != self._reported:
             tokens = {"prompt_tokens": prompt - before[0], "completion_tokens": completion - before[1]}
             await self._send({"type": USAGE, "model": self.model, **tokens})

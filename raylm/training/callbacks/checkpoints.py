@@ -28,7 +28,9 @@ class Checkpoints(Callback):
 
     def start(self, run: Run) -> None:
         """See Callback."""
-        job, strategy, section = run.job, run.strategy, run.config.checkpoint
+        job = run.job
+        strategy = run.strategy
+        section = run.config.checkpoint
         if job.start_from:
             state = open_state(
                 job.start_from, read_meta(job.start_from), rank=strategy.rank, world_size=strategy.world_size
@@ -78,7 +80,8 @@ class Checkpoints(Callback):
             pieces |= {name: Piece(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
         # A run that is asked to stop ends one step later than it should, and without an evaluation.
         score = None if run.stopped == REQUESTED else run.config.checkpoint.score(run.metrics)
-        metric, loss = run.config.checkpoint.metric, run.metrics.get("eval/loss")
+        metric = run.config.checkpoint.metric
+        loss = run.metrics.get("eval/loss")
         meta = CheckpointMeta(run.step, run.job.identity, loss, score=score, metric=metric, attempts=run.job.attempts)
         self._writer.save(pieces, meta, last=run.is_over)
         if run.is_over:

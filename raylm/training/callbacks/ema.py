@@ -55,7 +55,8 @@ def averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[None]:
     Moving averages are swapped with the weights, which needs no memory. Averages of a schedule-free optimizer are
     computed, and the weights are stored in host memory, because computing them back would round them.
     """
-    swapped, kept = [], []
+    swapped = []
+    kept = []
     beta = averaging_beta(config.optimizer)
     with torch.no_grad():
         for _, parameter in strategy.module.trainable():
@@ -86,7 +87,8 @@ def restore_averages(trainable: Named, state: State, config: TrainConfig) -> Non
 
 def trained_weight(state: State, name: str, config: TrainConfig) -> Tensor:
     """Reads a weight from a checkpoint, or its average if the run averages weights."""
-    weights, beta = state[f"model/{name}"], averaging_beta(config.optimizer)
+    weights = state[f"model/{name}"]
+    beta = averaging_beta(config.optimizer)
     slots = {slot: state[key] for slot in (EMA, ITERATE) if (key := f"optimizer/{name}/{slot}") in state}
     average = _average_of(weights, slots, beta)
     return weights if average is None else average

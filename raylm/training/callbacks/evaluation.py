@@ -20,7 +20,8 @@ class Evaluation(Callback):
 
     def __init__(self, *measures: Callable[[Run], dict[str, float]]) -> None:
         """measures: return metrics of the current weights, such as `eval/loss`. Called on all ranks."""
-        self._measures, self._is_delayed = measures, False
+        self._measures = measures
+        self._is_delayed = False
 
     def start(self, run: Run) -> None:
         """See Callback. If all steps are done but the last evaluation has failed, repeats it."""
@@ -71,7 +72,8 @@ def evaluate(run: Run, batches: Iterable[Batch], names: tuple[str, ...] = ()) ->
     All ranks must call it. They may have different numbers of batches. names: names of the datasets, if each should
     also have its own loss. The `epoch` of a batch is the number of its dataset.
     """
-    strategy, objective = run.strategy, run.strategy.module.objective
+    strategy = run.strategy
+    objective = run.strategy.module.objective
     # Columns: sum of the loss, sums of the metrics, number of labels or pairs, number of labels.
     totals = torch.zeros(len(names) or 1, 3 + len(objective.metrics), dtype=torch.float64, device=strategy.device)
     for batch, sums in forward_all(run, batches, "evaluates"):

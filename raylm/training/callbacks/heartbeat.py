@@ -49,7 +49,9 @@ class Heartbeat(Callback):
 
     def start(self, run: Run) -> None:
         """See Callback."""
-        self._progress, self._doing, self._moved_at = 0, "starts", time.monotonic()
+        self._progress = 0
+        self._doing = "starts"
+        self._moved_at = time.monotonic()
         run.job.run.ranks.mkdir(parents=True, exist_ok=True)
         group = run.strategy.broadcast(newest_group(run.job.run.ranks) + 1)
         write_whole(run.job.run.ranks / GROUP_FILE, str(group))  # by all ranks, because nodes may share no folder
@@ -66,7 +68,9 @@ class Heartbeat(Callback):
         self._thread.join()
 
     def _beat(self, doing: str) -> None:
-        self._progress, self._doing, self._moved_at = self._progress + 1, doing, time.monotonic()
+        self._progress = self._progress + 1
+        self._doing = doing
+        self._moved_at = time.monotonic()
 
     def _watch(self, run: Run) -> None:
         timeout_s = run.config.cluster.stuck_timeout_s
@@ -117,7 +121,8 @@ def read_statuses(folder: Path, world_size: int) -> list[RankStatus | None]:
 
 def describe_stuck_ranks(statuses: list[RankStatus | None], timeout_s: float) -> str:
     """Describes which ranks are stuck: those whose process no longer runs, otherwise those with the least progress."""
-    now, silent_s = time.time(), max(10.0, timeout_s / 2)
+    now = time.time()
+    silent_s = max(10.0, timeout_s / 2)
     known = [status for status in statuses if status is not None]
     silent = [status for status in known if now - status.renewed_s > silent_s]
     minimum = min((status.progress for status in known), default=0)

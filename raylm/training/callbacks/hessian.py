@@ -63,7 +63,8 @@ def draw_labels(
 
     uniforms: (tokens,) fp32, a random number between 0 and 1 for each position. See next_token_loss.
     """
-    drawn, dtype = labels.clone(), product_dtype(hidden)
+    drawn = labels.clone()
+    dtype = product_dtype(hidden)
     head = head._replace(weight=head.weight.to(dtype))
     for positions in labeled_positions(labels).split(chunk_tokens):
         cumulated = compute_logits(hidden[positions].to(dtype), head).softmax(-1).cumsum(-1)

@@ -12,8 +12,11 @@ class Interval:
     of training. The last two replace `steps`."""
 
     def __init__(self, run: Run, *, steps: int | None, per_epoch: int | None, minutes: float | None) -> None:
-        self._steps, self._minutes, self._trained_s = steps, minutes, 0.0
-        epochs, parts = run.job.steps_per_epoch, per_epoch or 0
+        self._steps = steps
+        self._minutes = minutes
+        self._trained_s = 0.0
+        epochs = run.job.steps_per_epoch
+        parts = per_epoch or 0
         self._ends = {
             end - size + -(-size * part // parts)
             for size, end in zip(epochs, accumulate(epochs), strict=True)

@@ -29,7 +29,9 @@ class Lisa(Callback):
         self, section: LisaSection, model: Any, named: Sequence[tuple[str, nn.Parameter]], *, seed: int
     ) -> None:
         """model: a transformers model. named: parameters that may be trained. Raises ModelError."""
-        self._section, self._seed, self._interval = section, seed, -1
+        self._section = section
+        self._seed = seed
+        self._interval = -1
         blocks = decoder_blocks(model)
         prefix = next(name for name, module in model.named_modules() if module is blocks) + "."
         self._num_layers = len(blocks)

@@ -50,7 +50,8 @@ class Reference(Callback):
     def __init__(self, read: Callable[[np.ndarray], Iterable[Batch]], caches: Sequence[Cache]) -> None:
         """read: returns this rank's share of the rows of the run, except those with the given digests. caches: where
         the log-probabilities are stored."""
-        self._read, self._caches = read, caches
+        self._read = read
+        self._caches = caches
 
     def start(self, run: Run) -> None:
         """See Callback."""
@@ -69,7 +70,8 @@ class Reference(Callback):
         objective.reference = ReferenceLogProbs(table["digest"].to_numpy(), values)
 
     def _compute(self, run: Run, known: np.ndarray) -> list[pa.Table]:
-        digests, values = [np.zeros(0, np.uint64)], [np.zeros((0, 2), np.float32)]
+        digests = [np.zeros(0, np.uint64)]
+        values = [np.zeros((0, 2), np.float32)]
         with run.strategy.module.computing(lambda *states: sequence_log_probs(*states)[0]):
             for batch, log_probs in forward_all(run, self._read(known), "computes reference log-probabilities"):
                 digests.append(batch.digests)

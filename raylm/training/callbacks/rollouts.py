@@ -112,7 +112,8 @@ class RatedAnswers(Callback):
         """Returns the result of rank 0's future on all ranks. The run is not stuck as long as answers or rewards
         arrive."""
         run.beat(doing)
-        is_first, seen = run.strategy.rank == 0, ""
+        is_first = run.strategy.rank == 0
+        seen = ""
         while True:
             if is_first:
                 wait([pending], _POLL_S)
@@ -140,7 +141,9 @@ class Rollouts(RatedAnswers):
     def __init__(self, section: RolloutSection, start: "Callable[[], RoundMaker] | None") -> None:
         """start: see RatedAnswers."""
         super().__init__(start, section.max_age)
-        self._section, self._number, self._round = section, -1, pa.table({})
+        self._section = section
+        self._number = -1
+        self._round = pa.table({})
         self._started = dict[int, Future[pa.Table]]()
         self._seconds = dict[str, float]()
 
@@ -153,7 +156,8 @@ class Rollouts(RatedAnswers):
 
     def before_step(self, run: Run) -> None:
         """See Callback."""
-        number, size = run.step // self._section.steps_per_round, self._section.steps_per_round
+        number = run.step // self._section.steps_per_round
+        size = self._section.steps_per_round
         if number != self._number:
             run.show("generating answers")
             end = min(number + self._section.max_age, (run.job.num_steps - 1) // size) + 1
@@ -161,7 +165,8 @@ class Rollouts(RatedAnswers):
                 if ahead not in self._started:
                     self._started[ahead] = self._start_round(run, ahead)
             self._number, self._round = number, self._wait(run, self._started.pop(number), "generates answers")
-        rank, world_size = run.strategy.rank, run.strategy.world_size
+        rank = run.strategy.rank
+        world_size = run.strategy.world_size
         run.micro_batches = batches_of_step(
             self._round, run.step, run.config, rank=rank, world_size=world_size, shares_prompts=self._shares_prompts
         )
@@ -173,7 +178,8 @@ class Rollouts(RatedAnswers):
         run.log(describe_answers(rows, has_rewards=has_rewards))
         is_first = run.step - 1 == self._number * self._section.steps_per_round
         if self._maker and is_first:
-            former, self._seconds = self._seconds, dict(self._maker.seconds)
+            former = self._seconds
+            self._seconds = dict(self._maker.seconds)
             run.log({f"time/{phase}_s": total - former.get(phase, 0.0) for phase, total in self._seconds.items()})
             if not self._section.max_age and result.metrics.get("sampler_gap", 0.0) > _MAX_GAP:
                 logger.warning(

@@ -23,7 +23,9 @@ class TrainedRows(Callback):
 
     def _record(self, step: int, rows: np.ndarray, losses: Sequence[float]) -> None:
         records = np.empty(len(rows), TRAINED)
-        records["step"], records["row"], records["loss"] = step, rows, losses
+        records["step"] = step
+        records["row"] = rows
+        records["loss"] = losses
         self._file.write(records.tobytes())
 
     def close(self, run: Run) -> None:

@@ -17,7 +17,8 @@ class EarlyStopping(Callback):
     If the best weights are exported, requests a checkpoint after each improvement.
     """
 
-    _best, _worse = float("inf"), 0
+    _best = float("inf")
+    _worse = 0
 
     def start(self, run: Run) -> None:
         """See Callback. A resumed run includes its earlier evaluations."""
@@ -28,7 +29,8 @@ class EarlyStopping(Callback):
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """See Callback."""
-        section, patience = run.config.checkpoint, run.config.training.early_stopping_patience
+        section = run.config.checkpoint
+        patience = run.config.training.early_stopping_patience
         score = section.score(run.metrics)
         if score is None:
             has_all_metrics = "eval/loss" in run.metrics and run.metrics.get("eval/unscored") != 1  # else no reward
@@ -55,7 +57,8 @@ class StopRequests(Callback):
     this."""
 
     def __init__(self, node_goes_away: Callable[[], bool]) -> None:
-        self._node_goes_away, self._has_saved = node_goes_away, False
+        self._node_goes_away = node_goes_away
+        self._has_saved = False
 
     def before_step(self, run: Run) -> None:
         """Waits as long as `runs.stopping.hold` stops the run at this step."""

@@ -22,7 +22,8 @@ class TaskScores(Evaluation):
 
     def check(self, config: TrainConfig) -> None:
         """Raises RaylmError for unknown tasks, missing files, and tasks in which the model writes an answer."""
-        tasks, metric = _read_tasks(config), config.checkpoint.metric
+        tasks = _read_tasks(config)
+        metric = config.checkpoint.metric
         for name, (task, _) in tasks.items():
             if task.choices is None:
                 problem = f"the model has to write answers for {name}, which is not possible during training."
@@ -33,7 +34,9 @@ class TaskScores(Evaluation):
 
     def start(self, run: Run) -> None:
         """Loads the questions. Each rank answers a part of them if it has all weights, otherwise all of them."""
-        self._tasks, strategy, data = _read_tasks(run.config), run.strategy, run.config.data
+        self._tasks = _read_tasks(run.config)
+        strategy = run.strategy
+        data = run.config.data
         settings = EvaluateConfig(
             model=run.config.model.path,
             tasks=tuple(self._tasks),

@@ -107,7 +107,9 @@ def changed_files(root: Path, sent: dict[str, tuple[int, int, int]]) -> Iterator
     for path in [*root.iterdir(), *root.glob("hosts/*"), *root.glob("ranks/*"), *root.glob("rows/*/*")]:
         if not path.is_file() or path.name.startswith(".") or path.name in _FILES_OF_DRIVER:
             continue
-        name, now, former = str(path.relative_to(root)), _state(path), sent.get(str(path.relative_to(root)))
+        name = str(path.relative_to(root))
+        now = _state(path)
+        former = sent.get(str(path.relative_to(root)))
         if now == former:
             continue
         appends = former is not None and now[0] == former[0] and now[1] > former[1]

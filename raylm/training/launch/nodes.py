@@ -89,7 +89,8 @@ def find_resources(config: TrainConfig, run: RunDir) -> Resources:
 
 def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     """Raises ClusterError if nodes have other versions than this process, or cannot use the object storage of a run."""
-    mirror, sources = config.checkpoint.mirror or "", (*config.data.train, *config.data.eval)
+    mirror = config.checkpoint.mirror or ""
+    sources = (*config.data.train, *config.data.eval)
     addresses = [source.path for source in sources if scheme_of(source.path) in ARROW_SCHEMES]
     variables = [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]
 
@@ -108,7 +109,8 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
             return f"{error.where}: {error.problem} Variables that only the driver has: {missing}."
         return ""
 
-    here, nodes = versions(), call_on_nodes(hosts, versions).items()
+    here = versions()
+    nodes = call_on_nodes(hosts, versions).items()
     if others := [f"{hosts[node]} has {join_names(sorted(found))}" for node, found in nodes if found - here]:
         raise ClusterError("; ".join(others), f"the driver has {join_names(sorted(here))}.", "Use the same versions.")
     for node, problem in call_on_nodes(hosts if scheme_of(mirror) or addresses else (), storage_problem).items():
@@ -146,7 +148,8 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Mapping[str, float]], *,
     minimum number of workers.
     """
     section = config.cluster
-    minimum, maximum = section.min_workers, section.max_workers
+    minimum = section.min_workers
+    maximum = section.max_workers
     cpus, gpus = (int(sum(node.get(name, 0) for node in nodes)) for name in ("CPU", "GPU"))
     use_gpu = gpus >= minimum if section.use_gpu == "auto" else section.use_gpu
     if use_gpu and gpus < minimum and not can_grow:
@@ -178,7 +181,8 @@ def _share_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, fl
     half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Raises ClusterError.
     """
     assert config.rollout is not None
-    ranks, engines = gpus_of_engine(config.rollout.engine), config.rollout.num_engines
+    ranks = gpus_of_engine(config.rollout.engine)
+    engines = config.rollout.num_engines
     rewards = sum(source.num_gpus for source in config.rollout.rewards)
     if gpus >= workers + engines * ranks + math.ceil(rewards):
         return 1.0, 1.0
@@ -235,7 +239,8 @@ def count_cpus() -> int:
     """Returns the number of CPUs that this node may use. Ray knows if a container has fewer than its machine."""
     import ray
 
-    here, cores = ray.get_runtime_context().get_node_id(), os.cpu_count() or 1
+    here = ray.get_runtime_context().get_node_id()
+    cores = os.cpu_count() or 1
     sizes = [int(node["Resources"].get("CPU", 0)) for node in ray.nodes() if node["NodeID"] == here]
     return min([cores, *filter(None, sizes)])
 

@@ -20,9 +20,11 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
     text = str(error)
     host = _HOST.search(text)
     if host or isinstance(error, MemoryError):
-        kind, amounts = "host", _host_amounts(host[0] if host else "")
+        kind = "host"
+        amounts = _host_amounts(host[0] if host else "")
     elif _GPU.search(text):
-        kind, amounts = "GPU", _gpu_amounts(text)
+        kind = "GPU"
+        amounts = _gpu_amounts(text)
     else:
         return None
     if phase == "exporting":
@@ -45,8 +47,11 @@ def _describe_settings(settings: list[str]) -> str:
 
 def memory_saving_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> list[str]:
     """Returns settings that would reduce the memory of a phase before the export."""
-    training, fsdp, zero = config.training, config.fsdp_or_default, config.deepspeed_or_default
-    computing, holding = phase in ("training", "evaluating"), phase != "loading the model"
+    training = config.training
+    fsdp = config.fsdp_or_default
+    zero = config.deepspeed_or_default
+    computing = phase in ("training", "evaluating")
+    holding = phase != "loading the model"
     on_fsdp = holding and config.strategy == "fsdp"
     uses_zero = training.strategy == "deepspeed"
     on_zero = holding and uses_zero and zero.config is None  # a JSON file has its own settings

@@ -149,7 +149,8 @@ def _limit_wait(job: WorkerJob, resources: Resources) -> Any:
             """Called several times a minute while Ray Train tries to start workers."""
             name = type(current_state).__name__
             if name not in ("InitializingState", "SchedulingState", "ReschedulingState", "RestartingState"):
-                self.since, self.is_reported = None, False
+                self.since = None
+                self.is_reported = False
                 return
             self.since = self.since or time.monotonic()
             waited_s = time.monotonic() - self.since
@@ -262,7 +263,8 @@ def _train_function(settings: dict[str, Any]) -> Outcome:
     job: WorkerJob = settings["job"]
     data: TrainData = settings["data"]
     context = ray.train.get_context()
-    rank, world_size = context.get_world_rank(), context.get_world_size()
+    rank = context.get_world_rank()
+    world_size = context.get_world_size()
     if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
         job.run.placement_group.write_text(group.id.hex())  # for `free_group`
     with (
@@ -303,7 +305,8 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
     from raylm.data.batching.prefetch import BatchReader
     from raylm.data.batching.reader import missing_batches, planned_batches
 
-    config, (evaluation, prompts) = job.config, ray.get(data.evaluation)
+    config = job.config
+    (evaluation, prompts) = ray.get(data.evaluation)
 
     def make_rounds() -> Any:
         """Starts the engines. Called when the model is on its device, because vLLM measures the free memory."""
@@ -313,14 +316,16 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
         assert config.rollout is not None
         table, plan = ray.get(data.rows)
         needs_engines = prompts is not None or not config.rollout.replay
-        use_gpu, share = data.resources.use_gpu, data.resources.engine_gpu_share
+        use_gpu = data.resources.use_gpu
+        share = data.resources.engine_gpu_share
         engines = start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=job.run.path) if needs_engines else ()
         return RoundMaker(config, job.run.rounds, table, plan, engines, prompts, attempt=job.attempt_number)
 
     rollouts = make_rounds if config.rollout and rank == 0 else None
     if config.objective.is_online:
         return WorkerData(rollouts=rollouts)
-    reader, size = BatchReader(config.model), config.training.micro_batch_size
+    reader = BatchReader(config.model)
+    size = config.training.micro_batch_size
     start_step = job.count_planned_steps(job.start_from)
 
     def read(batches: "Iterable[MicroBatch]") -> Iterator[Any]:
@@ -360,7 +365,8 @@ def _session_calls(data: TrainData, channel: Any, config: TrainConfig, *, rank: 
     def start() -> Any:
         from raylm.rollouts.engine import Engines, start_engines
 
-        use_gpu, share = data.resources.use_gpu, data.resources.engine_gpu_share
+        use_gpu = data.resources.use_gpu
+        share = data.resources.engine_gpu_share
         return Engines(start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=run_dir))
 
     return SessionCalls(
@@ -406,7 +412,9 @@ def _start(
     import ray
     from ray.train.collective import broadcast_from_rank_zero
 
-    selected, send, windows = None, None, None
+    selected = None
+    send = None
+    windows = None
     if rank == 0:
         start_from = start_point(job)
         if job.run.address:

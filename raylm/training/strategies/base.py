@@ -37,7 +37,8 @@ class Strategy:
         self, module: LossModule, build_optimizer: BuildOptimizer, device: torch.device, section: Any = None
     ) -> None:
         """section: settings of the strategy."""
-        self.module, self.device = module, device
+        self.module = module
+        self.device = device
         self.optimizer: Any = build_optimizer(module.trainable())
         self.rank: int = dist.get_rank() if dist.is_initialized() else 0
         self.world_size: int = dist.get_world_size() if dist.is_initialized() else 1

@@ -54,7 +54,8 @@ class DeepspeedStrategy(Strategy):
         returns a sequence with an image, for a vision-language model."""
         # This optimizer never updates weights. The loop sets the learning rates of its groups.
         super().__init__(module, build_optimizer, device)
-        self._config, self._stage = section, section["zero_optimization"]["stage"]
+        self._config = section
+        self._stage = section["zero_optimization"]["stage"]
         self.has_full_weights = self._stage < 3
         state_device = torch.device("cpu") if "offload_optimizer" in section["zero_optimization"] else device
         kind = OwnedOptimizer if self.optimizer.needs_full_weights else RangeOptimizer
@@ -248,10 +249,12 @@ class DeepspeedStrategy(Strategy):
             start = min(self.rank * length, parameter.ds_numel)
             length = min(length, parameter.ds_numel - start)
             return zero.fp32_partitioned_groups_flat[group], slice(offset, offset + length), (start, length)
-        (flat,), mapping = zero.single_partition_of_fp32_groups, parameter._hp_mapping
+        (flat,) = zero.single_partition_of_fp32_groups
+        mapping = parameter._hp_mapping
         if mapping is None:
             return flat, slice(0), (0, 0)
-        offset, part = mapping.hp_fragment_address.start, mapping.lp_fragment_address
+        offset = mapping.hp_fragment_address.start
+        part = mapping.lp_fragment_address
         return flat, slice(offset, offset + part.numel), (part.start, part.numel)
 
 

@@ -78,7 +78,8 @@ class FsdpStrategy(Strategy):
 
     def _shard(self, module: LossModule, device: torch.device, precision: str) -> list[Any]:
         """Shards a module in place. Returns the parts that stay gathered after a forward pass."""
-        blocks, (embedding, head) = decoder_blocks(module.model), vocabulary_layers(module.model)
+        blocks = decoder_blocks(module.model)
+        (embedding, head) = vocabulary_layers(module.model)
         # No variable refers to the matrices: each block is released when it is sharded.
         fully_shard(
             module,
@@ -177,7 +178,8 @@ class FsdpStrategy(Strategy):
         """See Strategy. Parameters are sharded by rows. Tensors that are not sharded are returned by rank 0."""
         found: dict[str, Piece] = self._owned.pieces() if self._owned else {}
         for name, tensor in collect_state(self.module.trainable(), self.optimizer).items():
-            shape, start = tuple(tensor.shape), 0
+            shape = tuple(tensor.shape)
+            start = 0
             if isinstance(tensor, DTensor) and tensor.placements[-1] == Shard(0):
                 if self.rank >= self._shards:
                     continue

@@ -24,7 +24,8 @@ def split_rows(micro_batches: Sequence[Batch], group: Any) -> list[Batch]:
     """
     if group is None:
         return list(micro_batches)
-    ranks, rank = dist.get_world_size(group), dist.get_rank(group)
+    ranks = dist.get_world_size(group)
+    rank = dist.get_rank(group)
     found: list[Any] = [None] * ranks
     dist.all_gather_object(found, list(micro_batches), group=group)
     batches = sorted((batch for part in found for batch in part), key=lambda batch: not batch.loss_tokens)
@@ -36,7 +37,8 @@ def split_rows(micro_batches: Sequence[Batch], group: Any) -> list[Batch]:
 def _part(batch: Batch, rank: int, ranks: int, group: Any) -> Batch:
     """Returns an equal part of a row. Tokens without a label are added to its end if necessary, as a sequence."""
     size = -(-batch.num_tokens // ranks)
-    added, own = size * ranks - batch.num_tokens, slice(rank * size, (rank + 1) * size)
+    added = size * ranks - batch.num_tokens
+    own = slice(rank * size, (rank + 1) * size)
     positions = torch.arange(added, dtype=torch.int64)[None]
     labels = torch.cat([batch.labels, torch.full((added,), IGNORE_INDEX)])[own]
     return replace(

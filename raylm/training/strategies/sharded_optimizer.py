@@ -48,8 +48,11 @@ class RangeOptimizer:
     ) -> None:
         """shapes: shapes of the full parameters, in the order of the model. state_device: device of the optimizer state
         and the updates. device: device for collectives."""
-        self._rank, self._world_size = dist.get_rank(), dist.get_world_size()
-        self._shapes, self._state_device, self._device = shapes, state_device, device
+        self._rank = dist.get_rank()
+        self._world_size = dist.get_world_size()
+        self._shapes = shapes
+        self._state_device = state_device
+        self._device = device
         # These parameters have the names and shapes of the full weights, which determine their groups, but no memory.
         self._empty = torch.zeros(1, device=state_device)
         self._parameters = {name: nn.Parameter(self._empty.expand(shape)) for name, shape in shapes.items()}
@@ -107,14 +110,16 @@ class RangeOptimizer:
     def _run(self, parts: Mapping[str, Part]) -> None:
         own = {name: part for name, part in parts.items() if part.weights.numel()}
         for name, part in own.items():
-            self._parameters[name].data, self._parameters[name].grad = part.weights, part.gradients
+            self._parameters[name].data = part.weights
+            self._parameters[name].grad = part.gradients
         self._optimizer.step()
         self._release(own)
 
     def _release(self, names: Iterable[str]) -> None:
         for name in names:
             parameter = self._parameters[name]
-            parameter.grad, parameter.data = None, self._empty.expand(self._shapes[name])
+            parameter.grad = None
+            parameter.data = self._empty.expand(self._shapes[name])
 
 
 class OwnedOptimizer(RangeOptimizer):
@@ -153,7 +158,8 @@ class OwnedOptimizer(RangeOptimizer):
         buckets: list[list[str]] = [[]]
         loads = [0] * self._world_size
         for name in (name for name in self._shapes if name in parts):
-            owner, size = self._owners[name], self._shapes[name].numel()
+            owner = self._owners[name]
+            size = self._shapes[name].numel()
             if loads[owner] and loads[owner] + size > BUCKET_ELEMENTS:
                 buckets.append([])
                 loads = [0] * self._world_size

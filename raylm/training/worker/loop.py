@@ -25,7 +25,8 @@ def run_loop(
     steps: this rank's micro-batches of each global batch, in order. take_step: by default `train_step`. Raises
     TrainingError if the loss or the gradient is not finite; the weights are then not updated.
     """
-    strategy, config = run.strategy, run.config
+    strategy = run.strategy
+    config = run.config
     iterator: Iterator[Sequence[Batch]] = iter(steps)
     with ExitStack() as started_callbacks:
         for callback in callbacks:
@@ -62,8 +63,10 @@ def run_loop(
                 record=run.record,
                 remedy=_describe_remedy(run) if run.step == first_step else _LOWER_RATE,
             )
-            run.step, run.metrics = run.step + 1, {}
-            seconds, rate = time.perf_counter() - started, strategy.optimizer.param_groups[0]["lr"]
+            run.step = run.step + 1
+            run.metrics = {}
+            seconds = time.perf_counter() - started
+            rate = strategy.optimizer.param_groups[0]["lr"]
             metrics = dict(zip(strategy.module.objective.metrics, means[1:], strict=False))  # own losses have none
             result = StepResult(
                 run.step, means[0], grad_norm, rate, tokens, loss_tokens, seconds, data_seconds, metrics=metrics

@@ -49,8 +49,11 @@ logger = logging.getLogger(__name__)
 
 def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool]) -> Iterator[Callback]:
     """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
-    config, training, module = run.config, run.config.training, run.strategy.module
-    read, names = data.evaluation, config.data.eval_names
+    config = run.config
+    training = run.config.training
+    module = run.strategy.module
+    read = data.evaluation
+    names = config.data.eval_names
     measures: list[Callable[[Run], dict[str, float]]] = [lambda run: evaluate(run, read(), names)] if read else []
     if config.rollout:  # first, so that a step whose rewards fail has changed nothing
         from raylm.training.callbacks.rollouts import RatedAnswers, Rollouts

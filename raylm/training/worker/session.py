@@ -107,7 +107,9 @@ class SessionSteps:
         if run.scaler:  # several calls add to the same gradients, which it would scale again
             problem = "is fp16 on this GPU, which cannot be used in a session."
             raise ConfigError("training.precision", problem, "Set training.precision=fp32.")
-        self._run, self._calls, self._sampler = run, calls, sampler
+        self._run = run
+        self._calls = calls
+        self._sampler = sampler
         self._reader = BatchReader(run.config.model)
         (self._checkpoints,) = (one for one in callbacks if isinstance(one, Checkpoints))
         self._initial = next((one for one in callbacks if isinstance(one, InitialPolicy)), None)
@@ -148,7 +150,8 @@ class SessionSteps:
     def compute(self, packs: Sequence[Pack], function: Pickled | None, *, trains: bool) -> list[PackResult]:
         """Returns the results of this rank's packs: every `world_size`-th one. trains: whether to add the gradients of
         the summed loss to those since the last step. function: a Loss."""
-        run, strategy = self._run, self._run.strategy
+        run = self._run
+        strategy = self._run.strategy
         own = packs[strategy.rank :: strategy.world_size]
         loss: Loss | None = function.load() if function else None
         # All ranks make the same number of passes, which are collectives.
@@ -192,7 +195,8 @@ class SessionSteps:
         self, max_grad_norm: float, *, results: PackResult, learning_rate: float | None
     ) -> tuple[list[float], float, int, int]:
         """Updates the weights with the mean of the gradients. results: sums over all calls since the last step."""
-        strategy, section = self._run.strategy, self._run.config.optimizer
+        strategy = self._run.strategy
+        section = self._run.config.optimizer
         groups = strategy.optimizer.param_groups
         for parameter in (one for group in groups for one in group["params"] if one.grad is not None):
             parameter.grad.div_(max(1, results.units))

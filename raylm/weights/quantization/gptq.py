@@ -21,13 +21,17 @@ def gptq(weight: Tensor, products: Tensor, group: int, dtype: torch.dtype) -> Ro
     """
     order = products.diagonal().argsort(descending=True)
     scales = _best_scales(weight, products.diagonal(), group, dtype)
-    weight, products, by_column = weight[:, order], products[order][:, order], scales.float()[:, order // group]
+    weight = weight[:, order]
+    products = products[order][:, order]
+    by_column = scales.float()[:, order // group]
     products.diagonal().add_(_DAMPING * products.diagonal().mean() + 1e-8)
     factor = torch.linalg.cholesky(torch.cholesky_inverse(torch.linalg.cholesky(products)), upper=True)
     numbers = torch.empty_like(weight, dtype=torch.int8)
     for start in range(0, len(order), _LAZY):
         end = min(start + _LAZY, len(order))
-        part, rows, errors = weight[:, start:end], factor[start:end], torch.empty(len(weight), end - start)
+        part = weight[:, start:end]
+        rows = factor[start:end]
+        errors = torch.empty(len(weight), end - start)
         for column in range(end - start):
             scale = by_column[:, start + column]
             numbers[:, start + column] = round_to_integers(part[:, column] / scale, "int4")
@@ -44,7 +48,9 @@ def _best_scales(weight: Tensor, importance: Tensor, group: int, dtype: torch.dt
     importance: (in,), weight of the error of each column.
     """
     parts = weight.unflatten(1, (-1, group))
-    largest, found, least = compute_scales(parts, "int4", torch.float32), torch.empty(0), torch.empty(0)
+    largest = compute_scales(parts, "int4", torch.float32)
+    found = torch.empty(0)
+    least = torch.empty(0)
     for share in _SHARES:
         scales = (largest * share).to(dtype)
         rounded = round_to_integers(parts / scales[..., None].float(), "int4") * scales[..., None].float()

@@ -69,7 +69,8 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
             if not learned:
                 raise DataError("corpus", f"{problem}.", "Use more text, or lower min_frequency.")
             logger.warning("corpus: %s, instead of %d", problem, config.size)
-    num_given, num_learned = len(extension.added) - extension.num_learned, extension.num_learned
+    num_given = len(extension.added) - extension.num_learned
+    num_learned = extension.num_learned
     rows = max(rows_before, extension.num_tokens)
     logger.info("%s: added %d tokens, and %d learned from the corpus", config.model, num_given, num_learned)
     model = load_as_stored(config.model_section)

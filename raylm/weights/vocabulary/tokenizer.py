@@ -49,7 +49,8 @@ class VocabularyExtension:
 
     def __init__(self, tokenizer: Any, name: str) -> None:
         """tokenizer: a transformers fast tokenizer, which is modified. name: name of the model, for messages."""
-        self.tokenizer, self._name = tokenizer, name
+        self.tokenizer = tokenizer
+        self._name = name
         self.backend = tokenizer.backend_tokenizer
         self.backend.no_padding()
         self.backend.no_truncation()
@@ -209,7 +210,8 @@ class _UnitSplitter:
 
     def units(self, encoding: Any) -> Iterator[tuple[str, ...]]:
         """Yields the units of a text. Tokens are written as in the vocabulary."""
-        symbols, words = encoding.tokens, encoding.word_ids
+        symbols = encoding.tokens
+        words = encoding.word_ids
         if not self._has_words:
             symbols = list(self._with_characters(symbols))
             words = self._word_of_each(symbols)
@@ -240,7 +242,8 @@ class _UnitSplitter:
         ends = np.cumsum(sizes)
         words = self._words.pre_tokenize_str("".join(symbols))
         word_of_character = np.repeat(np.arange(len(words)), [end - start for _, (start, end) in words])
-        first, last = word_of_character[ends - sizes], word_of_character[ends - 1]
+        first = word_of_character[ends - sizes]
+        last = word_of_character[ends - 1]
         return np.where(first == last, first, -1 - np.arange(len(symbols))).tolist()
 
 

@@ -165,7 +165,8 @@ def test_a_run_takes_the_steps_of_its_windows(data: WindowedData, tiny_model_dir
 @pytest.mark.usefixtures("ray_cluster", "without_actors")
 def test_reading_goes_on_after_an_error(data: WindowedData, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such as a lost connection, after which Ray Train restarts the workers."""
-    plan, whole = streaming._plan_window, _steps(data)
+    plan = streaming._plan_window
+    whole = _steps(data)
     reader = streaming.WindowReader(data)
     reader.find(0)
 

@@ -97,13 +97,15 @@ def test_tokens_are_those_of_the_processor(vision_model_dir: Path, tmp_path: Pat
     rows = _table(tmp_path / "model", data, max_seq_len=4096, loss_on="all")
     for line, row in zip(data.read_text().splitlines(), rows, strict=True):
         asked = json.loads(line)
-        (question, answer), names = (message["content"] for message in asked["messages"]), asked["images"]
+        (question, answer) = (message["content"] for message in asked["messages"])
+        names = asked["images"]
         parts = [*[{"type": "image"}] * len(names), {"type": "text", "text": question.replace("<image>", "")}]
         chat = [_user(parts), {"role": "assistant", "content": [{"type": "text", "text": answer}]}]
         images = [Image.open(tmp_path / name) for name in names]
         text = processor.apply_chat_template(chat, tokenize=False)
         assert row["input_ids"] == list(processor(text=[text], images=[images])["input_ids"][0])
-        ids, mask = np.array(row["input_ids"]), np.array(row["loss_mask"])
+        ids = np.array(row["input_ids"])
+        mask = np.array(row["loss_mask"])
         assert not mask[ids == processor.image_token_id].any()  # even with loss on everything else
         assert mask[ids != processor.image_token_id].sum() > 10
 

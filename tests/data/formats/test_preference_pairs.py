@@ -22,7 +22,9 @@ def _rows(tokenizer: Any, *rows: Any, **options: Any) -> list[dict[str, Any]]:
 
 def _sides(tokenizer: Any, row: dict[str, Any]) -> list[tuple[str, str]]:
     """Returns the full text and the trained text of each sequence."""
-    ids, mask, first = np.array(row["input_ids"]), np.array(row["loss_mask"]), row["first"]
+    ids = np.array(row["input_ids"])
+    mask = np.array(row["loss_mask"])
+    first = row["first"]
     parts = ((ids[:first], mask[:first]), (ids[first:], mask[first:]))
     return [(tokenizer.decode(ids), tokenizer.decode(ids[mask])) for ids, mask in parts]
 

@@ -105,7 +105,8 @@ def test_files_read_as_json_does(rows: list[Any]) -> None:
 def test_a_row_that_is_too_long_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """So memory is limited by the length of a row, except for `.json`."""
     monkeypatch.setattr(readers, "MAX_ROW_BYTES", 2**20)
-    long, short = json.dumps({"text": "x" * 2**21}), json.dumps({"text": "y"})
+    long = json.dumps({"text": "x" * 2**21})
+    short = json.dumps({"text": "y"})
     rows = _read(tmp_path, "\n".join([short, long, short]), "a.jsonl")
     assert [row.problem[:23] for row in rows] == ["", "is longer than 1 MiB. S", ""]
     assert [row.line for row in rows] == [1, 2, 3]

@@ -119,7 +119,8 @@ def test_what_could_not_be_read_is_not_cached(
     """The next attempt may succeed."""
     monkeypatch.setattr(store_module, "num_bytes", lambda path: 0)  # the way of small datasets
     address, handler = web
-    handler.files["a.jsonl"], handler.headers_of["a.jsonl"] = LINES, {"ETag": "1"}
+    handler.files["a.jsonl"] = LINES
+    handler.headers_of["a.jsonl"] = {"ETag": "1"}
     handler.cut.add("a.jsonl")
     section = DataSection.model_validate({"train": f"{address}/a.jsonl", "cache": str(tmp_path), "max_seq_len": 64})
     source = store_module.TokenizerSource(str(tiny_model_dir), "tiny")

@@ -111,7 +111,8 @@ def test_only_templates_with_a_date_are_tokenized_again_the_next_day(
     tokenizer: Any, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "a.jsonl").write_text("{}\n")
-    source, dated = TokenizerSource(str(tiny_model_dir), "tiny"), copy.deepcopy(tokenizer)
+    source = TokenizerSource(str(tiny_model_dir), "tiny")
+    dated = copy.deepcopy(tokenizer)
     dated.chat_template = "{{ strftime_now('%d %b %Y') }}" + tokenizer.chat_template
 
     def find(tokenizer: Any, date: str) -> Cache | None:

@@ -11,7 +11,8 @@ def test_a_sequence_is_read_without_decoding_its_block(ray_cluster: Any) -> None
     """A shuffled run reads each sequence from another block, and only 64 blocks are kept in memory."""
     sizes = np.array([2**22, 3])
     offsets = pa.array(np.concatenate([[0], np.cumsum(sizes)]), pa.int64())
-    ids, masks = np.arange(sizes.sum(), dtype=np.int32), np.arange(sizes.sum()) % 2 == 1
+    ids = np.arange(sizes.sum(), dtype=np.int32)
+    masks = np.arange(sizes.sum()) % 2 == 1
     block = pa.table(
         {
             "input_ids": pa.LargeListArray.from_arrays(offsets, pa.array(ids)),

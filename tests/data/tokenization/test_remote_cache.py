@@ -103,7 +103,8 @@ def test_data_and_cache_on_s3_through_ray(
     assert local[0] == 60
     assert run(str(tmp_path / "in"), str(tmp_path / "cache")) == local
     assert len(calls) == 1
-    remote, cache = f"s3://data/in{options}", f"s3://data/cache{options}"
+    remote = f"s3://data/in{options}"
+    cache = f"s3://data/cache{options}"
     assert run(remote, cache) == local
     assert run(remote, cache) == local
     assert len(calls) == 2

@@ -24,7 +24,8 @@ def _table(rows: RowTokenizer, *instances: Any) -> dict[str, list[Any]]:
 
 
 def _said(tokenizer: Any, columns: dict[str, list[Any]], place: int = 0) -> str:
-    ids, mask = np.array(columns["input_ids"][place]), np.array(columns["loss_mask"][place])
+    ids = np.array(columns["input_ids"][place])
+    mask = np.array(columns["loss_mask"][place])
     return str(tokenizer.decode(ids[mask], clean_up_tokenization_spaces=False))
 
 
@@ -50,7 +51,9 @@ def _with_date(tokenizer: Any) -> Any:
 
 def test_a_run_of_several_days_has_the_same_tokens_every_day(tokenizer: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """`data.eval_share` selects rows by their tokens, and a resumed run compares them."""
-    section, files, source = DataSection(train=["a.json"]), [SourceFile("a.json")], TokenizerSource("m", "m")
+    section = DataSection(train=["a.json"])
+    files = [SourceFile("a.json")]
+    source = TokenizerSource("m", "m")
 
     def digests(day: int) -> list[int]:
         clock = SimpleNamespace(now=lambda: datetime(2026, 12, day, 15, 30))
@@ -363,7 +366,8 @@ def test_a_conversation_may_need_several_sequences(tokenizer: Any) -> None:
 
 
 def test_tokens_of_another_tool_are_used_as_they_are(tokenizer: Any) -> None:
-    ids, labels = [5, 6, 7, 8, 9], [-100, -100, 7, 8, -100]
+    ids = [5, 6, 7, 8, 9]
+    labels = [-100, -100, 7, 8, -100]
     padded = {"input_ids": [*ids, 0, 0], "labels": [*labels, -100, -100], "attention_mask": [1] * 5 + [0] * 2}
     columns = _table(rows_of(tokenizer), {"input_ids": ids, "labels": labels}, padded, {"input_ids": ids})
     assert columns["input_ids"] == [ids] * 3

@@ -9,7 +9,8 @@ import pytest
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from tests.data.support import rows_of, table_of
 
-U, A = {"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}
+U = {"role": "user", "content": "hi"}
+A = {"role": "assistant", "content": "yes"}
 CALL = {"type": "function", "function": {"name": "f", "arguments": {"x": 1}}}
 
 

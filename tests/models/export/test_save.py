@@ -75,7 +75,8 @@ print("deepspeed" in sys.modules)
 def test_exporting_again_replaces_the_model_and_keeps_the_files_of_the_user(
     tiny_model_dir: Path, tmp_path: Path
 ) -> None:
-    model, tokenizer = _load(tiny_model_dir), load_tokenizer(str(tiny_model_dir))
+    model = _load(tiny_model_dir)
+    tokenizer = load_tokenizer(str(tiny_model_dir))
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "README.md").write_text("by hand")
     (tmp_path / "out" / "model-00002-of-00002.safetensors").write_text("of a larger model")

@@ -62,7 +62,8 @@ def test_names_and_bits_are_those_of_transformers(
     write_model(model, weights, tmp_path / "streamed", torch.float32)
     whole = model if method == "full" else merge(model)
     whole.save_pretrained(tmp_path / "whole")
-    expected, found = _files(tmp_path / "whole"), _files(tmp_path / "streamed")
+    expected = _files(tmp_path / "whole")
+    found = _files(tmp_path / "streamed")
     assert len(list((tmp_path / "streamed").glob("*.safetensors"))) > 3
     assert found.keys() == expected.keys()
     assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())

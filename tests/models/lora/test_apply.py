@@ -89,7 +89,8 @@ def test_scaling_and_ranks_are_as_asked(tiny_model_dir: Path) -> None:
 def test_a_whole_output_layer_beside_adapters_learns(untied_model_dir: Path) -> None:
     """The loss reads the weight of the output layer directly. It must use the copy that PEFT trains."""
     model = _trained(untied_model_dir, LoraSection(rank=4, modules_to_save=("lm_head",)))
-    trained, base = merge(model).lm_head.weight, _load(untied_model_dir).lm_head.weight
+    trained = merge(model).lm_head.weight
+    base = _load(untied_model_dir).lm_head.weight
     assert not torch.equal(trained, base)
 
 

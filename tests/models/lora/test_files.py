@@ -185,7 +185,8 @@ def test_the_names_and_shapes_of_experts_are_checked(
 ) -> None:
     config = AutoConfig.for_model(family, **SMALL, num_experts=2, num_experts_per_tok=1, moe_intermediate_size=48)
     AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "base")
-    base, adapter = str(tmp_path / "base"), tmp_path / "adapter"
+    base = str(tmp_path / "base")
+    adapter = tmp_path / "adapter"
     module = f"model.layers.0.{name}"
     assert check_folder(_adapter_of(adapter, module.format(1), 48, 32), base) == 1
     with pytest.raises(ModelError, match="is not a linear module of the base"):

@@ -20,7 +20,8 @@ class Engine:
     """Samples the tokens of a text one character at a time, which is not how a tokenizer splits it."""
 
     def __init__(self, tokenizer: Any) -> None:
-        self.tokenizer, self.prompts = tokenizer, list[str]()
+        self.tokenizer = tokenizer
+        self.prompts = list[str]()
 
     def ids(self, text: str) -> list[int]:
         return [token for part in text for token in self.tokenizer(part)["input_ids"]]
@@ -41,10 +42,8 @@ class Engine:
 @pytest.fixture
 def ask(tokenizer: Any) -> Any:
     """A conversation, and a function that asks for the answer to messages. It returns the prompt of the engine."""
-    engine, conversation = (
-        Engine(tokenizer),
-        Conversation(tokenizer, lambda params, number: params, CompletionReader(tokenizer), max_tokens=8),
-    )
+    engine = Engine(tokenizer)
+    conversation = Conversation(tokenizer, lambda params, number: params, CompletionReader(tokenizer), max_tokens=8)
 
     def call(texts: list[str], answer: str, params: SamplingParams = SamplingParams(), **body: int) -> str:  # noqa: B008
         roles = ("user", "assistant") * len(texts)

@@ -32,7 +32,9 @@ from tests.training.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 
-NUM_ROWS, EPOCHS, WRONG = 24, 2, range(8, 13)
+NUM_ROWS = 24
+EPOCHS = 2
+WRONG = range(8, 13)
 
 
 class Crash(Callback):
@@ -69,7 +71,8 @@ def test_each_row_is_trained_once_per_epoch_after_a_crash(run: Path) -> None:
 
 def test_losses_are_those_of_the_model_in_transformers(run: Path, tiny_model_dir: Path) -> None:
     """Of the first step, which has the initial weights."""
-    config, model = make_config(tiny_model_dir, run, f"data.train={run.parent}/rows.jsonl"), str(tiny_model_dir)
+    config = make_config(tiny_model_dir, run, f"data.train={run.parent}/rows.jsonl")
+    model = str(tiny_model_dir)
     rows = list(preview_rows(config.data, TokenizerSource(model, model), count=NUM_ROWS))
     causal = AutoModelForCausalLM.from_pretrained(tiny_model_dir, dtype=torch.float32)
     for one in raylm.explain(run, step=1):

@@ -147,7 +147,8 @@ def test_a_card_has_no_digest_of_unknown_data(tmp_path: Path) -> None:
 
 
 def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    run, model = tmp_path / "runs/moved", tmp_path / "model"
+    run = tmp_path / "runs/moved"
+    model = tmp_path / "model"
     run.mkdir(parents=True)
     model.mkdir()
     (run / "events.jsonl").write_text('{"phase": "starting Ray", "time": 17.5}\n')

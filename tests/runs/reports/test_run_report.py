@@ -96,7 +96,8 @@ def finished(tiny_model_dir: Path, tmp_path: Path) -> Path:
 
 def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     page = Page(write_report(finished).read_text())
-    rows, lines = page.rows(), list(read_metrics(finished))
+    rows = page.rows()
+    lines = list(read_metrics(finished))
     last = [line for line in lines if "train/loss" in line][-1]
     assert rows["state"] == ["done"]
     assert (rows["method"], rows["strategy"], rows["workers"], rows["precision"]) == (

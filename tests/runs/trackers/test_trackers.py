@@ -46,12 +46,15 @@ def _records_of(path: Path) -> list[Any]:
     from wandb.proto import wandb_internal_pb2 as protocol
 
     records = []
-    log, place, whole = path.read_bytes(), 7, b""
+    log = path.read_bytes()
+    place = 7
+    whole = b""
     while place + 7 <= len(log):
         if 32768 - place % 32768 < 7:
             place += 32768 - place % 32768
             continue
-        length, kind = int.from_bytes(log[place + 4 : place + 6], "little"), log[place + 6]
+        length = int.from_bytes(log[place + 4 : place + 6], "little")
+        kind = log[place + 6]
         if place + 7 + length > len(log):
             break
         whole = (b"" if kind in (1, 2) else whole) + log[place + 7 : place + 7 + length]
@@ -144,7 +147,8 @@ def test_mlflow_writes_a_database_of_the_run(tmp_path: Path) -> None:
     config = make_run(tmp_path, *settings)
     with send_metrics(config, tmp_path):
         take_steps(tmp_path, 0, 4, evaluate_at=4)
-    client, run_id = mlflow_client(tmp_path), recorded(tmp_path, "mlflow")["run_id"]
+    client = mlflow_client(tmp_path)
+    run_id = recorded(tmp_path, "mlflow")["run_id"]
     assert client.get_run(run_id).info.status == "FINISHED"
     changed = make_run(tmp_path, *settings, "training.resume=auto", "training.max_steps=6")
     with contextlib.suppress(KeyboardInterrupt), send_metrics(changed, tmp_path):

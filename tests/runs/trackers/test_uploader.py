@@ -48,7 +48,9 @@ class Unreliable:
 def unreliable(monkeypatch: pytest.MonkeyPatch) -> type[Unreliable]:
     monkeypatch.setattr(uploader, "tracker_class", lambda name: Unreliable)
     monkeypatch.setattr(uploader, "RETRY_S", 0.05)
-    Unreliable.refusals, Unreliable.steps, Unreliable.ends = 0, [], []
+    Unreliable.refusals = 0
+    Unreliable.steps = []
+    Unreliable.ends = []
     return Unreliable
 
 

@@ -173,7 +173,8 @@ def test_an_unknown_model_is_404_in_the_shape_of_vllm(server: Running) -> None:
         answer = server.get("/v1/completions", "POST", json={"model": "other", **body})
         own = server.get("/v1/completions", "POST", json={"model": "small:x", **body})
         assert (answer.status_code, own.status_code) == (404, 404)
-        ours, engines = answer.json()["error"], own.json()["error"]
+        ours = answer.json()["error"]
+        engines = own.json()["error"]
         assert ours.keys() == engines.keys()
         assert [ours[key] for key in ("type", "param", "code")] == [engines[key] for key in ("type", "param", "code")]
         assert ours["message"] == f"The model `other` does not exist. Use one of {NAMES}, or MODEL:ADAPTER."

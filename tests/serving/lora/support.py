@@ -48,12 +48,14 @@ def greedy(model: Any, prompt: list[int], count: int) -> tuple[list[int], list[f
 
     ids: list[int] = []
     logprobs: list[float] = []
-    cache, step = None, list(prompt)
+    cache = None
+    step = list(prompt)
     with torch.no_grad():
         for _ in range(count):
             output = model(torch.tensor([step]), past_key_values=cache, use_cache=True)
             row = torch.log_softmax(output.logits[0, -1].double(), dim=-1)
-            cache, step = output.past_key_values, [int(row.argmax())]
+            cache = output.past_key_values
+            step = [int(row.argmax())]
             ids += step
             logprobs.append(float(row.max()))
     return ids, logprobs
@@ -96,7 +98,8 @@ class CountingEngine:
 def pool_of(
     root: Path | str, tmp_path: Path, model: Path, *, max_rank: int = 16, fresh_s: float = 0.0
 ) -> tuple[AdapterPool, CountingEngine]:
-    engine, adapters = CountingEngine(), AdapterRoot(str(root))
+    engine = CountingEngine()
+    adapters = AdapterRoot(str(root))
     adapters.fresh_s = fresh_s
     shapes = linear_shapes(str(model))
     return AdapterPool(adapters, engine, tmp_path / "copies", linear=shapes, max_rank=max_rank), engine

@@ -73,7 +73,8 @@ def test_files_that_are_being_written_are_not_loaded(
     adapter_root: Path, served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pool, engine = pool_of(adapter_root, tmp_path, served_model_dir)
-    weights, copy = adapter_root / "one" / WEIGHTS, AdapterRoot.copy
+    weights = adapter_root / "one" / WEIGHTS
+    copy = AdapterRoot.copy
 
     def copy_and_write(*given: Any) -> None:
         copy(*given)

@@ -244,7 +244,8 @@ def test_usage_of_an_adapter_comes_once_at_the_end(server: Running) -> None:
 
 def test_the_terminal_talks_to_an_adapter(server: Running) -> None:
     def said(model: str | None) -> str:
-        lines, out = iter(["why", "/quit"]), io.StringIO()
+        lines = iter(["why", "/quit"])
+        out = io.StringIO()
         chat_in_terminal(
             server.url, api_key=KEY, max_tokens=8, model=model, read=lambda _: next(lines), write=out.write
         )
@@ -303,7 +304,8 @@ def test_generation_answers_with_an_adapter(base: Path, made: Path, tmp_path: Pa
     questions = ("why", "the answer")
     answers: dict[str | None, list[str]] = {}
     for name in (None, "one"):
-        out, adapter = tmp_path / f"{name}.jsonl", {"adapter": str(made / name)} if name else {}
+        out = tmp_path / f"{name}.jsonl"
+        adapter = {"adapter": str(made / name)} if name else {}
         settings: dict[str, Any] = {"model": str(base), "prompts": questions, "output": str(out), "max_tokens": 12}
         run_generation(GenerateConfig.model_validate({**settings, "dtype": "float32", **adapter}))
         rows = [json.loads(line) for line in out.read_text().splitlines()]

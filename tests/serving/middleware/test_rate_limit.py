@@ -20,7 +20,9 @@ def test_a_bucket_gives_no_more_than_its_minute_and_what_flowed_in(
     per_minute: int, steps: list[tuple[float, int]]
 ) -> None:
     """In every interval, the amount spent is at most capacity + rate x time. The suggested wait is long enough."""
-    bucket, now, spent = Bucket(per_minute, 0.0), 0.0, []
+    bucket = Bucket(per_minute, 0.0)
+    now = 0.0
+    spent = []
     for wait, amount in steps:
         now += wait
         before = bucket.balance(now)
@@ -42,7 +44,9 @@ def test_a_bucket_gives_no_more_than_its_minute_and_what_flowed_in(
 @settings(deadline=None)
 @given(costs=st.lists(st.integers(1, 500), min_size=1, max_size=30))
 def test_tokens_are_paid_afterwards_and_a_debt_is_waited_for(costs: list[int]) -> None:
-    allowance, now, booked = Allowance(None, 600, 0.0), 0.0, 0
+    allowance = Allowance(None, 600, 0.0)
+    now = 0.0
+    booked = 0
     for cost in costs:
         refusal = allowance.admit(now)
         if refusal is not None:

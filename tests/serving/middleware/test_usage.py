@@ -187,7 +187,8 @@ def test_a_route_of_vllm_that_ends_early_ends_in_the_engine(engine: Engine, how:
 
 def test_requests_beside_each_other_are_counted_apart(engine: Engine) -> None:
     async def app(scope: Any, _receive: Any, _send: Any) -> None:
-        name, tokens = scope["name"], scope["tokens"]
+        name = scope["name"]
+        tokens = scope["tokens"]
 
         async def handler() -> None:  # vLLM's routes work in a task of their own
             engine.add(name)

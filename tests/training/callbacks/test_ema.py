@@ -53,7 +53,8 @@ def run(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple
 
 
 def test_it_is_the_average_of_the_weights_of_all_steps(run: Any, tiny_model_dir: Path) -> None:
-    expected, found = _averages(tiny_model_dir, run[0]), _saved(run[0])
+    expected = _averages(tiny_model_dir, run[0])
+    found = _saved(run[0])
     assert expected.keys() == found.keys()
     for name, tensor in expected.items():
         torch.testing.assert_close(found[name], tensor, rtol=1e-5, atol=1e-7)

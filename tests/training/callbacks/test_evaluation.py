@@ -44,7 +44,8 @@ def test_two_evaluation_sets_of_one_name_are_refused() -> None:
 
 def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) -> None:
     """It is the same as with a single dataset. In the total, every label has the same weight."""
-    first, second = Rows(5, seed=1), Rows(9, seed=2)
+    first = Rows(5, seed=1)
+    second = Rows(9, seed=2)
 
     def losses(name: str, data: str, *sets: Rows) -> dict[str, Any]:
         config = make_config(tiny_model_dir, tmp_path / name, f"data.eval={data}", "training.max_steps=1")
@@ -55,7 +56,8 @@ def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) ->
 
         return run_in_process(config, ROWS, evaluation=evaluation)[-1]
 
-    one, two = losses("a", "a.json", first), losses("b", "b.json", second)
+    one = losses("a", "a.json", first)
+    two = losses("b", "b.json", second)
     both = losses("both", "[a.json,b.json]", first, second)
     assert not [key for key in one if key.count("/") == 2]
     assert both["eval/a/loss"] == pytest.approx(one["eval/loss"], rel=1e-6)
@@ -98,7 +100,8 @@ def test_evaluations_and_checkpoints_per_epoch_end_with_the_epochs(tiny_model_di
 
 def test_minutes_count_the_time_of_steps() -> None:
     class OneRank:
-        rank, device = 0, torch.device("cpu")
+        rank = 0
+        device = torch.device("cpu")
 
         def sum_over_ranks(self, values: torch.Tensor) -> torch.Tensor:
             return values
@@ -137,7 +140,8 @@ def test_an_evaluation_before_the_first_step_changes_no_step(
         config = make_config(tiny_model_dir, tmp_path / name, *STARTS, *settings, *more)
         return run_in_process(config, ROWS, evaluation=lambda: list(ROWS.stream(make_plan(config, ROWS), 1)))
 
-    lines, without = run("with"), run("without", "training.eval_on_start=false")
+    lines = run("with")
+    without = run("without", "training.eval_on_start=false")
     assert (lines[0]["step"], lines[0]["eval/loss"] > lines[-1]["eval/loss"]) == (0, True)
     figures = [[line.get("train/loss"), line.get("eval/loss")] for line in lines[1:]]
     assert figures == [[line.get("train/loss"), line.get("eval/loss")] for line in without]

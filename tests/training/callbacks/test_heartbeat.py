@@ -55,7 +55,8 @@ def test_a_rank_that_moves_is_left_alone_and_one_that_does_not_gives_up(tmp_path
             found.append(problem)
             gave_up.set()
 
-    heartbeat, run = Recorder(), run_of(tmp_path, 0, 2, 3.0)
+    heartbeat = Recorder()
+    run = run_of(tmp_path, 0, 2, 3.0)
     heartbeat.start(run)
     for _ in range(16):  # for longer than the limit
         run.beat("computes")
@@ -80,8 +81,10 @@ def test_workers_of_a_lost_node_end_when_newer_ones_have_started(tmp_path: Path)
         def end_process(self, run: Any, problem: str) -> None:
             problems.append(problem)
 
-    older, newer = Recorder(), Heartbeat()
-    older_run, newer_run = run_of(tmp_path, 0, 1, 10.0), run_of(tmp_path, 0, 1, 600.0)
+    older = Recorder()
+    newer = Heartbeat()
+    older_run = run_of(tmp_path, 0, 1, 10.0)
+    newer_run = run_of(tmp_path, 0, 1, 600.0)
     older.start(older_run)
     newer.start(newer_run)
     wait_until(lambda: problems, "the older worker ends")

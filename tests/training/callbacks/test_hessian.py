@@ -35,8 +35,10 @@ def test_labels_are_drawn_from_the_softmax() -> None:
     chunk size."""
     generator = torch.Generator().manual_seed(1)
     hidden = torch.tensor([[1.0, -0.5, 2.0]]).expand(20_000, 3)
-    weight, bias = torch.randn(5, 3, generator=generator), torch.randn(5, generator=generator)
-    uniforms, labels = torch.rand(20_000, generator=generator), torch.zeros(20_000, dtype=torch.int64)
+    weight = torch.randn(5, 3, generator=generator)
+    bias = torch.randn(5, generator=generator)
+    uniforms = torch.rand(20_000, generator=generator)
+    labels = torch.zeros(20_000, dtype=torch.int64)
     head = OutputLayer(weight, bias, cap=1.5)
     drawn = draw_labels(hidden, head, labels, uniforms, chunk_tokens=999)
     assert torch.equal(drawn, draw_labels(hidden, head, labels, uniforms, chunk_tokens=10**6))

@@ -46,7 +46,8 @@ def _lisa(folder: Path, **settings: Any) -> Lisa:
 
 
 def test_blocks_are_drawn_alike_by_all_and_evenly(deep_model: Path) -> None:
-    one, other = _lisa(deep_model), _lisa(deep_model)
+    one = _lisa(deep_model)
+    other = _lisa(deep_model)
     drawn = [one.layers(interval) for interval in range(2000)]
     assert drawn == [other.layers(interval) for interval in range(2000)]
     assert all(len(set(layers)) == 2 for layers in drawn)
@@ -149,7 +150,8 @@ def test_all_blocks_at_once_are_full_fine_tuning_bit_for_bit(deep_model: Path, t
     options = ["training.method=lisa", "lisa.num_active_layers=5", "lisa.interval_steps=2"]
     lisa = run_in_process(make_config(deep_model, tmp_path / "lisa", *options), ROWS)
     assert _curve(lisa) == _curve(full)
-    expected, got = _state(tmp_path / "full"), _state(tmp_path / "lisa")
+    expected = _state(tmp_path / "full")
+    got = _state(tmp_path / "lisa")
     assert expected.keys() == got.keys()
     assert all(torch.equal(expected[name], got[name]) for name in expected)
 
@@ -168,6 +170,7 @@ def test_resuming_within_an_interval_equals_the_uninterrupted_run(
     assert newest.name == f"step-{killed_at:08d}"
     resumed = run_in_process(config, ROWS, start_from=newest, start=killed_at)
     assert _curve(resumed) == _curve(whole)
-    expected, got = _state(tmp_path / "whole"), _state(tmp_path / "cut")
+    expected = _state(tmp_path / "whole")
+    got = _state(tmp_path / "cut")
     assert expected.keys() == got.keys()
     assert all(torch.equal(expected[name], got[name]) for name in expected)

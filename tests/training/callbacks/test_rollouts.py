@@ -26,7 +26,9 @@ from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
 from tests.training.support import make_config, read_checkpoint
 
-STEPS, PROMPTS, SAMPLES = 4, 4, 3
+STEPS = 4
+PROMPTS = 4
+SAMPLES = 3
 
 
 @pytest.fixture(scope="module")

@@ -158,7 +158,8 @@ def _loss(model_dir: Path, rows: Rows) -> float:
     from transformers import AutoModelForCausalLM
 
     model = AutoModelForCausalLM.from_pretrained(model_dir, dtype=torch.float32).eval()
-    loss, count = 0.0, 0
+    loss = 0.0
+    count = 0
     for ids, mask in zip(rows.ids, rows.masks, strict=True):
         labels = torch.tensor(np.where(mask, ids, -100)).long()[None]
         number = int(mask[1:].sum())

@@ -15,7 +15,8 @@ from raylm.training.launch.ray_train import update_checkpoints
 
 
 def test_the_driver_gets_only_what_is_new(tmp_path: Path) -> None:
-    here, there = tmp_path / "worker", tmp_path / "driver"
+    here = tmp_path / "worker"
+    there = tmp_path / "driver"
     here.mkdir()
     there.mkdir()
     driver = Receiver(there)
@@ -45,7 +46,8 @@ def test_the_driver_gets_only_what_is_new(tmp_path: Path) -> None:
 
 
 def test_ranks_without_a_shared_folder_write_one_checkpoint(tmp_path: Path) -> None:
-    first, second = RunDir(tmp_path / "first"), RunDir(tmp_path / "second")
+    first = RunDir(tmp_path / "first")
+    second = RunDir(tmp_path / "second")
     receiver = Receiver(first.path)
 
     def send(path: Path) -> None:
@@ -71,7 +73,8 @@ def _save(root: Path, step: int, value: int, address: Path | None = None) -> Non
 
 
 def test_a_node_never_uses_its_checkpoints_of_an_older_run(tmp_path: Path) -> None:
-    address, run = tmp_path / "storage", RunDir(tmp_path / "run", address="unused")
+    address = tmp_path / "storage"
+    run = RunDir(tmp_path / "run", address="unused")
     _save(tmp_path / "other", 2, 5, address)
     _save(run.checkpoints, 2, 7)
     _save(run.checkpoints, 9, 7)

@@ -106,8 +106,10 @@ def test_nodes_that_an_autoscaler_starts_are_not_missing() -> None:
 def test_nodes_without_local_inputs_of_the_run_are_found(ray_cluster: Any, tmp_path: Path) -> None:
     (tmp_path / "model").mkdir()
     (tmp_path / "mine.py").touch()
-    model, callback = str(tmp_path / "model"), str(tmp_path / "mine.py")
-    small, large = str(tmp_path / "small.json"), str(tmp_path / "large.json")
+    model = str(tmp_path / "model")
+    callback = str(tmp_path / "mine.py")
+    small = str(tmp_path / "small.json")
+    large = str(tmp_path / "large.json")
     for path, size in ((small, SMALL_BYTES), (large, SMALL_BYTES + 1)):
         Path(path).write_bytes(b" " * size)
     data = {"data.train": ["hf://some/data", small, large]}

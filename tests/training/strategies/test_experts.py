@@ -94,7 +94,8 @@ def _anonymous_kib() -> int:
 
 
 def test_memory_is_that_of_the_copied_rows() -> None:
-    one, process = torch.ones(1024, 1024), psutil.Process()
+    one = torch.ones(1024, 1024)
+    process = psutil.Process()
     before = process.memory_info().rss
     with _JoinedExperts(lambda shape: slice(3, 5)):
         joined = torch.cat([torch.stack([one] * 32, dim=0) for _ in range(2)], dim=1)

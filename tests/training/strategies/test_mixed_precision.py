@@ -71,7 +71,8 @@ def test_a_separate_output_layer_is_gathered_for_the_loss(
     precision: str, tolerance: float, pool: Ranks, tmp_path: Path
 ) -> None:
     """In the data type of its product. The embedding is gathered in fp32, because models use it without autocast."""
-    model, curves = build_tiny_model(tmp_path / "model", tie_word_embeddings=False), []
+    model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False)
+    curves = []
     for strategy in ("ddp", "fsdp"):
         settings = [f"training.strategy={strategy}", "cluster.num_workers=2", f"training.precision={precision}"]
         settings += ["training.num_epochs=2", "optimizer.learning_rate=1e-3", "training.eval_interval_steps=2"]

@@ -38,12 +38,14 @@ def _state(run_dir: Path) -> dict[str, torch.Tensor]:
 
 
 def _assert_same_run(run: Path, lines: list[dict[str, Any]], reference: Path, expected: list[dict[str, Any]]) -> None:
-    curve, wanted = _curve(lines), _curve(expected)
+    curve = _curve(lines)
+    wanted = _curve(expected)
     assert len(wanted) >= 8
     np.testing.assert_allclose(curve, wanted, rtol=1e-5, atol=1e-5)
     drift = (curve - wanted).mean(0)
     assert np.all(np.abs(drift) < 2e-6), drift
-    state, target = _state(run), _state(reference)
+    state = _state(run)
+    target = _state(reference)
     assert state.keys() == target.keys()
     for name, tensor in target.items():
         torch.testing.assert_close(state[name], tensor, rtol=1e-4, atol=1e-4, msg=lambda text, name=name: name + text)
@@ -65,7 +67,9 @@ def reference(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
 
 
 SLOW = pytest.mark.slow
-FSDP, DDP, SINGLE = ["training.strategy=fsdp"], ["training.strategy=ddp"], ["training.strategy=single"]
+FSDP = ["training.strategy=fsdp"]
+DDP = ["training.strategy=ddp"]
+SINGLE = ["training.strategy=single"]
 
 
 @pytest.mark.parametrize(
@@ -259,7 +263,8 @@ def test_resuming_with_another_rate_takes_steps_of_this_rate(
     settings = [*strategy, "cluster.num_workers=2", "schedule.name=constant"]
     config = make_config(tiny_model_dir, tmp_path, *settings, "training.max_steps=2")
     pool.run(2, train_rank, config, ROWS)
-    before, start = _state(tmp_path), newest_checkpoint(tmp_path / "checkpoints")
+    before = _state(tmp_path)
+    start = newest_checkpoint(tmp_path / "checkpoints")
     changes = ["training.max_steps=4", "optimizer.learning_rate=1e-12", "optimizer.weight_decay=0.5"]
     pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path, *settings, *changes), ROWS, 2, start)
     after = _state(tmp_path)
@@ -270,7 +275,8 @@ def test_resuming_with_another_rate_takes_steps_of_this_rate(
 def test_evaluation_with_unequal_numbers_of_batches(pool: Ranks, tiny_model_dir: Path, tmp_path: Path) -> None:
     """With sharded weights, a rank with fewer batches must take part in the forward passes of the others. The next
     checkpoint is complete."""
-    found, states = [], []
+    found = []
+    states = []
     for number, strategy in enumerate([DDP, FSDP, _zero("stage=3")]):
         settings = [*strategy, "cluster.num_workers=2", "data.eval=unused.json", "training.eval_interval_steps=1"]
         config = make_config(tiny_model_dir, tmp_path / str(number), *settings, "training.max_steps=3")
@@ -359,7 +365,8 @@ def test_the_export_of_a_sharded_run_is_its_last_checkpoint(
     """Tied weights are stored once."""
     settings = [*strategy, "cluster.num_workers=2", "export.enabled=true", "export.dtype=fp32"]
     pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path, *settings), ROWS)
-    exported, state = load_file(tmp_path / "export" / "model.safetensors"), _state(tmp_path)
+    exported = load_file(tmp_path / "export" / "model.safetensors")
+    state = _state(tmp_path)
     weights = {name.removeprefix("model/"): value for name, value in state.items() if name.startswith("model/")}
     assert weights.keys() == exported.keys()
     assert all(torch.equal(exported[name], value) for name, value in weights.items())
@@ -393,8 +400,10 @@ def test_a_sharded_run_reads_only_its_rows_of_a_checkpoint(tiny_model_dir: Path,
 
 def _read_by_resuming(rank: int, world_size: int, config: Any, checkpoint: Path) -> tuple[int, float]:
     """Returns the tensors that a rank reads in full, and the fraction of all elements that it reads."""
-    full, ranges = [], []
-    read_full, read_range = SavedState.__getitem__, SavedState.read_range
+    full = []
+    ranges = []
+    read_full = SavedState.__getitem__
+    read_range = SavedState.read_range
     shapes = read_meta(checkpoint).shapes
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(SavedState, "__getitem__", lambda self, name: full.append(name) or read_full(self, name))

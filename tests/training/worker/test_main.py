@@ -36,10 +36,12 @@ def test_the_first_step_is_the_token_mean_of_plain_cross_entropy(tiny_model_dir:
     config = make_config(tiny_model_dir, tmp_path, "training.max_steps=1")
     plan = make_plan(config, ROWS)
     model = load_model(config.model, torch.device("cpu")).eval()
-    total, count = 0.0, 0
+    total = 0.0
+    count = 0
     for place in range(4):
         for sequence in plan.rows(0, place)[1]:
-            ids, mask = ROWS.ids[sequence], ROWS.masks[sequence]
+            ids = ROWS.ids[sequence]
+            mask = ROWS.masks[sequence]
             logits = model(input_ids=torch.tensor(ids.astype(np.int64))[None]).logits[0, :-1]
             target = torch.tensor(np.where(mask[1:], ids[1:], -100).astype(np.int64))
             total += cross_entropy(logits, target, reduction="sum").item()
@@ -90,7 +92,8 @@ def test_resuming_equals_the_uninterrupted_run_bit_for_bit(
     resumed = run_in_process(config, ROWS, start_from=newest, start=step)
     assert _losses(resumed) == _losses(whole)
     assert [line["train/learning_rate"] for line in resumed] == [line["train/learning_rate"] for line in whole]
-    expected, got = _weights(tmp_path / "whole"), _weights(tmp_path / "cut")
+    expected = _weights(tmp_path / "whole")
+    got = _weights(tmp_path / "cut")
     assert expected.keys() == got.keys()
     assert all(torch.equal(expected[name], got[name]) for name in expected)
 

@@ -83,7 +83,8 @@ def test_transformers_loads_what_was_written(kind: str, tmp_path: Path) -> None:
     layers = quantized_layers(loaded)
     assert len(layers) == 14
     for name, layer in layers.items():
-        numbers, scales = stored.get(f"{name}.weight"), stored[f"{name}.weight_scale"]
+        numbers = stored.get(f"{name}.weight")
+        scales = stored[f"{name}.weight_scale"]
         numbers = unpack(stored[f"{name}.weight_packed"]) if numbers is None else numbers
         expected = numbers.float() * scales.float().repeat_interleave(numbers.shape[1] // scales.shape[1], dim=1)
         torch.testing.assert_close(layer.weight.detach().float(), expected, rtol=1e-2, atol=1e-6)
@@ -176,7 +177,8 @@ def test_the_number_of_blocks_does_not_change_the_memory(tmp_path: Path) -> None
     data = tmp_path / "rows.json"
     data.write_text(json.dumps([{"text": f"this is row number {number}"} for number in range(40)]))
     (tmp_path / "memory.py").write_text(MEMORY)
-    small, found = build_tiny_model(tmp_path / "small", hidden_size=64), []
+    small = build_tiny_model(tmp_path / "small", hidden_size=64)
+    found = []
     environment = os.environ | {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "65536"}  # frees memory at once
     for blocks in (4, 12):
         sizes = {"hidden_size": 768, "intermediate_size": 2048, "num_hidden_layers": blocks}

@@ -116,7 +116,8 @@ class Extended:
         extension.add_tokens(options.get("tokens", ()), special=False)
         extension.learn(corpus, min_frequency=2, limit=options.get("limit", 60))
         extension.save(folder)
-        self.added, self.num_learned = extension.added, extension.num_learned
+        self.added = extension.added
+        self.num_learned = extension.num_learned
         self.new = load_tokenizer(str(folder))
         self.parts = {token.id: token.parts for token in extension.added}
 
