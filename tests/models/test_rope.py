@@ -75,7 +75,7 @@ def test_frequencies_are_those_of_the_papers(tiny_model_dir: Path, kind: str) ->
 @pytest.mark.parametrize("kind", [*TYPES, "dynamic"])
 def test_the_context_is_longer_by_the_factor(tiny_model_dir: Path, tmp_path: Path, kind: str) -> None:
     """In raylm, and in vLLM with the saved configuration."""
-    from vllm.config import ModelConfig
+    from vllm import config as vllm_config
 
     section = _section(tiny_model_dir, kind)
     config = load_model_config(section)
@@ -85,18 +85,18 @@ def test_the_context_is_longer_by_the_factor(tiny_model_dir: Path, tmp_path: Pat
         check_max_seq_len(section, config, 1025)
     load_model(section, torch.device("cpu")).save_pretrained(tmp_path)
     assert max_positions(load_model_config(ModelSection(path=str(tmp_path)))) == ORIGINAL * FACTOR
-    assert ModelConfig(str(tmp_path), skip_tokenizer_init=True).max_model_len == ORIGINAL * FACTOR
+    assert vllm_config.ModelConfig(str(tmp_path), skip_tokenizer_init=True).max_model_len == ORIGINAL * FACTOR
 
 
 @pytest.mark.parametrize("kind", TYPES)
 def test_vllm_turns_by_the_angles_of_transformers(tiny_model_dir: Path, tmp_path: Path, kind: str) -> None:
-    from vllm.config import ModelConfig, VllmConfig, set_current_vllm_config
+    from vllm import config as vllm_config
     from vllm.model_executor.layers.rotary_embedding import get_rope
 
     model = load_model(_section(tiny_model_dir, kind), torch.device("cpu"))
     model.save_pretrained(tmp_path)
-    read = ModelConfig(str(tmp_path), skip_tokenizer_init=True)
-    with set_current_vllm_config(VllmConfig()):
+    read = vllm_config.ModelConfig(str(tmp_path), skip_tokenizer_init=True)
+    with vllm_config.set_current_vllm_config(vllm_config.VllmConfig()):
         theirs = get_rope(DIM, read.max_model_len, rope_parameters=read.hf_config.rope_parameters, dtype=torch.float32)
     positions = torch.tensor([0, 1, 255, 256, 700, 1023])
     cos, sin = model.model.rotary_emb(torch.zeros(1), positions[None])

@@ -58,12 +58,12 @@ def test_the_merged_model_is_the_live_one_whatever_rows_the_base_has(tmp_path: P
 @pytest.mark.parametrize("tied", [True, False])
 def test_an_adapter_that_saved_whole_matrices_merges_too(tmp_path: Path, tied: bool) -> None:
     """Other tools save full matrices. Tied matrices that were trained separately."""
-    from peft import LoraConfig, get_peft_model
+    import peft
 
     _adapter(tmp_path, tied=tied)
     model = load_model(ModelSection(path=str(tmp_path / "extended")), torch.device("cpu"))
-    live = get_peft_model(
-        model, LoraConfig(r=2, target_modules=["q_proj"], modules_to_save=["embed_tokens", "lm_head"])
+    live = peft.get_peft_model(
+        model, peft.LoraConfig(r=2, target_modules=["q_proj"], modules_to_save=["embed_tokens", "lm_head"])
     )
     torch.manual_seed(2)
     for parameter in live.parameters():
@@ -107,10 +107,10 @@ def test_the_command_merges_into_the_base_that_the_adapter_names(
 
 def _saved_by_peft(folder: Path, base: Path, **settings: Any) -> Any:
     """Saves an adapter with plain PEFT, without a tokenizer. Returns the adapted model."""
-    from peft import LoraConfig, get_peft_model
+    import peft
 
     model = AutoModelForCausalLM.from_pretrained(base)
-    live = get_peft_model(model, LoraConfig(**{"r": 4, "target_modules": ["q_proj", "up_proj"], **settings}))
+    live = peft.get_peft_model(model, peft.LoraConfig(**{"r": 4, "target_modules": ["q_proj", "up_proj"], **settings}))
     torch.manual_seed(3)
     for parameter in live.parameters():
         if parameter.requires_grad:
@@ -156,11 +156,11 @@ def test_a_base_whose_output_layer_has_a_bias_merges(tmp_path: Path) -> None:
 
 
 def test_embeddings_that_were_resized_for_the_adapter_merge(tmp_path: Path, tiny_model_dir: Path) -> None:
-    from peft import LoraConfig, get_peft_model
+    import peft
 
     model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
     model.resize_token_embeddings(320)
-    live = get_peft_model(model, LoraConfig(r=2, target_modules=["q_proj"]))
+    live = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["q_proj"]))
     live.save_pretrained(tmp_path / "adapter")
     raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
     merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")

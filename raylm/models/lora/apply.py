@@ -29,7 +29,7 @@ def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool 
 
     Raises ModelError if a name in the section matches no suitable module.
     """
-    from peft import LoraConfig, get_peft_model
+    import peft
     from peft.tuners.lora import LoraLayer
     from transformers.pytorch_utils import Conv1D
 
@@ -41,9 +41,9 @@ def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool 
     targets = _linear_modules(model) if section.target_modules == "all-linear" else list(section.target_modules)
     token_ids = sorted({*section.trainable_token_indices, *(rows if rows and section.new_rows else ())})
     trained = dict.fromkeys(_trainable_row_layers(model), token_ids) if token_ids else None
-    adapted = get_peft_model(
+    adapted = peft.get_peft_model(
         model,
-        LoraConfig(
+        peft.LoraConfig(
             r=section.rank,
             lora_alpha=section.alpha,
             lora_dropout=section.dropout,

@@ -70,7 +70,7 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
     seeds the random generators of its process, and ends the process if a step hangs. Raises the error that ended the
     workers, or TrainingError.
     """
-    from ray.train import FailureConfig, RunConfig, ScalingConfig
+    from ray import train
 
     config = job.config
     if job.run.address:
@@ -79,20 +79,20 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
     trainer = _trainer_class()(
         _train_function,
         train_loop_config={"job": job, "data": replace(data, resources=resources), "in_driver": runs_here},
-        scaling_config=ScalingConfig(num_workers=0)  # Ray's local mode
+        scaling_config=train.ScalingConfig(num_workers=0)  # Ray's local mode
         if runs_here
-        else ScalingConfig(
+        else train.ScalingConfig(
             num_workers=resources.num_workers,
             use_gpu=resources.use_gpu,
             resources_per_worker=resources.per_worker,
             elastic_resize_monitor_interval_s=config.cluster.resize_interval_s,
         ),
         torch_config=_torch_config(_backend(config, resources)),
-        run_config=RunConfig(
+        run_config=train.RunConfig(
             name=f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
             storage_path=str(job.run.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
-            failure_config=FailureConfig(max_failures=config.cluster.max_failures),
+            failure_config=train.FailureConfig(max_failures=config.cluster.max_failures),
             callbacks=[_stop_on_lasting_errors(job), _limit_wait(job, resources)],
         ),
     )
