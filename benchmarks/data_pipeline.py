@@ -135,8 +135,8 @@ def _own_mib(process: psutil.Process) -> float:
 
 def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
     """raylm's stages on a fresh Ray, and once more from the cache where one is given, up to delivered batches."""
-    from raylm.config.data import DataSection
-    from raylm.config.shared import ModelSection
+    from raylm.config.data import DataConfig
+    from raylm.config.shared import ModelConfig
     from raylm.data.batching.prefetch import BatchReader
     from raylm.data.batching.reader import planned_batches
     from raylm.data.batching.sampler import plan_run
@@ -144,7 +144,7 @@ def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
     from raylm.utils.cluster import ray_session
 
     pipeline.SMALL_BYTES = -1
-    section = DataSection.model_validate({"train": path, "max_seq_len": 1024, "cache": cache or False})
+    section = DataConfig.model_validate({"train": path, "max_seq_len": 1024, "cache": cache or False})
     source = pipeline.TokenizerSource(folder, "bench")
     with ray_session(None, num_cpus=2):
         watch = _Watch()
@@ -163,7 +163,7 @@ def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
             tokens.lengths, max_seq_len=1024, packing=True, shuffle=True, seed=0, num_epochs=1, global_batch_size=16
         )
         result["padding"] = 1 - report.tokens / (plan.epochs[0].num_rows * 1024)
-        reader = BatchReader(ModelSection(path=folder))
+        reader = BatchReader(ModelConfig(path=folder))
 
         def batches(start: int) -> Iterator[Any]:
             return reader.read(planned_batches(tokens, plan, 8, start_step=start))

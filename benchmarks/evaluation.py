@@ -14,8 +14,8 @@ import json
 import time
 from typing import Any
 
-from raylm.config.data import SourceSection
-from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.data import SourceConfig
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.loglikelihood import Scorer
 from raylm.evaluation.tasks import Question, read_questions
@@ -49,7 +49,7 @@ def accuracy(questions: list[Question], scores: list[list[float]], *, per_charac
     return right / len(questions)
 
 
-def compare(scorer: Scorer, harness: Any, task: TaskSection, questions: list[Question]) -> dict[str, Any]:
+def compare(scorer: Scorer, harness: Any, task: TaskConfig, questions: list[Question]) -> dict[str, Any]:
     """Scores the questions with both tools."""
     trials = {}
     for size in BATCH_SIZES:
@@ -88,8 +88,8 @@ def main() -> None:
     tasks = {}
     for name in options.tasks.split(","):
         prompt = "{{ query }}" + ("" if name == "openbook_qa" else "\nAnswer:")
-        data = SourceSection(path=f"{options.data}/{name}.jsonl")
-        tasks[name] = TaskSection(data=data, prompt=prompt, choices="choices", answer="gold")
+        data = SourceConfig(path=f"{options.data}/{name}.jsonl")
+        tasks[name] = TaskConfig(data=data, prompt=prompt, choices="choices", answer="gold")
     scorer = Scorer(EvaluateConfig(model=options.model, tasks=tuple(tasks), precision="fp32"), [])
     scorer.load(options.model, needs_chat=False)
     harness = HFLM(pretrained=options.model, dtype="float32", device=str(scorer._device), batch_size=1)

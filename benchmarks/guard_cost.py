@@ -15,7 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.serving.middleware import access_log
 from raylm.serving.middleware.admission import Guard, GuardSettings
 from raylm.serving.middleware.asgi import CONSENT
@@ -25,7 +25,7 @@ from raylm.serving.recording.recorder import Recorded, Recorder, assign_id
 
 KEY = ApiKey("one", digest("s3cret"))
 HUNDRED = (*(ApiKey(str(number), digest(str(number))) for number in range(99)), KEY)
-PLENTY = LimitsSection(max_concurrent=64, request_timeout_s=60, requests_per_minute=10**9, tokens_per_minute=10**9)
+PLENTY = LimitsConfig(max_concurrent=64, request_timeout_s=60, requests_per_minute=10**9, tokens_per_minute=10**9)
 KINDS: dict[str, GuardSettings | None] = {
     "no guard": None,
     "one key, no access log": GuardSettings((KEY,), access_log=False),

@@ -56,8 +56,8 @@ def _work(method: str, options: argparse.Namespace) -> None:
     import torch
 
     from benchmarks.sft_throughput import SMOLLM2
-    from raylm.config.shared import ModelSection
-    from raylm.config.trainer import LisaSection, LoraSection, OptimizerSection
+    from raylm.config.shared import ModelConfig
+    from raylm.config.trainer import LisaConfig, LoraConfig, OptimizerConfig
     from raylm.models.folder import as_folder
     from raylm.models.load import load_model
     from raylm.models.lora.apply import add_lora
@@ -72,13 +72,13 @@ def _work(method: str, options: argparse.Namespace) -> None:
     torch.set_num_threads(options.threads)
     device = torch.device("cpu")
     folder = as_folder(SMOLLM2)
-    model = load_model(ModelSection(path=SMOLLM2), device)
+    model = load_model(ModelConfig(path=SMOLLM2), device)
     if method == "lora":
-        model = add_lora(model, LoraSection(rank=128, alpha=256), seed=0)
+        model = add_lora(model, LoraConfig(rank=128, alpha=256), seed=0)
     module = LossModule(model)
-    optimizer = OptimizerSection(learning_rate=RATES[method])
+    optimizer = OptimizerConfig(learning_rate=RATES[method])
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, optimizer), device)
-    lisa = Lisa(LisaSection(interval_steps=options.interval_steps), model, module.trainable(), seed=0)
+    lisa = Lisa(LisaConfig(interval_steps=options.interval_steps), model, module.trainable(), seed=0)
     gradients = 0
     update = strategy.optimizer_step
 

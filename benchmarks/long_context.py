@@ -43,7 +43,7 @@ def perplexity(model: Any, ids: torch.Tensor, tail: int) -> float:
 
 def main() -> None:
     """Prints a line for each length and interpolation."""
-    from raylm.config.shared import ModelSection, RopeSection
+    from raylm.config.shared import ModelConfig, RopeConfig
     from raylm.models.folder import as_folder
     from raylm.models.load import load_config, load_model
     from raylm.models.rope import original_positions
@@ -56,7 +56,7 @@ def main() -> None:
     parser.add_argument("--tail", type=int, default=1024)
     options = parser.parse_args()
     times = [int(value) for value in options.times.split(",")]
-    own = original_positions(load_config(ModelSection(path=options.model)).get_text_config())
+    own = original_positions(load_config(ModelConfig(path=options.model)).get_text_config())
     ids = text_ids(load_tokenizer(as_folder(options.model, None)), own * max(times))
     found: dict[str, dict[str, float]] = {}
     for kind in options.types.split(","):
@@ -64,8 +64,8 @@ def main() -> None:
         if kind != "none" and max(times) > 1:
             cases = [(time_, time_) for time_ in times if time_ > 1] + [(1, max(times))]
         for time_, factor in cases:
-            rope = None if kind == "none" else RopeSection.model_validate({"type": kind, "factor": factor})
-            section = ModelSection(path=options.model, attention="sdpa", rope=rope)
+            rope = None if kind == "none" else RopeConfig.model_validate({"type": kind, "factor": factor})
+            section = ModelConfig(path=options.model, attention="sdpa", rope=rope)
             model = load_model(section, torch.device("cpu")).eval()
             started = time.perf_counter()
             value = perplexity(model, ids[:, : own * time_], options.tail)

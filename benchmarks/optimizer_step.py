@@ -145,10 +145,10 @@ def _seconds(optimizer: Any, device: str) -> float:
 
 def measure(name: str, named: list[tuple[str, Any]], rounds: int, device: str) -> dict[str, Any]:
     """Milliseconds of a step, state bytes and the ratio of one row."""
-    from raylm.config.trainer import OptimizerSection
+    from raylm.config.trainer import OptimizerConfig
     from raylm.optim.build import build_optimizer
 
-    section = OptimizerSection(name=name, learning_rate=1e-6, weight_decay=0.01)
+    section = OptimizerConfig(name=name, learning_rate=1e-6, weight_decay=0.01)
     ours = build_optimizer(named, section, head_dim=HEAD_DIM)
     theirs = library(name, named, 1e-6, 0.01)
     both = {"raylm": ours} | ({"library": theirs} if theirs else {})

@@ -126,8 +126,8 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
     import numpy as np
     import torch
 
-    from raylm.config.shared import ModelSection
-    from raylm.config.trainer import OptimizerSection
+    from raylm.config.shared import ModelConfig
+    from raylm.config.trainer import OptimizerConfig
     from raylm.data.batching.batch import batch_of
     from raylm.models.load import load_model
     from raylm.objectives.module import LossModule
@@ -140,8 +140,8 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
 
     keep_freed_memory()
     device = torch.device("cpu")
-    module = LossModule(load_model(ModelSection(path=model), device))
-    strategy = SingleStrategy(module, lambda named: build_optimizer(named, OptimizerSection()), device)
+    module = LossModule(load_model(ModelConfig(path=model), device))
+    strategy = SingleStrategy(module, lambda named: build_optimizer(named, OptimizerConfig()), device)
     rng = np.random.default_rng(0)
     rows = [rng.integers(0, 40_000, ROW).astype(np.int32) for _ in range(tokens // ROW)]
     batches = [batch_of([row], [np.arange(ROW) % 2 == 0]) for row in rows]

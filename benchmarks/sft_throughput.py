@@ -79,8 +79,8 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     import torch
     import torch.distributed as dist
 
-    from raylm.config.shared import ModelSection
-    from raylm.config.trainer import OptimizerSection
+    from raylm.config.shared import ModelConfig
+    from raylm.config.trainer import OptimizerConfig
     from raylm.data.batching.batch import batch_of
     from raylm.data.batching.sampler import plan_run
     from raylm.data.templates.resolve import chat_template
@@ -123,9 +123,9 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
         global_batch_size=rows,
         max_steps=steps,
     )
-    module = LossModule(load_model(ModelSection(path=folder), device, precision=precision))
+    module = LossModule(load_model(ModelConfig(path=folder), device, precision=precision))
     module.train()
-    optimizer = OptimizerSection(learning_rate=2e-5)
+    optimizer = OptimizerConfig(learning_rate=2e-5)
     kind = DdpStrategy if ranks > 1 else SingleStrategy
     strategy = kind(module, lambda named: build_optimizer(named, optimizer), device)
     rates = []

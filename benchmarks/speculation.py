@@ -31,7 +31,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
-from raylm.config.speculative import SpeculationSection
+from raylm.config.speculative import SpeculationConfig
 from raylm.engines.acceptance_rate import acceptance, read_counts
 from raylm.models.folder import as_folder
 from raylm.serving.application import replica_environment
@@ -179,7 +179,7 @@ def benchmark(
     with ExitStack() as servers:
         urls = {"none": servers.enter_context(server(base))}
         for name, settings in kinds.items():
-            section = SpeculationSection.model_validate(settings)
+            section = SpeculationConfig.model_validate(settings)
             urls[name] = servers.enter_context(server(base.model_copy(update={"speculation": section})))
         for url in urls.values():
             measure_load(url, edit_tasks(2), concurrency=2, max_tokens=16)

@@ -24,12 +24,12 @@ SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 
 def _texts(path: Path) -> tuple[list[str], list[str]]:
     """Texts to learn from, and held-out ones."""
-    from raylm.config.data import SourceSection
+    from raylm.config.data import SourceConfig
     from raylm.data.sources.rows import iterate_rows
     from raylm.weights.vocabulary.corpus import row_texts
 
     parts: tuple[list[str], list[str]] = ([], [])
-    for number, found in enumerate(iterate_rows([SourceSection(path=str(path))], {})):
+    for number, found in enumerate(iterate_rows([SourceConfig(path=str(path))], {})):
         assert found.row is not None, found.problem
         parts[number % 5 == 4].extend(row_texts(found.row.value))
     return parts

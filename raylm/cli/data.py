@@ -106,7 +106,7 @@ def _stats(options: Any) -> None:
 
 
 def _convert(options: Any) -> None:
-    from raylm.config.data import DataSection
+    from raylm.config.data import DataConfig
     from raylm.config.load import load_config
     from raylm.data.convert import convert
 
@@ -115,11 +115,11 @@ def _convert(options: Any) -> None:
         raise ConfigError("--columns", "needs pairs such as question=q answer=a.")
     if not options.source.startswith("{"):
         source = {"path": options.source, "format": options.format, "columns": columns}
-        section = load_config(DataSection, {"train": [source]})
+        section = load_config(DataConfig, {"train": [source]})
     elif columns or options.format != "auto":
         raise ConfigError(options.source, "is a mapping, which excludes --format and --columns.", "Write them in it.")
     else:
-        section = load_config(DataSection, {}, [f"train={options.source}"])
+        section = load_config(DataConfig, {}, [f"train={options.source}"])
     rows = convert(section, Path(options.target))
     print(json.dumps({"rows": rows, "target": options.target}) if options.json else f"{rows} rows: {options.target}")
 

@@ -39,13 +39,13 @@ def add_adapters(commands: Any) -> None:
 
 
 def _extend(options: Any) -> None:
-    from raylm.config.data import SourceSection
+    from raylm.config.data import SourceConfig
     from raylm.weights.vocabulary.corpus import iterate_texts
 
     names = ("model", "output", "corpus", "size", "min_frequency", "special")
     arguments = {name: getattr(options, name) for name in names if getattr(options, name) is not None}
     if options.tokens:
-        arguments["tokens"] = tuple(iterate_texts([SourceSection(path=options.tokens)]))
+        arguments["tokens"] = tuple(iterate_texts([SourceConfig(path=options.tokens)]))
     result = raylm.extend_vocabulary(arguments)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))

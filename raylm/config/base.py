@@ -39,7 +39,7 @@ Location = Annotated[str, AfterValidator(_expand)]
 """A path, an address or a model, with environment variables such as `$SCRATCH/runs`."""
 
 
-class Section(BaseModel):
+class BaseConfig(BaseModel):
     """Unknown keys are errors, values are frozen, and the docstring of a field is its help text."""
 
     model_config = ConfigDict(
@@ -57,11 +57,11 @@ class Section(BaseModel):
 
 
 @cache
-def _field_types(section: type[Section], name: str) -> set[Any]:
+def _field_types(section: type[BaseConfig], name: str) -> set[Any]:
     return types_in(section.model_fields[name].annotation)
 
 
-_ACCEPTING: Any = {bool: {bool}, int: {int, float}, float: {int, float}, list: {list, tuple}, dict: {dict, Section}}
+_ACCEPTING: Any = {bool: {bool}, int: {int, float}, float: {int, float}, list: {list, tuple}, dict: {dict, BaseConfig}}
 
 
 def accepts(types: set[Any], value: Any) -> bool:
@@ -74,7 +74,7 @@ def read_scalars(value: Any, types: set[Any]) -> Any:
     """Returns a value with numbers and booleans if a field with these types accepts them, else with their text."""
     if isinstance(value, list | tuple):
         return [read_scalars(item, types) for item in value]
-    if isinstance(value, dict) and Section not in types:
+    if isinstance(value, dict) and BaseConfig not in types:
         return {str(key): read_scalars(item, types) for key, item in value.items()}
     scalar = value.value if isinstance(value, Plain) else value
     return scalar if accepts(types, scalar) else Plain(value)
@@ -84,7 +84,7 @@ def types_in(annotation: Any) -> set[Any]:
     """Returns the types in the annotation of a field, such as {dict, str, int} for dict[str, int]."""
     kind = get_origin(annotation) or annotation
     kind = kind if isinstance(kind, type) else type(kind)  # `Literal["auto"]` contains a str
-    return {Section if issubclass(kind, Section) else kind}.union(*map(types_in, get_args(annotation)))
+    return {BaseConfig if issubclass(kind, BaseConfig) else kind}.union(*map(types_in, get_args(annotation)))
 
 
 def flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -98,7 +98,7 @@ def flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def flat_settings(config: Section, *, changed: bool = False) -> dict[str, Any]:
+def flat_settings(config: BaseConfig, *, changed: bool = False) -> dict[str, Any]:
     """Returns settings as dotted key -> JSON value. Lists, mappings and sections that are not set are single values.
 
     changed: only those that have no default or differ from it, also within the sections of a list.
@@ -107,10 +107,10 @@ def flat_settings(config: Section, *, changed: bool = False) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     for name, field in type(config).model_fields.items():
         value = getattr(config, name)
-        if isinstance(value, Section):
+        if isinstance(value, BaseConfig):
             settings |= {f"{name}.{key}": inner for key, inner in flat_settings(value, changed=changed).items()}
         elif not changed or field.is_required() or value != field.get_default(call_default_factory=True):
             settings[name] = dumped[name]
-            if changed and isinstance(value, tuple) and any(isinstance(item, Section) for item in value):
+            if changed and isinstance(value, tuple) and any(isinstance(item, BaseConfig) for item in value):
                 settings[name] = [flat_settings(item, changed=True) for item in value]
     return settings

@@ -6,7 +6,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 
 
 def as_list(value: object) -> object:
@@ -19,7 +19,7 @@ def as_path(value: object) -> object:
     return {"path": value} if isinstance(value, str) else value
 
 
-class SourceSection(Section):
+class SourceConfig(BaseConfig):
     """One dataset: a file, a folder, a glob pattern, an address, or a dataset on the Hugging Face hub."""
 
     path: Location = Field(min_length=1)
@@ -55,7 +55,7 @@ class SourceSection(Section):
     """Of recorded answers and feedback, leave out those of the API keys with these names."""
 
 
-class EvalSourceSection(SourceSection):
+class EvalSourceConfig(SourceConfig):
     """A dataset to evaluate on."""
 
     name: Annotated[str, Field(pattern=r"^[\w.-]+$")] | None = None
@@ -71,11 +71,11 @@ class EvalSourceSection(SourceSection):
         return self.name or next(filter(None, reversed(names)), "eval")
 
 
-Sources = Annotated[tuple[Annotated[SourceSection, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
-EvalSources = Annotated[tuple[Annotated[EvalSourceSection, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
+Sources = Annotated[tuple[Annotated[SourceConfig, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
+EvalSources = Annotated[tuple[Annotated[EvalSourceConfig, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
 
 
-class DataSection(Section):
+class DataConfig(BaseConfig):
     """Datasets, and how their rows become packed rows of tokens."""
 
     train: Sources

@@ -4,11 +4,11 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.config.data import Sources
 
 
-class DistillConfig(Section):
+class DistillConfig(BaseConfig):
     """Configuration of `raylm distill-draft`, which trains a draft model for speculative decoding."""
 
     model: Location = Field(min_length=1)

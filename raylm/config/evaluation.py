@@ -4,8 +4,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import Location, Section
-from raylm.config.data import EvalSources, SourceSection, as_list, as_path
+from raylm.config.base import BaseConfig, Location
+from raylm.config.data import EvalSources, SourceConfig, as_list, as_path
 from raylm.config.rollout import Rewards
 
 HARNESS = "lm_eval:"
@@ -13,14 +13,14 @@ HARNESS = "lm_eval:"
 MetricName = Literal["accuracy", "nll", "perplexity", "nll_per_byte", "nll_per_answer", "reward"]
 
 
-class TaskSection(Section):
+class TaskConfig(BaseConfig):
     """Declaration of a task: where its rows are, and how each becomes a question.
 
     `prompt` and `completion` are Jinja templates, `choices` and `answer` are Jinja expressions. Their variables are the
     keys of the row.
     """
 
-    data: Annotated[SourceSection, BeforeValidator(as_path)]
+    data: Annotated[SourceConfig, BeforeValidator(as_path)]
     """File, address or hub dataset with the rows. `lm_eval:NAME`: a task of lm-evaluation-harness, with its prompts,
     choices and answers."""
     prompt: str = ""
@@ -60,14 +60,14 @@ class TaskSection(Section):
         return self
 
 
-class TaskFile(Section):
+class TaskFile(BaseConfig):
     """A YAML file with tasks. suites: name -> tasks of a group."""
 
-    tasks: dict[str, TaskSection]
+    tasks: dict[str, TaskConfig]
     suites: dict[str, tuple[str, ...]] = {}
 
 
-class EvaluationSection(Section):
+class PeriodicEvaluationConfig(BaseConfig):
     """Tasks whose accuracy is measured during training, when the loss on `data.eval` is. The metric is
     `eval/TASK/accuracy`. Only tasks with choices are possible."""
 
@@ -79,7 +79,7 @@ class EvaluationSection(Section):
     """Maximum number of questions per task."""
 
 
-class EvaluateConfig(Section):
+class EvaluateConfig(BaseConfig):
     """Configuration of `raylm evaluate`: a model, tasks or datasets, and a model to compare with."""
 
     model: Location = Field(min_length=1)
@@ -149,7 +149,7 @@ class EvaluateConfig(Section):
         return self
 
 
-class JudgeConfig(Section):
+class JudgeConfig(BaseConfig):
     """Configuration of `raylm judge`: two files of answers to the same questions, and the judge."""
 
     old: Location = Field(min_length=1)

@@ -4,13 +4,13 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.config.data import Sources, as_list
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
 
 
-class GenerateConfig(Section):
+class GenerateConfig(BaseConfig):
     """Configuration of `raylm generate`: a model, prompts or datasets, and the output."""
 
     model: Location = Field(min_length=1)

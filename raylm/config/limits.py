@@ -4,12 +4,12 @@ from typing import Annotated, Any, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 
 Positive = Annotated[int, Field(ge=1)]
 
 
-class LimitsSection(Section):
+class LimitsConfig(BaseConfig):
     """Limits for requests that reach the engine (POST). Routes such as /v1/models and /metrics are not limited."""
 
     max_concurrent: Positive | None = None

@@ -11,12 +11,12 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raylm.config.base import Plain, Section, accepts, types_in
+from raylm.config.base import BaseConfig, Plain, accepts, types_in
 from raylm.config.migration import find_counterpart, refuse_other_tool
 from raylm.errors import ConfigError
 from raylm.utils.urls import hide_secrets
 
-SectionT = TypeVar("SectionT", bound=Section)
+SectionT = TypeVar("SectionT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]
 
 
@@ -46,13 +46,13 @@ def load_config(
         raise ConfigError(where, _describe(error.errors(), kind, tree)) from None
 
 
-def parse_overrides(kind: type[Section], overrides: Overrides) -> dict[str, Any]:
+def parse_overrides(kind: type[BaseConfig], overrides: Overrides) -> dict[str, Any]:
     """Returns overrides as dotted key -> value, without validating them. Raises ConfigError."""
     parts = [overrides] if isinstance(overrides, Mapping) else [_parse_override(item, kind) for item in overrides]
     return {key: value for part in parts for key, value in part.items()}
 
 
-def dump_yaml(config: Section) -> str:
+def dump_yaml(config: BaseConfig) -> str:
     """Returns the resolved configuration as YAML, from which `load_config` restores it. Secrets in addresses are
     hidden."""
     return to_yaml(hide_secrets(config.model_dump(mode="json")))
@@ -155,7 +155,7 @@ def _merge(
         _merge(inner, {rest: value} if dot else value, section, f"{prefix}{name}.")
 
 
-def check_key(kind: type[Section], dotted: str, where: str, *values: Any) -> None:
+def check_key(kind: type[BaseConfig], dotted: str, where: str, *values: Any) -> None:
     """Raises ConfigError if the configuration has no such key, or if the key can never have one of the values, whatever
     the other settings are. where: source of the key, for the message."""
     path = tuple(dotted.split("."))
@@ -171,7 +171,7 @@ def check_key(kind: type[Section], dotted: str, where: str, *values: Any) -> Non
                 raise ConfigError(where, _describe(faults, kind, tree)) from None
 
 
-def _describe(errors: Sequence[Any], kind: type[Section], tree: Mapping[str, Any]) -> str:
+def _describe(errors: Sequence[Any], kind: type[BaseConfig], tree: Mapping[str, Any]) -> str:
     """Describes errors of pydantic, one per line."""
     unknown: dict[str, list[str]] = {}  # hint -> unknown keys
     faults: dict[str, list[str]] = {}  # problem -> what each of the accepted types expects

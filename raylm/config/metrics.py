@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 
 SinkName = Literal["tensorboard", "wandb", "mlflow"]
 Name = Annotated[str, Field(min_length=1, max_length=128)]
@@ -16,7 +16,7 @@ def default_mode(metric: str) -> Literal["min", "max"]:
     return "max" if metric.rpartition("/")[2] in ("accuracy", "margin", "reward", "chosen_reward") else "min"
 
 
-class WandbSection(Section):
+class WandbConfig(BaseConfig):
     """Weights & Biases. Used if `metrics.sinks` contains `wandb`. The API key comes from WANDB_API_KEY or `wandb
     login`."""
 
@@ -26,7 +26,7 @@ class WandbSection(Section):
     """User or team that owns the project. Default: the default entity of the API key."""
 
 
-class MlflowSection(Section):
+class MlflowConfig(BaseConfig):
     """MLflow. Used if `metrics.sinks` contains `mlflow`. Credentials come from MLflow's own environment variables."""
 
     tracking_uri: Name | None = None
@@ -43,7 +43,7 @@ class MlflowSection(Section):
         return uri
 
 
-class MetricsSection(Section):
+class MetricsConfig(BaseConfig):
     """Trackers that receive the metrics (docs/tracking.md). metrics.jsonl and the report are always written."""
 
     sinks: tuple[SinkName, ...] = ("tensorboard",)
@@ -58,8 +58,8 @@ class MetricsSection(Section):
     """Name that related runs share: the group in W&B, a tag `group` in MLflow."""
     tags: tuple[Name, ...] = ()
     """Tags such as `baseline` or `team=nlp`. MLflow stores the latter as name and value."""
-    wandb: WandbSection | None = None
-    mlflow: MlflowSection | None = None
+    wandb: WandbConfig | None = None
+    mlflow: MlflowConfig | None = None
 
     @field_validator("sinks")
     @classmethod
@@ -83,11 +83,11 @@ class MetricsSection(Section):
         return self
 
     @property
-    def wandb_or_default(self) -> WandbSection:
+    def wandb_or_default(self) -> WandbConfig:
         """Settings for W&B, with defaults if the section is not set."""
-        return self.wandb or WandbSection()
+        return self.wandb or WandbConfig()
 
     @property
-    def mlflow_or_default(self) -> MlflowSection:
+    def mlflow_or_default(self) -> MlflowConfig:
         """Settings for MLflow, with defaults if the section is not set."""
-        return self.mlflow or MlflowSection()
+        return self.mlflow or MlflowConfig()

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 
 ANSWERS = "answers"
 PAIRS = "pairs"
@@ -103,7 +103,7 @@ OBJECTIVES = {
 }
 
 
-class ObjectiveSection(Section):
+class ObjectiveConfig(BaseConfig):
     """What training optimizes (docs/alignment.md). The defaults of the settings depend on the objective; they are given
     in parentheses."""
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 from raylm.config.draft import DistillConfig
 from raylm.config.evaluation import EvaluateConfig, JudgeConfig
 from raylm.config.generate import GenerateConfig
@@ -25,7 +25,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.errors import ConfigError, nearest
 
-TREES: dict[str, type[Section]] = {
+TREES: dict[str, type[BaseConfig]] = {
     "train": TrainConfig,
     "sweep": SweepConfig,
     "serve": ServeConfig,

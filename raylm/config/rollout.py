@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator, Field, field_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.config.data import as_list, as_path
 from raylm.config.engine import check_engine_keys
 from raylm.errors import ConfigError
@@ -22,7 +22,7 @@ RESERVED = {
 """Arguments of vLLM that `rollout.engine` cannot have -> what to set instead."""
 
 
-class RewardSection(Section):
+class RewardConfig(BaseConfig):
     """A source of rewards."""
 
     path: Location = Field(min_length=1)
@@ -42,14 +42,14 @@ class RewardSection(Section):
         return ":" in self.path and "://" not in self.path
 
 
-Rewards = Annotated[tuple[Annotated[RewardSection, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
+Rewards = Annotated[tuple[Annotated[RewardConfig, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
 
 
 def _is_file(path: str) -> bool:
     return os.path.isfile(os.path.expanduser(path))
 
 
-class RolloutSection(Section):
+class RolloutConfig(BaseConfig):
     """Answers that the model generates during online training, and their rewards (docs/online-training.md). With other
     objectives, only answers to `data.eval` are generated: their mean reward is `eval/reward` (docs/evaluation.md).
     There is no `top_p`, `top_k` or `min_p`, because training needs the probabilities of the full distribution."""

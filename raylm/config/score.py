@@ -4,11 +4,11 @@ from typing import Annotated
 
 from pydantic import Field
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.config.data import Sources
 
 
-class ScoreConfig(Section):
+class ScoreConfig(BaseConfig):
     """Configuration of `raylm score`: a reward model, datasets with answers, and the output."""
 
     model: Location = Field(min_length=1)

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 from raylm.config.load import section_at
 from raylm.config.train import TrainConfig
 
@@ -50,7 +50,7 @@ def flat_overrides(value: object, prefix: str = "") -> object:
 Overrides = Annotated[dict[str, Any], BeforeValidator(flat_overrides)]
 
 
-class DimensionSection(Section):
+class DimensionConfig(BaseConfig):
     """The values of one setting. Set exactly one of choice, uniform, loguniform, integers, log_integers and
     suggested."""
 
@@ -134,12 +134,12 @@ def _as_alternatives(value: object) -> object:
     members = list(value) if isinstance(value, list | tuple) else [value]
     dimensions = [{"suggested": True} if member == "suggested" else member for member in members]
     for dimension in dimensions:
-        if not isinstance(dimension, dict | DimensionSection):
+        if not isinstance(dimension, dict | DimensionConfig):
             raise ValueError(
                 f"{dimension!r} is not a dimension. Write {{choice: {members}}}, or one of {', '.join(KINDS[1:])}"
             )
     return dimensions
 
 
-Alternatives = Annotated[tuple[DimensionSection, ...], Field(min_length=1), BeforeValidator(_as_alternatives)]
+Alternatives = Annotated[tuple[DimensionConfig, ...], Field(min_length=1), BeforeValidator(_as_alternatives)]
 Space = Annotated[dict[str, Alternatives], BeforeValidator(flat_overrides)]

@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.config.data import as_list
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.config.load import Overrides, load_config
-from raylm.config.speculative import SpeculationSection
+from raylm.config.speculative import SpeculationConfig
 
 Count = Annotated[int, Field(ge=1)]
 
@@ -26,7 +26,7 @@ Address = Annotated[Location, Field(min_length=1), AfterValidator(_absolute)]
 Bounds = tuple[Annotated[int, Field(ge=0)], Count]
 
 
-class ModelArgs(Section):
+class ModelArgs(BaseConfig):
     """One model of the application: its name, engine and replicas."""
 
     model: Location = ""
@@ -63,7 +63,7 @@ class ModelArgs(Section):
     tool_parser: str = Field("auto", min_length=1)
     """Parser for tool calls: the name of one of vLLM's parsers, `none`, or `auto`, which selects it by the chat
     template if that is unambiguous (docs/serving.md)."""
-    speculation: SpeculationSection | None = None
+    speculation: SpeculationConfig | None = None
     """Speculative decoding: the method, and a draft model if the method needs one (docs/speculative-decoding.md)."""
     adapter: Address | None = None
     """One LoRA adapter to serve in addition to the model: a PEFT adapter folder or its address (s3://, gs://, …).
@@ -136,7 +136,7 @@ class ServeArgs(ModelArgs):
     """File with the API key that clients must send as a bearer token (except for health checks and the chat page), or a
     YAML list of several keys with their limits. Default: the key in the environment variable VLLM_API_KEY, if set.
     `none`: no key, also in an upgrade of a server that had one."""
-    limits: LimitsSection = LimitsSection()
+    limits: LimitsConfig = LimitsConfig()
     """Queue, rates, sizes and timeouts of requests. `none`: the defaults, also in an upgrade."""
     access_log: bool = True
     """Write one JSON line per request, without prompts, to a file next to the log of the replica."""
@@ -147,7 +147,7 @@ class ServeArgs(ModelArgs):
     @classmethod
     def read_no_limits(cls, value: Any) -> Any:
         """Sets every limit for `limits=none`, so that an upgrade can tell it from a missing section."""
-        return LimitsSection().model_dump() if value == "none" else value
+        return LimitsConfig().model_dump() if value == "none" else value
 
     @model_validator(mode="after")
     def check_application(self) -> Self:

@@ -4,7 +4,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 
 Attention = Literal[
     "auto",
@@ -19,7 +19,7 @@ Attention = Literal[
 ]
 
 
-class RunSection(Section):
+class RunConfig(BaseConfig):
     """Output folder and random seed of a run."""
 
     dir: Location = Field("runs/train", min_length=1)
@@ -34,7 +34,7 @@ class RunSection(Section):
     """Delete an earlier run in `run.dir` first. Only files that raylm has written are deleted."""
 
 
-class RopeSection(Section):
+class RopeConfig(BaseConfig):
     """Extends the context of a model to `factor` times the length it was trained with (docs/long-context.md)."""
 
     type: Literal["linear", "ntk", "dynamic", "yarn", "llama3"]
@@ -54,7 +54,7 @@ class RopeSection(Section):
     """`llama3`: wavelengths below the original context divided by this value are not changed."""
 
 
-class ModelSection(Section):
+class ModelConfig(BaseConfig):
     """The base model."""
 
     path: Location = Field(min_length=1)
@@ -63,7 +63,7 @@ class ModelSection(Section):
     """Branch, tag or commit on the hub."""
     trust_remote_code: bool = False
     """Run Python code from the model repository. Enable it only for authors you trust."""
-    rope: RopeSection | None = None
+    rope: RopeConfig | None = None
     """Context extension. Default: the model's own scaling."""
     attention: Attention = "auto"
     """Attention implementation for packed sequences. `auto` selects, and logs, the first that works: on a GPU
@@ -72,7 +72,7 @@ class ModelSection(Section):
     `auto` selects them only for models that need them."""
 
 
-class ClusterSection(Section):
+class ClusterConfig(BaseConfig):
     """Workers and resources of a run."""
 
     address: str | None = None

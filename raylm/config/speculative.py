@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.errors import nearest
 
 MAX_SPECULATIVE_TOKENS = 128
@@ -36,7 +36,7 @@ SPECULATION_METHODS: Mapping[str, SpeculationRow] = {
 }
 
 
-class SpeculationSection(Section):
+class SpeculationConfig(BaseConfig):
     """Speculative decoding: a cheap method proposes several tokens, and the model checks them in one step.
 
     The answers have the same distribution as without it.

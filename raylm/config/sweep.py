@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.config.metrics import default_mode
 from raylm.config.search_space import Overrides, Space
 
@@ -22,7 +22,7 @@ def _by_name(value: object) -> object:
     return {"name": value} if isinstance(value, str) else value
 
 
-class SearchSection(Section):
+class SearchConfig(BaseConfig):
     """How the settings of the next trial are chosen."""
 
     name: Literal["grid", "random", "optuna"] = "random"
@@ -38,7 +38,7 @@ class SearchSection(Section):
         return self
 
 
-class SchedulerSection(Section):
+class SchedulerConfig(BaseConfig):
     """Stops trials while they run, based on the metrics that they report."""
 
     name: Literal["none", "asha"] = "none"
@@ -56,7 +56,7 @@ class SchedulerSection(Section):
         return self
 
 
-class BudgetSection(Section):
+class BudgetConfig(BaseConfig):
     """Limits for all trials together. The sweep ends when it reaches the first one."""
 
     trials: Annotated[int, Field(ge=1)] | None = None
@@ -67,7 +67,7 @@ class BudgetSection(Section):
     """Number of trained tokens."""
 
 
-class ResourcesSection(Section):
+class ResourcesConfig(BaseConfig):
     """Resources of one trial."""
 
     num_workers: Annotated[int, Field(ge=1)] | None = None
@@ -87,7 +87,7 @@ class ResourcesSection(Section):
         return self
 
 
-class SweepConfig(Section):
+class SweepConfig(BaseConfig):
     """Configuration of `raylm sweep`."""
 
     base: Location | dict[str, Any]
@@ -104,10 +104,10 @@ class SweepConfig(Section):
     which is less reliable because it is the loss of a single step."""
     mode: Literal["min", "max"] = "min"
     """Whether the metric is minimized or maximized. Default: `max` for accuracies and rewards, otherwise `min`."""
-    search: Annotated[SearchSection, BeforeValidator(_by_name)] = SearchSection()
-    scheduler: Annotated[SchedulerSection, BeforeValidator(_by_name)] = SchedulerSection()
-    budget: BudgetSection = BudgetSection()
-    resources: ResourcesSection = ResourcesSection()
+    search: Annotated[SearchConfig, BeforeValidator(_by_name)] = SearchConfig()
+    scheduler: Annotated[SchedulerConfig, BeforeValidator(_by_name)] = SchedulerConfig()
+    budget: BudgetConfig = BudgetConfig()
+    resources: ResourcesConfig = ResourcesConfig()
     concurrency: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Maximum number of trials that run at the same time. `auto`: as many as fit into the cluster."""
     seed: int = Field(0, ge=0, lt=2**31)
@@ -121,7 +121,7 @@ class SweepConfig(Section):
 
     @model_validator(mode="after")
     def check_budget(self) -> Self:
-        if self.search.name != "grid" and self.budget == BudgetSection():
+        if self.search.name != "grid" and self.budget == BudgetConfig():
             raise ValueError(f"search.name={self.search.name} needs a limit. Set budget.trials, time_s or tokens")
         return self
 

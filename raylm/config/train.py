@@ -6,26 +6,26 @@ from typing import Any, Self
 
 from pydantic import model_validator
 
-from raylm.config.base import Section
-from raylm.config.data import DataSection
-from raylm.config.evaluation import EvaluationSection
-from raylm.config.metrics import MetricsSection
-from raylm.config.objective import ANSWERS, LABELED, PAIRS, ObjectiveSection
-from raylm.config.rollout import RolloutSection
-from raylm.config.shared import ClusterSection, ModelSection, RunSection
+from raylm.config.base import BaseConfig
+from raylm.config.data import DataConfig
+from raylm.config.evaluation import PeriodicEvaluationConfig
+from raylm.config.metrics import MetricsConfig
+from raylm.config.objective import ANSWERS, LABELED, PAIRS, ObjectiveConfig
+from raylm.config.rollout import RolloutConfig
+from raylm.config.shared import ClusterConfig, ModelConfig, RunConfig
 from raylm.config.trainer import (
     METHODS,
-    CheckpointSection,
-    DeepspeedSection,
-    ExportSection,
-    FsdpSection,
-    LisaSection,
-    LoraSection,
-    LossSection,
+    CheckpointConfig,
+    DeepspeedConfig,
+    ExportConfig,
+    FsdpConfig,
+    LisaConfig,
+    LoraConfig,
+    LossConfig,
     MethodRow,
-    OptimizerSection,
-    ScheduleSection,
-    TrainingSection,
+    OptimizerConfig,
+    ScheduleConfig,
+    TrainerConfig,
 )
 
 
@@ -133,7 +133,7 @@ RULES: tuple[Rule, ...] = (
         "checkpoint.keep_best=true. Set training.evals_per_epoch and checkpoint.keep_best, or export.which=last",
     ),
     (
-        lambda c: c.objective.row.rows != ANSWERS and (c.loss != LossSection() or c.data.loss_on == "all"),
+        lambda c: c.objective.row.rows != ANSWERS and (c.loss != LossConfig() or c.data.loss_on == "all"),
         "section loss and data.loss_on=all are for objective.name=sft, not {0.objective.name}. Remove them",
     ),
     (
@@ -213,27 +213,27 @@ RULES: tuple[Rule, ...] = (
 with the configuration and its section `training`."""
 
 
-class TrainConfig(Section):
+class TrainConfig(BaseConfig):
     """Configuration of `raylm train`, for the CLI, the SDK and jobs."""
 
-    model: ModelSection
-    data: DataSection
-    run: RunSection = RunSection()
-    training: TrainingSection = TrainingSection()
-    optimizer: OptimizerSection = OptimizerSection()
-    schedule: ScheduleSection = ScheduleSection()
-    objective: ObjectiveSection = ObjectiveSection()
-    rollout: RolloutSection | None = None
-    loss: LossSection = LossSection()
-    lora: LoraSection | None = None
-    lisa: LisaSection | None = None
-    fsdp: FsdpSection | None = None
-    deepspeed: DeepspeedSection | None = None
-    checkpoint: CheckpointSection = CheckpointSection()
-    export: ExportSection = ExportSection()
-    evaluation: EvaluationSection | None = None
-    metrics: MetricsSection = MetricsSection()
-    cluster: ClusterSection = ClusterSection()
+    model: ModelConfig
+    data: DataConfig
+    run: RunConfig = RunConfig()
+    training: TrainerConfig = TrainerConfig()
+    optimizer: OptimizerConfig = OptimizerConfig()
+    schedule: ScheduleConfig = ScheduleConfig()
+    objective: ObjectiveConfig = ObjectiveConfig()
+    rollout: RolloutConfig | None = None
+    loss: LossConfig = LossConfig()
+    lora: LoraConfig | None = None
+    lisa: LisaConfig | None = None
+    fsdp: FsdpConfig | None = None
+    deepspeed: DeepspeedConfig | None = None
+    checkpoint: CheckpointConfig = CheckpointConfig()
+    export: ExportConfig = ExportConfig()
+    evaluation: PeriodicEvaluationConfig | None = None
+    metrics: MetricsConfig = MetricsConfig()
+    cluster: ClusterConfig = ClusterConfig()
 
     @model_validator(mode="before")
     @classmethod
@@ -265,24 +265,24 @@ class TrainConfig(Section):
         return METHODS[self.training.method]
 
     @property
-    def lora_or_default(self) -> LoraSection:
+    def lora_or_default(self) -> LoraConfig:
         """LoRA settings, with defaults if the section is not set."""
-        return self.lora or LoraSection()
+        return self.lora or LoraConfig()
 
     @property
-    def lisa_or_default(self) -> LisaSection:
+    def lisa_or_default(self) -> LisaConfig:
         """LISA settings, with defaults if the section is not set."""
-        return self.lisa or LisaSection()
+        return self.lisa or LisaConfig()
 
     @property
-    def fsdp_or_default(self) -> FsdpSection:
+    def fsdp_or_default(self) -> FsdpConfig:
         """FSDP settings, with defaults if the section is not set."""
-        return self.fsdp or FsdpSection()
+        return self.fsdp or FsdpConfig()
 
     @property
-    def deepspeed_or_default(self) -> DeepspeedSection:
+    def deepspeed_or_default(self) -> DeepspeedConfig:
         """DeepSpeed settings, with defaults if the section is not set."""
-        return self.deepspeed or DeepspeedSection()
+        return self.deepspeed or DeepspeedConfig()
 
     @property
     def row_tokens(self) -> int:

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.config.metrics import default_mode
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
@@ -40,14 +40,14 @@ METHODS = {
 STRATEGIES = ("single", "ddp", "fsdp", "deepspeed")
 
 
-def _check_one_interval(section: Section, *names: str) -> None:
+def _check_one_interval(section: BaseConfig, *names: str) -> None:
     """Raises ValueError if more than one of these settings is used."""
     used = [name for name in names if getattr(section, name) is not None]
     if len(used) > 1:
         raise ValueError(f"{used[1]} excludes {used[0]}. Remove one of them, or set {used[0]}=null")
 
 
-class TrainingSection(Section):
+class TrainerConfig(BaseConfig):
     """Method, strategy, batch size and length of a training."""
 
     method: Literal["full", "lora", "qlora", "lisa", "new_rows"] = "full"
@@ -138,7 +138,7 @@ class TrainingSection(Section):
         return self
 
 
-class OptimizerSection(Section):
+class OptimizerConfig(BaseConfig):
     """The optimizer and its learning rate (docs/optimizers.md)."""
 
     name: str = "adamw"
@@ -159,7 +159,7 @@ class OptimizerSection(Section):
     prints the defaults."""
 
 
-class LossSection(Section):
+class LossConfig(BaseConfig):
     """Additional terms of the training loss. They do not apply to evaluation."""
 
     label_smoothing: float = Field(0.0, ge=0, lt=1)
@@ -169,7 +169,7 @@ class LossSection(Section):
     embeddings."""
 
 
-class ScheduleSection(Section):
+class ScheduleConfig(BaseConfig):
     """Learning rate schedule."""
 
     name: Literal["constant", "linear", "cosine", "polynomial", "wsd", "inverse_sqrt"] = "cosine"
@@ -195,7 +195,7 @@ class ScheduleSection(Section):
         return self
 
 
-class LoraSection(Section):
+class LoraConfig(BaseConfig):
     """Low-rank adapters (arXiv:2106.09685), implemented by PEFT. Used if `training.method` is `lora` or `qlora`."""
 
     adapter: Location | None = None
@@ -228,7 +228,7 @@ class LoraSection(Section):
     base model has not learned. vLLM can then serve the exported model, but not the adapter."""
 
 
-class LisaSection(Section):
+class LisaConfig(BaseConfig):
     """Layerwise importance sampling (arXiv:2403.17919), with any optimizer. Used if `training.method` is `lisa`."""
 
     num_active_layers: int = Field(2, ge=1)
@@ -237,7 +237,7 @@ class LisaSection(Section):
     """Optimizer steps after which new blocks are selected."""
 
 
-class FsdpSection(Section):
+class FsdpConfig(BaseConfig):
     """Sharding with PyTorch FSDP2. Used if `training.strategy` is `fsdp`."""
 
     reshard_after_forward: bool = True
@@ -251,7 +251,7 @@ class FsdpSection(Section):
     """
 
 
-class DeepspeedSection(Section):
+class DeepspeedConfig(BaseConfig):
     """ZeRO (arXiv:1910.02054), implemented by DeepSpeed. Used if `training.strategy` is `deepspeed`."""
 
     stage: int = Field(3, ge=0, le=3)
@@ -274,7 +274,7 @@ class DeepspeedSection(Section):
         return self
 
 
-class CheckpointSection(Section):
+class CheckpointConfig(BaseConfig):
     """Checkpoints for resuming a run."""
 
     interval_steps: Annotated[int, Field(ge=1)] | None = None
@@ -310,7 +310,7 @@ class CheckpointSection(Section):
         return -value if value is not None and is_maximized else value
 
 
-class ExportSection(Section):
+class ExportConfig(BaseConfig):
     """The exported model folder."""
 
     enabled: bool = True

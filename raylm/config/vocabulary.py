@@ -4,12 +4,12 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import Location, Section
+from raylm.config.base import BaseConfig, Location
 from raylm.config.data import Sources
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 
 
-class VocabularyConfig(Section):
+class VocabularyConfig(BaseConfig):
     """Configuration of `raylm vocab extend`, which adds tokens to a tokenizer and its model."""
 
     model: Location = Field(min_length=1)
@@ -55,6 +55,6 @@ class VocabularyConfig(Section):
         return self
 
     @property
-    def model_section(self) -> ModelSection:
+    def model_section(self) -> ModelConfig:
         """The model as a `model` section."""
-        return ModelSection(path=self.model, revision=self.revision, trust_remote_code=self.trust_remote_code)
+        return ModelConfig(path=self.model, revision=self.revision, trust_remote_code=self.trust_remote_code)

@@ -3,14 +3,14 @@
 import json
 from pathlib import Path
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.sources.rows import check_unused_content, iterate_rows
 from raylm.errors import DataError
 from raylm.utils.locks import work_folder
 
 
-def convert(section: DataSection, target: Path) -> int:
+def convert(section: DataConfig, target: Path) -> int:
     """Writes all rows of data.train to `target`, conversations in OpenAI's format. The file is complete or absent.
 
     Returns the number of rows. Raises DataError for malformed rows, unsupported ones, and unused content.

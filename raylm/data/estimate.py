@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.batching.split import evaluation_sequences
 from raylm.data.sources.files import num_bytes
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
@@ -63,7 +63,7 @@ class Survey:
 
 
 def survey(
-    sources: Sequence[SourceSection], section: DataSection, source: TokenizerSource, *, seed: int, where: str
+    sources: Sequence[SourceConfig], section: DataConfig, source: TokenizerSource, *, seed: int, where: str
 ) -> Survey:
     """Reads datasets and rejects the same rows as `tokenize_files`. where: `data.train` or `data.eval`, for messages.
 
@@ -119,7 +119,7 @@ def _read_cached_heads(cache: Cache) -> list[pa.Table] | None:
 
 
 def _sample_files(
-    files: Sequence[SourceFile], section: DataSection, rows: RowTokenizer
+    files: Sequence[SourceFile], section: DataConfig, rows: RowTokenizer
 ) -> tuple[list[pa.Table], np.ndarray, str]:
     """Tokenizes the first rows of each file. Returns them, the factor by which each file is larger, and the kind of
     estimate."""

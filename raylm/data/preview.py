@@ -6,7 +6,7 @@ from itertools import groupby
 from os.path import commonprefix
 from typing import Any
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.sources.readers import place_in_file
 from raylm.data.sources.resolve import count_unused_records, list_files
@@ -32,7 +32,7 @@ class PreviewRow:
     omitted: Sequence[str] = ()
 
 
-def preview_rows(section: DataSection, source: TokenizerSource, *, count: int) -> Iterator[PreviewRow]:
+def preview_rows(section: DataConfig, source: TokenizerSource, *, count: int) -> Iterator[PreviewRow]:
     """Yields the sequences of the first `count` rows of data.train, as they are before truncation. Raises DataError and
     ModelError."""
     limits = {"max_seq_len": 2**31 - 1, "max_rows": min(count, section.max_rows or count)}

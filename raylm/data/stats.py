@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.data.batching.packing import plan_epoch
 from raylm.data.sources.readers import place_in_file
@@ -22,7 +22,7 @@ _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
 
 
-def data_stats(section: DataSection, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
+def data_stats(section: DataConfig, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
     """Tokenizes data.train in this process, before data.eval_share applies. Returns DataReport.summary and further
     statistics.
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raylm.config.speculative import SpeculationSection
+from raylm.config.speculative import SpeculationConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.folder import as_folder, folder_with, is_adapter, locate, read_model_config
 from raylm.models.rope import max_positions
@@ -23,7 +23,7 @@ _WHERE = "speculation.model"
 _MTP_KEYS = ("num_nextn_predict_layers", "mtp_num_hidden_layers", "num_mtp_modules", "mtp_config")
 
 
-def check_set_once(section: SpeculationSection | None, engine: Mapping[str, Any], *, use_gpu: bool = True) -> None:
+def check_set_once(section: SpeculationConfig | None, engine: Mapping[str, Any], *, use_gpu: bool = True) -> None:
     """Raises ConfigError if speculation is set twice, or if `engine` sets an argument that it needs.
 
     engine: vLLM's arguments as set by the user. use_gpu: True if it is not known yet.
@@ -41,7 +41,7 @@ def check_set_once(section: SpeculationSection | None, engine: Mapping[str, Any]
 
 
 def engine_options(
-    section: SpeculationSection | None,
+    section: SpeculationConfig | None,
     target: str,
     *,
     use_gpu: bool,
@@ -65,7 +65,7 @@ def engine_options(
 
 
 def speculative_config(
-    section: SpeculationSection, target: str, *, use_gpu: bool, max_model_len: int | None = None
+    section: SpeculationConfig, target: str, *, use_gpu: bool, max_model_len: int | None = None
 ) -> dict[str, Any]:
     """Returns vLLM's `speculative_config` for a model.
 
@@ -100,7 +100,7 @@ def speculative_config(
     return settings
 
 
-def portable(section: SpeculationSection) -> SpeculationSection:
+def portable(section: SpeculationConfig) -> SpeculationConfig:
     """Returns the section with an absolute path of the draft, for processes with another working directory."""
     if section.model is None:
         return section

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.generate import GenerateConfig
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.errors import ConfigError, ModelError, nearest
 from raylm.models.folder import read_model_config
@@ -98,7 +98,7 @@ def shorten_socket_paths() -> None:
         os.environ["VLLM_RPC_BASE_PATH"] = short_folder
 
 
-def model_options(section: ModelSection, options: Mapping[str, Any]) -> dict[str, Any]:
+def model_options(section: ModelConfig, options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns vLLM's arguments with those that make it load the same model as a training with this section `model`.
 
     options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from raylm.config.evaluation import EvaluateConfig
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
 from raylm.evaluation.loglikelihood import Scorer, choose_precision
@@ -52,7 +52,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     is_limited = limit < len(rows)
     if is_limited:
         rows = read_raw(files, limit)
-    section = ModelSection(path=str(folder))
+    section = ModelConfig(path=str(folder))
     device = torch.device("cpu")
     precision = choose_precision(config.precision, str(folder), device)
     scorer = Scorer(config, files)

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.generate import GenerateConfig
-from raylm.config.rollout import Rewards, RolloutSection
+from raylm.config.rollout import Rewards, RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.readers import read_rows
 from raylm.data.templates.reasoning import Markers, final_answer_of
@@ -39,7 +39,7 @@ REWARD_ERRORS = (_UNSCORED[Status.FAILED], _UNSCORED[Status.DIVERGED])
 
 
 def write_answers(
-    config: EvaluateConfig, model: str, folder: Path, name: str, task: TaskSection, questions: Sequence[Question]
+    config: EvaluateConfig, model: str, folder: Path, name: str, task: TaskConfig, questions: Sequence[Question]
 ) -> list[Line]:
     """Returns the result of each question. folder: folder for the texts, which a killed evaluation continues.
 
@@ -68,7 +68,7 @@ def write_answers(
     return lines
 
 
-def try_server(config: EvaluateConfig, address: str, task: TaskSection, questions: Sequence[Question]) -> None:
+def try_server(config: EvaluateConfig, address: str, task: TaskConfig, questions: Sequence[Question]) -> None:
     """Sends a trial request. Raises ServingError if the server cannot answer the task."""
     check_server(config, address, _for_engine(task), _rows_of(questions))
 
@@ -81,7 +81,7 @@ def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> PromptUs
     """
     from raylm.rollouts.rewards import check_arguments, check_rewards, prompt_use
 
-    section = RolloutSection(rewards=rewards)
+    section = RolloutConfig(rewards=rewards)
     unavailable = {"trainer_state": "only a training has it"}
     if has_server:
         unavailable["completion_ids"] = "a server returns no token ids"
@@ -105,13 +105,13 @@ def _rows_of(questions: Sequence[Question]) -> list[Line]:
     ]
 
 
-def _for_engine(task: TaskSection) -> TaskSection:
+def _for_engine(task: TaskConfig) -> TaskConfig:
     """Removes the stop strings of a chat, because an engine would also stop within the thinking."""
     return task.model_copy(update={"stop": ()}) if task.chat else task
 
 
 def _write(
-    config: EvaluateConfig, model: str, task: TaskSection, rows: Sequence[Line], written: Path, *, overwrite: bool
+    config: EvaluateConfig, model: str, task: TaskConfig, rows: Sequence[Line], written: Path, *, overwrite: bool
 ) -> None:
     if is_address(model):
         write_texts(config, model, task, rows, str(written), overwrite=overwrite)
@@ -149,7 +149,7 @@ def _cut_answer(row: Line, stop: Sequence[str]) -> Line:
     return {**row, "final_answer": kept, "full_answer": thinking + kept, "finish_reason": "stop"}
 
 
-def _markers_of(config: EvaluateConfig, model: str, task: TaskSection) -> tuple[Markers, ...]:
+def _markers_of(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[Markers, ...]:
     """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
     if is_address(model):
         return ()
@@ -160,7 +160,7 @@ def _markers_of(config: EvaluateConfig, model: str, task: TaskSection) -> tuple[
 
 def rate(
     config: EvaluateConfig,
-    task: TaskSection,
+    task: TaskConfig,
     questions: Sequence[Question],
     texts: Sequence[Line],
     markers: Sequence[Markers],
@@ -177,7 +177,7 @@ def rate(
         if not text.get("error")
     }
     with ray_session(config.cluster_address, num_cpus=os.cpu_count() or 1):
-        rewards = Scorers(RolloutSection(rewards=task.rewards), markers)
+        rewards = Scorers(RolloutConfig(rewards=task.rewards), markers)
         try:
             scores = [rating.score for (rating,) in rewards.score(list(groups.values()))]
         finally:
@@ -206,7 +206,7 @@ def _rated(question: Question, text: Line, score: Score | None) -> Line:
     }
 
 
-def judge(task: TaskSection, question: Question, row: Line) -> Line:
+def judge(task: TaskConfig, question: Question, row: Line) -> Line:
     """Compares the last match of the pattern with the correct answer. Thinking is not part of the answer.
 
     A text without a match is wrong, and so is one that was truncated.

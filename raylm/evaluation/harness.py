@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raylm.config.evaluation import HARNESS, TaskSection
+from raylm.config.evaluation import HARNESS, TaskConfig
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import ConfigError, DataError, first_line, nearest
 from raylm.evaluation.tasks import Question, read_questions
@@ -22,8 +22,8 @@ _ACCURACIES = re.compile("(.*_)?(acc|acc_norm|accuracy|em|exact_match)")
 
 
 def read_task(
-    name: str, task: TaskSection, folder: str | None, limit: int | None
-) -> tuple[TaskSection, list[SourceFile], list[Question]]:
+    name: str, task: TaskConfig, folder: str | None, limit: int | None
+) -> tuple[TaskConfig, list[SourceFile], list[Question]]:
     """Returns the complete declaration of a task, its files and its questions. Tasks of lm-eval have no files.
 
     folder: `task_data`. Raises RaylmError if a row does not fit, or if lm-eval cannot load its task.

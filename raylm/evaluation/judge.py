@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import Section
-from raylm.config.data import SourceSection
+from raylm.config.base import BaseConfig
+from raylm.config.data import SourceConfig
 from raylm.config.evaluation import JudgeConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.reasoning import final_answer_of, split_reasoning
@@ -97,12 +97,12 @@ def run_judge(config: JudgeConfig) -> JudgeResult:
     if not is_address(config.url):
         raise ConfigError("url", "does not begin with http:// or https://.", "Write http://HOST:PORT/v1.")
     client = Client(config.url, config.api_key_env, "options")
-    files = list_files([SourceSection(path=path) for path in (config.old, config.new)], "the files of answers")
+    files = list_files([SourceConfig(path=path) for path in (config.old, config.new)], "the files of answers")
     old, new = ([json.loads(row.raw.text or "{}") for row in read_raw([file], None)] for file in files)
     if [_turns(line, answers=False) for line in old] != [_turns(line, answers=False) for line in new]:
         raise DataError(config.new, f"has other questions than {config.old}.", "Answer the same data with both models.")
     pairs = [{"id": place, **_pair(*lines)} for place, lines in enumerate(zip(old, new, strict=True))]
-    identity = describe(Section(), [client.url], files)
+    identity = describe(BaseConfig(), [client.url], files)
     identity["settings"] |= config.model_dump(include={"model", "criteria", "options"})
     with ResultLog(config.output, identity, overwrite=config.overwrite) as answers:
         if not answers.is_finished:

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from raylm.config.data import DataSection
-from raylm.config.evaluation import EvaluateConfig, TaskSection
-from raylm.config.shared import ModelSection
+from raylm.config.data import DataConfig
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.config.shared import ModelConfig
 from raylm.data.batching.packing import best_fit
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
@@ -63,7 +63,7 @@ class Scorer:
         from raylm.objectives.load import freeze_model, load_checked
         from raylm.objectives.roles import command_model_of
 
-        section = ModelSection(path=folder)
+        section = ModelConfig(path=folder)
         self.load_tokenizer(section, needs_chat)
         precision = choose_precision(self._config.precision, folder, self._device)
         self._module = None  # frees the memory of the former model
@@ -71,7 +71,7 @@ class Scorer:
         module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
         self.use(module, module, precision, self._device)
 
-    def load_tokenizer(self, section: ModelSection, needs_chat: bool) -> None:
+    def load_tokenizer(self, section: ModelConfig, needs_chat: bool) -> None:
         """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
         from raylm.data.batching.prefetch import BatchReader
         from raylm.data.templates.resolve import chat_template, reasoning_markers
@@ -92,7 +92,7 @@ class Scorer:
         markers = reasoning_markers([], self._tokenizer, section.path, config.template_kwargs)
         self._completions = CompletionReader(self._tokenizer, markers)
         self._max_seq_len = config.max_seq_len or max_positions(model_config) or ROW_TOKENS
-        data = DataSection(
+        data = DataConfig(
             train=config.data or "none",
             template=config.template,
             template_kwargs=config.template_kwargs,
@@ -110,7 +110,7 @@ class Scorer:
         self._precision = precision
         self._device = device
 
-    def score(self, task: TaskSection | None, rows: Sequence[Any]) -> list[Line]:
+    def score(self, task: TaskConfig | None, rows: Sequence[Any]) -> list[Line]:
         """Scores questions, or rows of a dataset if there is no task."""
         return self.score_questions(task, rows) if task else self.score_rows(rows)
 
@@ -153,7 +153,7 @@ class Scorer:
             lines[number] |= {"asked": sample["question"], "expected": sample["expected"], "answer": sample["answer"]}
         return list(lines.values())
 
-    def score_questions(self, task: TaskSection, questions: Sequence[Question]) -> list[Line]:
+    def score_questions(self, task: TaskConfig, questions: Sequence[Question]) -> list[Line]:
         """Chooses an answer to each question."""
         encoded = [self._encode(task, question) for question in questions]
         fitting = [pairs for pairs in encoded if self._problem(pairs) is None]
@@ -167,7 +167,7 @@ class Scorer:
             lines.append({**_answer(task, question, next(scores)), "tokens": num_tokens})
         return lines
 
-    def _encode(self, task: TaskSection, question: Question) -> list[tuple[np.ndarray, np.ndarray]]:
+    def _encode(self, task: TaskConfig, question: Question) -> list[tuple[np.ndarray, np.ndarray]]:
         """Returns the tokens of the prompt and of the answer for each choice.
 
         Both are encoded as one text, as a model reads them. The answer has the tokens after those of the prompt alone.
@@ -262,7 +262,7 @@ def _score_tokens(causal: Any, hidden: Any, batch: Any) -> Any:
     return torch.cat(log_probs).double().cpu(), torch.cat(is_best).cpu()
 
 
-def _answer(task: TaskSection, question: Question, likelihoods: Sequence[Likelihood]) -> Line:
+def _answer(task: TaskConfig, question: Question, likelihoods: Sequence[Likelihood]) -> Line:
     """Returns the result of a question: the choice with the highest log-likelihood, and whether it is correct."""
     values = [likelihood.log_likelihood for likelihood in likelihoods]
     sizes = [len(choice) if task.per_character else 1 for choice in question.choices]

@@ -16,12 +16,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import Section
-from raylm.config.data import EvalSourceSection
-from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.base import BaseConfig
+from raylm.config.data import EvalSourceConfig
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.load import load_config
-from raylm.config.objective import ObjectiveSection
-from raylm.config.shared import ModelSection
+from raylm.config.objective import ObjectiveConfig
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.split import HELD_OUT
 from raylm.data.prompts import warn_about_unused_content
@@ -96,7 +96,7 @@ class _Job:
     name: str
     files: Sequence[SourceFile]
     rows: Sequence[Any]
-    task: TaskSection | None = None
+    task: TaskConfig | None = None
 
     @property
     def is_written(self) -> bool:
@@ -178,7 +178,7 @@ def _with_data(config: EvaluateConfig) -> EvaluateConfig:
     files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if path.is_file()]
     section = load_config(TrainConfig, files[0]).data if files else None
     if section and not section.eval and not config.rewards and (held_out := files[0].parent / HELD_OUT).is_file():
-        return config.model_copy(update={"data": (EvalSourceSection(path=str(held_out)),)})
+        return config.model_copy(update={"data": (EvalSourceConfig(path=str(held_out)),)})
     if section is None or not section.eval:
         raise ConfigError("raylm evaluate", "has nothing to measure.", "Set data, tasks or suite.")
     found = {
@@ -205,12 +205,12 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
         files = list_files([source], "the setting data")
         if config.rewards:
             found = questions_of(config, files, read_raw(files, config.limit))
-            answered = TaskSection(
+            answered = TaskConfig(
                 data=source, prompt="a row", chat=True, max_tokens=config.max_tokens, rewards=config.rewards
             )
             jobs.append(_Job(source.metric_name, files, found, answered))
             continue
-        check_first_rows(files, config.role_map, ObjectiveSection(), on_bad_row="error")
+        check_first_rows(files, config.role_map, ObjectiveConfig(), on_bad_row="error")
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files) for row in read_raw(files, config.limit)]
         samples = min(config.sample_answers, len(rows))
@@ -258,7 +258,7 @@ def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job])
         from raylm.objectives.load import check_config
         from raylm.objectives.roles import command_model_of
 
-        check_config(command_model_of(ModelSection(path=folder), config.max_seq_len, scores=False))
+        check_config(command_model_of(ModelConfig(path=folder), config.max_seq_len, scores=False))
 
 
 def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
@@ -270,7 +270,7 @@ def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
 
 def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
     """Opens the results of a task. Raises RunDirError if they belong to another version of the model or the task."""
-    identity = describe(Section(), [without_secrets(model)], job.files)
+    identity = describe(BaseConfig(), [without_secrets(model)], job.files)
     used = {"limit", "template", "template_kwargs", "role_map", "max_seq_len", "precision", "system", "sample_answers"}
     # Without defaults, so that results stay valid if a later version has more settings.
     identity["settings"] |= config.model_dump(mode="json", include=used, exclude_defaults=True)
@@ -331,7 +331,7 @@ def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:
 def _score_models(
     work: Sequence[Work],
     load: Callable[[str, bool], Any],
-    score: Callable[[Iterable[tuple[TaskSection | None, Sequence[Any]]]], Iterator[list[Line]]],
+    score: Callable[[Iterable[tuple[TaskConfig | None, Sequence[Any]]]], Iterator[list[Line]]],
 ) -> None:
     """load: loads a model, see Scorer.load. score: yields the results of batches in their order, see Scorer.score."""
     needs_chat = any(job.task and job.task.chat for _, job, _ in work)

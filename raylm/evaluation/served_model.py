@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.templates.reasoning import answer_fields, completion_of_server
 from raylm.errors import ConfigError
 from raylm.evaluation.api_client import BATCH_ROWS, Client, Line, RowRefused, check_options, is_address, without_secrets
@@ -20,7 +20,7 @@ _LOCAL_SETTINGS = ("template", "max_seq_len", "precision", "num_replicas")
 """Settings that a server decides itself."""
 
 
-def check_settings(config: EvaluateConfig, tasks: Sequence[TaskSection]) -> None:
+def check_settings(config: EvaluateConfig, tasks: Sequence[TaskConfig]) -> None:
     """Raises ConfigError for a setting that none of the models can use. Warns if only one of two models uses it."""
     is_server = [is_address(model) for model in (config.model, config.against) if model]
     changed = list(config.model_dump(include={*_LOCAL_SETTINGS, "request_options"}, exclude_defaults=True))
@@ -51,7 +51,7 @@ def with_name(model: str, api_key_env: str) -> str:
     return f"{model.removesuffix('#')}#{names[0]}"
 
 
-def check_server(config: EvaluateConfig, address: str, task: TaskSection, rows: Sequence[Line]) -> None:
+def check_server(config: EvaluateConfig, address: str, task: TaskConfig, rows: Sequence[Line]) -> None:
     """Asks the first question of a task, and further ones if the server refuses it. rows: see `write_texts`. Raises
     ServingError if the server cannot answer the task."""
     client = Client(address, config.api_key_env)
@@ -64,7 +64,7 @@ def check_server(config: EvaluateConfig, address: str, task: TaskSection, rows: 
 
 
 def write_texts(
-    config: EvaluateConfig, address: str, task: TaskSection, rows: Sequence[Line], output: str, *, overwrite: bool
+    config: EvaluateConfig, address: str, task: TaskConfig, rows: Sequence[Line], output: str, *, overwrite: bool
 ) -> None:
     """Writes answers in the form of `raylm generate`. rows: `id`, `messages` or a `prompt`, and optionally `tools` and
     `chat_template_kwargs`. output: a JSON Lines file.
@@ -86,7 +86,7 @@ def write_texts(
             answers.finish([0])
 
 
-def _options(config: EvaluateConfig, task: TaskSection) -> dict[str, Any]:
+def _options(config: EvaluateConfig, task: TaskConfig) -> dict[str, Any]:
     """Returns the parameters that all requests of a task have."""
     options = {"max_tokens": task.max_tokens, "stop": list(task.stop) or None, **config.request_options}
     if "max_completion_tokens" in options:  # which newer models of OpenAI need
@@ -94,7 +94,7 @@ def _options(config: EvaluateConfig, task: TaskSection) -> dict[str, Any]:
     return options
 
 
-def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskSection, row: Line) -> Line:
+def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
     """Returns the answer to a row, or why the server refuses it."""
     try:
         if task.chat:
@@ -105,7 +105,7 @@ def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskSection, r
         return {"id": row["id"], "answer": None, **refusal.result}
 
 
-def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskSection, row: Line) -> Line:
+def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
     from raylm.rollouts.agents.environments import in_openai_format
 
     variables = config.template_kwargs | row.get("chat_template_kwargs", {})

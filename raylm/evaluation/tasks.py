@@ -12,8 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raylm.config.data import SourceSection
-from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskFile, TaskSection
+from raylm.config.data import SourceConfig
+from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
 from raylm.data.prompts import QuestionReader
 from raylm.data.schema import RowProblem, as_row_problem, load_json
@@ -64,14 +64,14 @@ class Question:
         return "\n\n".join(f"{message['role']}: {message['content']}" for message in prompt)
 
 
-def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | None = None) -> dict[str, TaskSection]:
+def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | None = None) -> dict[str, TaskConfig]:
     """Returns the declarations of tasks. names: names of raylm's tasks, and YAML files with others, whose data files
     are relative to the folder of the YAML file. suite: name of a group of tasks. folder: `task_data`.
 
     Raises ConfigError, and DataError for a task without a file in the folder. Such tasks of a suite are skipped.
     """
     shipped = load_config(TaskFile, SHIPPED)
-    tasks: dict[str, TaskSection] = {}
+    tasks: dict[str, TaskConfig] = {}
     for name in names:
         if name.endswith((".yaml", ".yml")):
             for key, task in load_config(TaskFile, name).tasks.items():
@@ -82,7 +82,7 @@ def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | Non
                 task = task.model_copy(update={"rewards": rewards})
                 tasks[key] = _with_path(task, folder_of_file / Path(task.data.path).expanduser())
         elif name.startswith(HARNESS):
-            tasks[name] = TaskSection(data=SourceSection(path=name))
+            tasks[name] = TaskConfig(data=SourceConfig(path=name))
         elif name in shipped.tasks:
             tasks[name] = _with_local_file(name, shipped.tasks[name], folder)
         else:
@@ -102,7 +102,7 @@ def _next_to(file: str, path: str) -> str:
     return str(found) if Path(str(found).rpartition(":")[0] or found).exists() or found.exists() else path
 
 
-def _with_local_file(name: str, task: TaskSection, folder: str | None) -> TaskSection:
+def _with_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConfig:
     """Uses the file `NAME.*` or `NAME/*` in `task_data`, whatever its underscores are."""
     if folder is None or task.data.path.startswith(HARNESS):
         return task
@@ -115,10 +115,10 @@ def _with_local_file(name: str, task: TaskSection, folder: str | None) -> TaskSe
     return _with_path(task, found[0])
 
 
-def _with_path(task: TaskSection, path: Path) -> TaskSection:
+def _with_path(task: TaskConfig, path: Path) -> TaskConfig:
     if (scheme_of(task.data.path) or task.data.path.startswith(HARNESS)) and not path.is_file():
         return task
-    return task.model_copy(update={"data": SourceSection(path=str(path), template=task.data.template)})
+    return task.model_copy(update={"data": SourceConfig(path=str(path), template=task.data.template)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +147,7 @@ def read_raw(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
     return [rows[place * len(rows) // count] for place in range(count)]
 
 
-def read_questions(name: str, task: TaskSection, files: Sequence[SourceFile], limit: int | None) -> list[Question]:
+def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], limit: int | None) -> list[Question]:
     """Returns the questions of a task. Raises DataError for the first row that does not fit the declaration, and
     ConfigError if the declaration is invalid."""
     render = _Renderer(name, task)
@@ -216,7 +216,7 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
 class _Renderer:
     """Converts rows to questions with the templates of a task."""
 
-    def __init__(self, name: str, task: TaskSection) -> None:
+    def __init__(self, name: str, task: TaskConfig) -> None:
         from jinja2 import StrictUndefined, TemplateError
         from jinja2.sandbox import ImmutableSandboxedEnvironment
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.runs.fingerprint import UNKNOWN, Model, identify, identify_engine_files, identify_templates
 from raylm.utils.filesystem import shown
@@ -43,7 +43,7 @@ _ENGINE_MAY_CHANGE = {
 
 
 def describe(
-    config: Section, models: Sequence[str], files: Sequence[SourceFile], prompts: Sequence[str] = ()
+    config: BaseConfig, models: Sequence[str], files: Sequence[SourceFile], prompts: Sequence[str] = ()
 ) -> dict[str, Any]:
     """Returns the identity of a run as JSON: its `settings`, its `input` with the settings of each file, the
     `versions` of the files, and the names of the models and files whose version is `unknown`.

@@ -14,9 +14,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import split_answers
 from raylm.data.schema import RowProblem, as_row_problem, conversation_of, load_json, parse_messages
@@ -76,7 +76,7 @@ def _check_model(config: ScoreConfig) -> int:
     from raylm.objectives.load import check_config
     from raylm.objectives.roles import ROW_TOKENS, command_model_of
 
-    model_config = check_config(command_model_of(ModelSection(path=config.model), config.max_seq_len, scores=True))
+    model_config = check_config(command_model_of(ModelConfig(path=config.model), config.max_seq_len, scores=True))
     return config.max_seq_len or max_positions(model_config) or ROW_TOKENS
 
 
@@ -125,7 +125,7 @@ class ScoreStage:
             torch.set_num_threads(config.num_cpus)
         source = TokenizerSource(folder, config.model)
         tokenizer = source.load()
-        section = DataSection(
+        section = DataConfig(
             train=config.data,
             template=config.template,
             template_kwargs=config.template_kwargs,
@@ -135,7 +135,7 @@ class ScoreStage:
         self._role_map = config.role_map
         self._rows = row_tokenizer(files, section, source, tokenizer, text_only=True)
         self._encoder = BoundedEncoder(tokenizer, max_seq_len)
-        use = command_model_of(ModelSection(path=folder), config.max_seq_len, scores=True)
+        use = command_model_of(ModelConfig(path=folder), config.max_seq_len, scores=True)
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
 
     def __call__(self, table: pa.Table) -> pa.Table:

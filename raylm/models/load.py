@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import Traits, resolve_attention
 from raylm.models.folder import as_folder, has_score_head, is_adapter, read_json, without_progress_bars
@@ -22,7 +22,7 @@ from raylm.models.rope import max_positions, scale_rope
 from raylm.models.vision import accepts_images
 
 
-def load_config(section: ModelSection) -> Any:
+def load_config(section: ModelConfig) -> Any:
     """Returns the transformers configuration of a model. Raises ModelError."""
     from transformers import AutoConfig
 
@@ -50,7 +50,7 @@ def _cannot_load(path: str, error: Exception) -> ModelError:
 
 
 def check_max_seq_len(
-    section: ModelSection,
+    section: ModelConfig,
     model_config: Any,
     max_seq_len: int,
     setting: str = "data.max_seq_len",
@@ -98,7 +98,7 @@ def check_num_labels(model_config: Any, name: str) -> None:
         raise ModelError(name, f"is a classifier with {model_config.num_labels} labels, not a reward model.")
 
 
-def check_attention_support(section: ModelSection, model_config: Any) -> None:
+def check_attention_support(section: ModelConfig, model_config: Any) -> None:
     """Raises ModelError if the class of a model does not support the implementation that `model.attention` names."""
     if section.attention != "auto" and section.attention in _unsupported_attention(model_config):
         where = f"model.attention={section.attention}"
@@ -123,7 +123,7 @@ def check_chunked_attention(model_config: Any, row_tokens: int) -> None:
 
 
 def load_model(
-    section: ModelSection, device: torch.device, *, precision: str = "fp32", scores: bool = False, **options: Any
+    section: ModelConfig, device: torch.device, *, precision: str = "fp32", scores: bool = False, **options: Any
 ) -> Any:
     """Loads a causal language model in fp32 on `device`, with attention for packed rows.
 
@@ -141,7 +141,7 @@ def load_model(
 
 
 def load_for_sharding(
-    section: ModelSection,
+    section: ModelConfig,
     device: torch.device,
     *,
     precision: str,
@@ -194,7 +194,7 @@ class _JoinedExperts(TorchFunctionMode):
         return flat.view(tensor.shape)
 
 
-def stored_dtype(section: ModelSection) -> torch.dtype:
+def stored_dtype(section: ModelConfig) -> torch.dtype:
     """Returns the data type of the weights in the first file of a model, or fp32 if there are several types."""
     from safetensors import safe_open
     from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME, cached_file
@@ -215,7 +215,7 @@ def stored_dtype(section: ModelSection) -> torch.dtype:
     return {("BF16",): torch.bfloat16, ("F16",): torch.float16}.get(tuple(found), torch.float32)
 
 
-def attention_of(section: ModelSection, config: Any, device: torch.device, *, precision: str) -> str:
+def attention_of(section: ModelConfig, config: Any, device: torch.device, *, precision: str) -> str:
     """Returns the name in transformers of the attention implementation for a model. config: result of `load_config`.
     Raises ModelError."""
     text = config.get_text_config()
@@ -253,7 +253,7 @@ def head_dim(model_config: Any) -> int | None:
     return found
 
 
-def structure_of(section: ModelSection, config: Any = None, *, scores: bool = False) -> Any:
+def structure_of(section: ModelConfig, config: Any = None, *, scores: bool = False) -> Any:
     """Returns the model without weights, on the meta device. Raises ModelError.
 
     config: result of `load_config`, if it is already loaded. scores: return the reward model for this base.
@@ -273,7 +273,7 @@ def structure_of(section: ModelSection, config: Any = None, *, scores: bool = Fa
             raise _cannot_load(section.path, error) from None
 
 
-def load_as_stored(section: ModelSection, **options: Any) -> Any:
+def load_as_stored(section: ModelConfig, **options: Any) -> Any:
     """Loads a causal language model on the CPU, in the data type of its files. options: further arguments of
     `from_pretrained`. Raises ModelError."""
     return _load(section, load_config(section), dtype="auto", **options)
@@ -298,14 +298,14 @@ def _auto_class(model_config: Any) -> Any:
     return AutoModelForImageTextToText if has_tower else AutoModelForCausalLM
 
 
-def _with_one_score(section: ModelSection) -> Any:
+def _with_one_score(section: ModelConfig) -> Any:
     config = load_config(section)
     check_num_labels(config, section.path)
     config.num_labels = 1
     return config
 
 
-def _load_scorer(section: ModelSection, **options: Any) -> Any:
+def _load_scorer(section: ModelConfig, **options: Any) -> Any:
     """Loads a reward model. If the files have no score head, it is initialized with zeros, so all scores are equal."""
     from transformers import AutoModelForSequenceClassification
 
@@ -321,7 +321,7 @@ def _load_scorer(section: ModelSection, **options: Any) -> Any:
     return model
 
 
-def _load(section: ModelSection, config: Any, **options: Any) -> Any:
+def _load(section: ModelConfig, config: Any, **options: Any) -> Any:
     if section.rope is not None:
         options["config"] = config
     check_generation_config(as_folder(section.path, section.revision), section.revision, section.path)
@@ -330,7 +330,7 @@ def _load(section: ModelSection, config: Any, **options: Any) -> Any:
     return model
 
 
-def _from_pretrained(kind: Any, section: ModelSection, **options: Any) -> Any:
+def _from_pretrained(kind: Any, section: ModelConfig, **options: Any) -> Any:
     stored = getattr(load_config(section), "quantization_config", None) or {}
     is_compressed = stored.get("quant_method") == METHOD
     try:

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.models.folder import as_folder, read_json
 
 _HEADS = ("lm_head.weight", "embed_out.weight", "output.weight")
@@ -16,7 +16,7 @@ _EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "word_embeddings.weight", "e
 
 
 def read_output_rows(
-    section: ModelSection, model_config: Any, token_ids: Sequence[int], *, download: bool
+    section: ModelConfig, model_config: Any, token_ids: Sequence[int], *, download: bool
 ) -> Tensor | None:
     """Returns the rows of some tokens in the output layer, (tokens, hidden_size) fp32.
 

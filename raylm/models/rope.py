@@ -8,7 +8,7 @@ scaled.
 from collections.abc import Mapping
 from typing import Any
 
-from raylm.config.shared import RopeSection
+from raylm.config.shared import RopeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.folder import read_model_config
 
@@ -18,7 +18,7 @@ _KEPT = ("rope_theta", "partial_rotary_factor", "mrope_section", "mrope_interlea
 _LENGTHS = ("max_position_embeddings", "n_positions", "max_seq_len")
 
 
-def scale_rope(model_config: Any, section: RopeSection, name: str) -> None:
+def scale_rope(model_config: Any, section: RopeConfig, name: str) -> None:
     """Sets the scaling in a transformers configuration and replaces an existing one. name: the model, for messages.
 
     Raises ModelError if the model has no rotary positions or different ones for each kind of layer, or if the factor

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_config
 
@@ -26,7 +26,7 @@ def new_rows(model_config: Any) -> range | None:
     return range(value[0], value[0] + value[1]) if value else None
 
 
-def num_rows_of(section: ModelSection) -> int:
+def num_rows_of(section: ModelConfig) -> int:
     """Returns the number of embedding rows from the configuration. Raises ModelError if the model is quantized."""
     config = load_config(section)
     if getattr(config, "quantization_config", None) is not None:

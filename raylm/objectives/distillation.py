@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.config.objective import ObjectiveSection
+from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.batch import Batch
 from raylm.models.structure import OutputLayer, output_layer
 from raylm.objectives.cross_entropy import OutputGradients, compute_logits, labeled_positions, product_dtype, slope_of
@@ -22,7 +22,7 @@ class DistillObjective:
     metrics: tuple[str, ...] = ("teacher_agrees",)
     """Fraction of the labels at which both models prefer the same token."""
 
-    def __init__(self, section: ObjectiveSection, temperature: float = 1.0) -> None:
+    def __init__(self, section: ObjectiveConfig, temperature: float = 1.0) -> None:
         """temperature: the one of the answers. The distributions are those at this temperature."""
         self._is_reverse = section.settings["divergence"] == "reverse"
         self._temperature = temperature

@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.errors import ModelError
 from raylm.models.folder import as_folder, has_score_head
@@ -104,7 +104,7 @@ def freeze_model(model: Any, precision: str) -> FrozenModel:
     return FrozenModel(LossModule(model).eval())
 
 
-def tokenizer_source(section: ModelSection) -> TokenizerSource:
+def tokenizer_source(section: ModelConfig) -> TokenizerSource:
     """Returns the location of a model's tokenizer, with the revision of the model and its permission to run code."""
     folder = as_folder(section.path, section.revision)
     return TokenizerSource(folder, section.path, section.revision, section.trust_remote_code)

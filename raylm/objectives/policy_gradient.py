@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.config.objective import ObjectiveSection
+from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.batch import Batch
 from raylm.models.structure import OutputLayer, output_layer
 from raylm.objectives.base import sequence_of_labels, sum_by_sequence
@@ -34,7 +34,7 @@ class PolicyObjective:
     """clipped: fraction of the tokens whose ratio is limited. sampler_gap: mean absolute difference between the
     log-probabilities of trainer and engine, in nats. kl: KL divergence from the model before training."""
 
-    def __init__(self, section: ObjectiveSection, temperature: float) -> None:
+    def __init__(self, section: ObjectiveConfig, temperature: float) -> None:
         """temperature: the one of the answers. The log-probabilities are those at this temperature."""
         self._settings = section.settings
         self._temperature = temperature

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid, softplus
 
-from raylm.config.objective import ObjectiveSection
+from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.batch import Batch
 from raylm.objectives.base import sequence_log_probs
 
@@ -29,7 +29,7 @@ class PairObjective:
 
     metrics: tuple[str, ...] = ("accuracy", "margin", "chosen_reward", "rejected_reward")
 
-    def __init__(self, section: ObjectiveSection) -> None:
+    def __init__(self, section: ObjectiveConfig) -> None:
         self._name = section.name
         self._settings = section.settings
         self.reference: Callable[[Batch], Tensor] | None = None
@@ -98,7 +98,7 @@ class KtoObjective:
 
     metrics: tuple[str, ...] = ("accuracy", "margin", "kl")
 
-    def __init__(self, section: ObjectiveSection) -> None:
+    def __init__(self, section: ObjectiveConfig) -> None:
         self._settings = section.settings
         self.reference: Callable[[Batch], Tensor] | None = None
         """See PairObjective."""

@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 
 from raylm.config.objective import ANSWERS
-from raylm.config.rollout import RewardSection
-from raylm.config.shared import ModelSection
+from raylm.config.rollout import RewardConfig
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.folder import exported_model
 
@@ -38,7 +38,7 @@ class ModelUse:
     """A model, and the rows that it will read."""
 
     role: Role
-    section: ModelSection
+    section: ModelConfig
     max_seq_len: int | None = None
     """Length of the longest sequence in tokens. None: the caller rejects sequences beyond the model's context."""
     row_tokens: int = ROW_TOKENS
@@ -79,7 +79,7 @@ def teacher_of(config: TrainConfig) -> ModelUse:
     """Returns the use of `objective.teacher`, which reads the micro-batches of the policy. Only FSDP shards it."""
     objective = config.objective
     assert objective.teacher is not None
-    section = ModelSection(
+    section = ModelConfig(
         path=exported_model(objective.teacher),
         revision=objective.teacher_revision,
         trust_remote_code=objective.teacher_trust_remote_code,
@@ -88,15 +88,15 @@ def teacher_of(config: TrainConfig) -> ModelUse:
     return replace(policy_of(config), role=TEACHER, section=section, kept_rows=kept_rows)
 
 
-def reward_model_of(source: RewardSection, max_seq_len: int | None = None) -> ModelUse:
+def reward_model_of(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:
     """Returns the use of a reward model of `rollout.rewards`. max_seq_len: length of the longest rollout in tokens."""
-    section = ModelSection(
+    section = ModelConfig(
         path=exported_model(source.path), revision=source.revision, trust_remote_code=source.trust_remote_code
     )
     return ModelUse(REWARD_MODEL, section, max_seq_len, max(ROW_TOKENS, max_seq_len or 0), scores=True)
 
 
-def command_model_of(section: ModelSection, max_seq_len: int | None, *, scores: bool) -> ModelUse:
+def command_model_of(section: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
     """Returns the use of the model of `raylm score` (scores=True) or `raylm evaluate`."""
     row_tokens = max(ROW_TOKENS, max_seq_len or 0)
     return ModelUse(COMMAND_MODEL, section, max_seq_len, row_tokens, scores=scores, shares_prompts=not scores)

@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.config.trainer import LossSection
+from raylm.config.trainer import LossConfig
 from raylm.data.batching.batch import Batch
 from raylm.errors import ConfigError
 from raylm.models.structure import output_layer
@@ -18,8 +18,8 @@ class NextToken:
 
     metrics: tuple[str, ...] = ()
 
-    def __init__(self, extras: LossSection | None = None) -> None:
-        self._extras = extras or LossSection()
+    def __init__(self, extras: LossConfig | None = None) -> None:
+        self._extras = extras or LossConfig()
 
     def count(self, batch: Batch) -> int:
         """See Objective."""

@@ -7,13 +7,13 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from raylm.config.trainer import OptimizerSection
+from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError, nearest
 from raylm.optim.registry import optimizer_row
 from raylm.optim.step_counts import count_per_parameter
 
 
-def check_optimizer(section: OptimizerSection) -> None:
+def check_optimizer(section: OptimizerConfig) -> None:
     """Raises ConfigError for an unknown optimizer, an unknown option or an invalid value. Imports the optimizer's
     package."""
     known = option_names(section.name)
@@ -40,7 +40,7 @@ def option_names(name: str) -> set[str]:
 
 
 def build_optimizer(
-    named_parameters: Iterable[tuple[str, Any]], section: OptimizerSection, *, head_dim: int | None = None
+    named_parameters: Iterable[tuple[str, Any]], section: OptimizerConfig, *, head_dim: int | None = None
 ) -> Any:
     """Returns an optimizer with a parameter group for each learning rate and weight decay. Matrices decay, norms and
     biases do not. Embeddings decay if `decay_embeddings` is set.
@@ -85,7 +85,7 @@ def has_parts(name: str, pattern: str) -> bool:
     return fnmatch.fnmatchcase(f".{name}.", f"*.{pattern.strip('.')}.*")
 
 
-def averaging_beta(section: OptimizerSection) -> float | None:
+def averaging_beta(section: OptimizerConfig) -> float | None:
     """Returns the fraction of the averaged weights in the trained weights; None if the optimizer does not average."""
     row = optimizer_row(section.name)
     if not row.averages:

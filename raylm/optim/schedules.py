@@ -3,9 +3,9 @@
 import math
 from collections.abc import Callable
 
-from raylm.config.trainer import ScheduleSection
+from raylm.config.trainer import ScheduleConfig
 
-Shape = Callable[[float, ScheduleSection], float]
+Shape = Callable[[float, ScheduleConfig], float]
 
 SHAPES: dict[str, Shape] = {
     "constant": lambda progress, section: 1.0,
@@ -18,12 +18,12 @@ SHAPES: dict[str, Shape] = {
 rate."""
 
 
-def warmup_steps(section: ScheduleSection, num_steps: int) -> int:
+def warmup_steps(section: ScheduleConfig, num_steps: int) -> int:
     """Returns the number of warm-up steps of a run with `num_steps` steps."""
     return math.ceil(section.warmup_ratio * num_steps) or section.warmup_steps
 
 
-def learning_rate_factor(section: ScheduleSection, step: int, num_steps: int) -> float:
+def learning_rate_factor(section: ScheduleConfig, step: int, num_steps: int) -> float:
     """Returns the factor of the peak learning rate at `step`, counted from 0, of a run with `num_steps` steps.
 
     The last step of the warm-up has the peak, so the learning rate of the first step is not 0.

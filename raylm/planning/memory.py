@@ -15,9 +15,9 @@ from typing import Any
 from torch import nn
 
 from raylm.config.deepspeed import deepspeed_config
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import DeepspeedSection, FsdpSection
+from raylm.config.trainer import DeepspeedConfig, FsdpConfig
 from raylm.models.export.shards import shard_bytes
 from raylm.models.load import structure_of
 from raylm.models.structure import decoder_blocks, vocabulary_layers
@@ -137,8 +137,8 @@ def _with_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any])
     return config.model_copy(
         update={
             "training": config.training.model_copy(update={"strategy": strategy}),
-            "fsdp": FsdpSection(**settings) if strategy == "fsdp" else None,
-            "deepspeed": DeepspeedSection(**settings) if strategy == "deepspeed" else None,
+            "fsdp": FsdpConfig(**settings) if strategy == "fsdp" else None,
+            "deepspeed": DeepspeedConfig(**settings) if strategy == "deepspeed" else None,
         }
     )
 
@@ -233,7 +233,7 @@ def _memory(
 
 
 @cache
-def _teacher_bytes(section: ModelSection, precision: str) -> int:
+def _teacher_bytes(section: ModelConfig, precision: str) -> int:
     """Returns the size of the weights of a teacher, without reading them."""
     model = structure_of(section)
     return _bytes(model.parameters(), FP32 if precision == "fp32" else FP32 // 2)

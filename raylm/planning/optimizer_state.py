@@ -11,7 +11,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.overrides import TorchFunctionMode
 
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import OptimizerSection
+from raylm.config.trainer import OptimizerConfig
 from raylm.optim.build import build_optimizer, is_hidden
 from raylm.optim.registry import optimizer_row
 from raylm.runs.checkpoints.state import assign_owners
@@ -24,7 +24,7 @@ _SCALARS = {Tensor.item: 0.5, Tensor.__float__: 0.5, Tensor.__int__: 1, Tensor._
 
 
 def state_bytes(
-    section: OptimizerSection, shapes: Sequence[Sequence[int]], *, names: Sequence[str] | None = None
+    section: OptimizerConfig, shapes: Sequence[Sequence[int]], *, names: Sequence[str] | None = None
 ) -> int:
     """Returns the size of the optimizer state after the first step, for parameters of these shapes.
 
@@ -39,7 +39,7 @@ def state_bytes(
 
 @lru_cache(maxsize=4096)
 def _bytes_of(section_json: str, shape: tuple[int, ...], hidden: bool) -> int:
-    section = OptimizerSection.model_validate_json(section_json)
+    section = OptimizerConfig.model_validate_json(section_json)
     row = optimizer_row(section.name)
     if row.eight_bit:  # the kernels of bitsandbytes do not support fake tensors
         elements = math.prod(shape)

@@ -27,7 +27,7 @@ def has_signal(rewards: np.ndarray) -> np.ndarray:
 
 
 def advantages_of(rewards: np.ndarray, how: str) -> np.ndarray:
-    """Returns the advantages. how: see `ObjectiveSection.advantages`. Answers without a reward get 0."""
+    """Returns the advantages. how: see `ObjectiveConfig.advantages`. Answers without a reward get 0."""
     known = np.isfinite(rewards)
     counts = known.sum(1, keepdims=True)
     values = np.where(known, rewards, 0.0)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from raylm.config.engine import gpus_of_engine
-from raylm.config.objective import ObjectiveSection
+from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.tokenization.prompts import end_token_ids, markers_of_prompts
@@ -211,7 +211,7 @@ class RolloutEngine:
                 self._sleeps = False
             if self._loaded is None:
                 # Only the model matters. A session has a section `rollout` without rewards, which is not valid.
-                config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveSection()})
+                config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveConfig()})
                 request = WeightTransferInitRequest({"config": config.model_dump_json()})
                 await self._engine.init_weight_transfer_engine(request)
             if self._loaded is None or weights.folder > self._loaded.folder:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.base import flatten
-from raylm.config.trainer import ScheduleSection
+from raylm.config.trainer import ScheduleConfig
 from raylm.optim.schedules import learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, check_identity
@@ -81,7 +81,7 @@ def _updates_differ(before: Attempt, now: Attempt) -> bool:
         return True
     if before.num_steps is None or now.num_steps is None:  # a session
         return True
-    schedule = ScheduleSection.model_validate(now.identity["schedule"])
+    schedule = ScheduleConfig.model_validate(now.identity["schedule"])
     return any(
         learning_rate_factor(schedule, step, before.num_steps) != learning_rate_factor(schedule, step, now.num_steps)
         for step in range(now.first_step, min(before.num_steps, now.num_steps))

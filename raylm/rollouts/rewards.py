@@ -22,8 +22,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
-from raylm.config.data import DataSection, SourceSection
-from raylm.config.rollout import RewardSection, RolloutSection
+from raylm.config.data import DataConfig, SourceConfig
+from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.schema import RowProblem
@@ -86,10 +86,10 @@ class Rating:
     by_source: list[float]
 
 
-def check_rewards(section: RolloutSection, *, needs_rewards: bool = True) -> LoadedProgram:
+def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> LoadedProgram:
     """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head.
 
-    needs_rewards: see `ObjectiveSection.needs_rewards`.
+    needs_rewards: see `ObjectiveConfig.needs_rewards`.
     Returns what the import of the agent or environment has shown. It takes seconds, so callers do not repeat it.
     """
     from raylm.objectives.load import check_config
@@ -109,7 +109,7 @@ def check_rewards(section: RolloutSection, *, needs_rewards: bool = True) -> Loa
     return program
 
 
-def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str, str] | None = None) -> None:
+def check_arguments(section: RolloutConfig, row: str, unavailable: Mapping[str, str] | None = None) -> None:
     """Raises ConfigError for a reward function that needs an argument that it would not get. Warns if an argument of
     TRL keeps its default value.
 
@@ -136,7 +136,7 @@ def check_arguments(section: RolloutSection, row: str, unavailable: Mapping[str,
                 logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
 
 
-def prompt_use(section: RolloutSection, *, program_ignores_columns: bool = False) -> PromptUse:
+def prompt_use(section: RolloutConfig, *, program_ignores_columns: bool = False) -> PromptUse:
     """Returns which columns of the dataset the reward functions, the environment or the agent get.
 
     program_ignores_columns: see `LoadedProgram.ignores_columns`.
@@ -211,7 +211,7 @@ def _without_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[Mar
 class ModelScorer:
     """Rates answers with a reward model. Runs in a Ray actor."""
 
-    def __init__(self, section: RewardSection, markers: Sequence[Markers] = (), *, use_gpu: bool) -> None:
+    def __init__(self, section: RewardConfig, markers: Sequence[Markers] = (), *, use_gpu: bool) -> None:
         import torch
 
         from raylm.objectives.load import tokenizer_source
@@ -223,7 +223,7 @@ class ModelScorer:
         source = tokenizer_source(use.section)
         tokenizer = source.load()
         self._rows = row_tokenizer(
-            [SourceFile(path)], DataSection(train=(SourceSection(path=path),)), source, tokenizer, text_only=True
+            [SourceFile(path)], DataConfig(train=(SourceConfig(path=path),)), source, tokenizer, text_only=True
         )
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
         self._encoder = BoundedEncoder(tokenizer, self._model.max_seq_len)
@@ -252,7 +252,7 @@ class _ScorerActor:
 
     _scorer: FunctionScorer | ModelScorer
 
-    def load(self, source: RewardSection, markers: Sequence[Markers], run_dir: Path | None) -> str:
+    def load(self, source: RewardConfig, markers: Sequence[Markers], run_dir: Path | None) -> str:
         """Returns why the source cannot be loaded, or an empty text."""
         if run_dir:
             log_actor_to_events(run_dir, source.path)
@@ -296,7 +296,7 @@ class Scorers:
     """The processes of a reward source. If it cannot be loaded, the next call of `score` tries again."""
 
     def __init__(
-        self, source: RewardSection, timeout_s: float, markers: Sequence[Markers], run_dir: Path | None
+        self, source: RewardConfig, timeout_s: float, markers: Sequence[Markers], run_dir: Path | None
     ) -> None:
         self._source = source
         self._timeout_s = timeout_s
@@ -390,9 +390,7 @@ class Scorers:
 class Rewards:
     """The weighted sum of all reward sources."""
 
-    def __init__(
-        self, section: RolloutSection, markers: Sequence[Markers] = (), *, run_dir: Path | None = None
-    ) -> None:
+    def __init__(self, section: RolloutConfig, markers: Sequence[Markers] = (), *, run_dir: Path | None = None) -> None:
         """markers: of the thinking of the model that has answered (data/templates/reasoning.py). run_dir: gets the
         warnings of the sources' processes."""
         self._section = section

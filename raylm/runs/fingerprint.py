@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from raylm.config.base import flatten
-from raylm.config.rollout import RewardSection
+from raylm.config.rollout import RewardConfig
 from raylm.data.sources.resolve import SourceFile, version_of_rows
 from raylm.models.folder import (
     code_files,
@@ -139,7 +139,7 @@ def _identify_code(names: Sequence[str]) -> str:
     return digest.hexdigest()[:16]
 
 
-def digest_rewards(sources: Sequence[RewardSection], weights: Literal["all", "sample"] = "sample") -> str:
+def digest_rewards(sources: Sequence[RewardConfig], weights: Literal["all", "sample"] = "sample") -> str:
     """Returns a digest of the code of reward functions and the content of reward models. weights: see `Model`."""
     functions = [source.path for source in sources if source.is_function]
     code = identify(Code(functions)) if functions else ""

@@ -17,7 +17,7 @@ from typing import Any
 
 from pydantic import Field
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 from raylm.config.engine import check_engine_keys, gpus_of_engine
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
@@ -45,7 +45,7 @@ _ADAPTER_KEYS = {"adapter", "adapters"}
 _DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "drain_timeout_s"}
 
 
-class PlannedModel(Section):
+class PlannedModel(BaseConfig):
     """One model, ready for deployment."""
 
     args: ModelArgs
@@ -73,7 +73,7 @@ class PlannedModel(Section):
         return [f"{self.args.name}:{adapter}" for adapter in self.adapters]
 
 
-class ServePlan(Section):
+class ServePlan(BaseConfig):
     """The plan of a server. Its JSON form contains no API keys."""
 
     config: ServeConfig

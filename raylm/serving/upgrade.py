@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylm.config.base import flatten
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.middleware.auth import KEY_VARIABLE
@@ -45,7 +45,7 @@ def named_settings(config: ServeConfig) -> set[str]:
 def named_overrides(changes: Mapping[str, Any]) -> set[str]:
     """Returns the same as `named_settings` for the settings of a command line. changes: dotted key -> value."""
     keys = set(flatten(changes))
-    return keys | {f"limits.{name}" for name in LimitsSection.model_fields if "limits" in keys}
+    return keys | {f"limits.{name}" for name in LimitsConfig.model_fields if "limits" in keys}
 
 
 def check_upgrade(running: ServePlan, plan: ServePlan, named: Collection[str]) -> None:
@@ -80,7 +80,7 @@ def _lost_keys(running: ServePlan, plan: ServePlan, named: Collection[str]) -> I
 
 
 def _lost_limits(running: ServePlan, plan: ServePlan, named: Collection[str]) -> Iterator[_Loss]:
-    defaults = LimitsSection().model_dump()
+    defaults = LimitsConfig().model_dump()
     planned = plan.guard.limits.model_dump()
     for name, value in running.guard.limits.model_dump(exclude_defaults=True).items():
         key = f"limits.{name}"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.config.objective import ANSWERS
 from raylm.config.train import TrainConfig
 from raylm.data.batching.packing import EpochPlan, plan_epoch
@@ -103,7 +103,7 @@ def _tokenize(resolved: ResolvedRun, where: str, rejected: Path) -> "tuple[Token
 
 
 def _read_prompts(
-    resolved: ResolvedRun, sources: Sequence[SourceSection], files: Sequence[SourceFile]
+    resolved: ResolvedRun, sources: Sequence[SourceConfig], files: Sequence[SourceFile]
 ) -> "tuple[TokenTable, DataReport]":
     """Reads the rows of datasets as prompts. Raises ConfigError if they lack an argument of a reward function."""
     from raylm.data.tokenization.prompts import read_prompts

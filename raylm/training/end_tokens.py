@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import first_rows
@@ -38,7 +38,7 @@ _MAX_FILES = 32
 """Maximum number of files whose first rows are read to find out whether they are plain text."""
 
 
-def declared_end_ids(section: ModelSection, model_config: Any, tokenizer: Any) -> set[int]:
+def declared_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
     """Returns the end tokens that the configuration, the generation settings and the tokenizer of a model name."""
     folder = folder_with([GENERATION_FILE], as_folder(section.path, section.revision), section.revision)
     entries = (
@@ -53,7 +53,7 @@ def declared_end_ids(section: ModelSection, model_config: Any, tokenizer: Any) -
     return ids
 
 
-def learned_end_ids(section: ModelSection, model_config: Any, tokenizer: Any) -> set[int]:
+def learned_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
     """Returns the tokens with which a model ends its answers before training. tokenizer: with the model's own template.
 
     The end of the template counts only if the model declares it, because some base models (Qwen) have a chat template.

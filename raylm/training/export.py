@@ -12,7 +12,7 @@ from torch import Tensor
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import ExportSection
+from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, chat_template, end_tokens, prompt_renderer
 from raylm.errors import CheckpointError, ModelError
 from raylm.models.export.log_probs import log_probs_of, recording_peaks, replacing_weights
@@ -87,7 +87,7 @@ def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None =
     run = RunDir(run_dir)
     if dtype is not None:
         config = config.model_copy(
-            update={"export": load_config(ExportSection, {**dict(config.export), "dtype": dtype})}
+            update={"export": load_config(ExportConfig, {**dict(config.export), "dtype": dtype})}
         )
     checkpoint = find_checkpoint(run.checkpoints, "last" if step is None else step)
     if step is None:

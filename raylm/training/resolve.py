@@ -13,11 +13,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.config.deepspeed import read_deepspeed_json
-from raylm.config.rollout import RewardSection
+from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import CheckpointSection
+from raylm.config.trainer import CheckpointConfig
 from raylm.data.sources.feedback import for_objective
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
@@ -148,7 +148,7 @@ def _absolute_yaml(setting: str) -> str:
     return str(Path(setting).expanduser().resolve()) if setting.endswith((".yaml", ".yml")) else setting
 
 
-def _at_absolute_path(source: SourceSection) -> SourceSection:
+def _at_absolute_path(source: SourceConfig) -> SourceConfig:
     """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
     path = source.path
     local = Path(source.path).expanduser()
@@ -173,7 +173,7 @@ def _with_commits(config: TrainConfig) -> TrainConfig:
     return config.model_copy(update=sections)
 
 
-def _with_commit(source: RewardSection) -> RewardSection:
+def _with_commit(source: RewardConfig) -> RewardConfig:
     if source.is_function:
         return source
     return source.model_copy(update={"revision": resolve_commit(exported_model(source.path), source.revision)})
@@ -189,7 +189,7 @@ def _check_settings(config: TrainConfig) -> None:
     check_sinks(config.metrics)
     metric = config.checkpoint.metric
     known = metrics_of(config)
-    is_default = metric == CheckpointSection().metric
+    is_default = metric == CheckpointConfig().metric
     if not is_default and metric not in known and not (config.evaluation and re.fullmatch("eval/.+/accuracy", metric)):
         raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", nearest(metric, known))
     for name in config.training.callbacks:

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.config.load import load_config
 from raylm.config.objective import ANSWERS, OBJECTIVES, PAIRS, PROMPTS, ROW_KINDS
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.config.search_space import flat_overrides
 from raylm.config.train import TrainConfig
 from raylm.data.batching.packing import best_fit
@@ -349,7 +349,7 @@ class Session:
 
         raw = _raw_table(rows)
         found = self._rows.table(raw)
-        table, report = make_table([found], [_FILE], [SourceSection(path=_FILE.path)])
+        table, report = make_table([found], [_FILE], [SourceConfig(path=_FILE.path)])
         if not has_own_loss:  # which gets all columns
             report.check_unused_content(raw["text"].to_pylist())
         for bad in report.rejected:
@@ -370,7 +370,7 @@ class Session:
         row = {"prompt": prompt} if isinstance(prompt, str) else prompt
         raw = _raw_table([row])
         table = self._prompts.table(raw)
-        _, report = make_table([table], [_FILE], [SourceSection(path=_FILE.path)], NO_REWARDS)
+        _, report = make_table([table], [_FILE], [SourceConfig(path=_FILE.path)], NO_REWARDS)
         report.check_unused_content(raw["text"].to_pylist())
         (found,) = table.to_pylist()
         if found["reason"]:
@@ -378,7 +378,7 @@ class Session:
         return list(found["input_ids"])
 
 
-def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[TrainConfig, RolloutSection]:
+def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[TrainConfig, RolloutConfig]:
     """Returns the configuration of the workers, and that of the engines. Raises ConfigError."""
     flat = flat_overrides(dict(settings))
     assert isinstance(flat, dict)
@@ -407,7 +407,7 @@ def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[Trai
     for key in engines:
         if key.partition(".")[0] not in _ENGINE_SETTINGS:
             raise ConfigError(f"rollout.{key}", "cannot be used in a session.", "See docs/sessions.md.")
-    return config, load_config(RolloutSection, {"max_tokens": config.data.max_seq_len}, engines)
+    return config, load_config(RolloutConfig, {"max_tokens": config.data.max_seq_len}, engines)
 
 
 def _without_unused(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -15,8 +15,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.data import DataSection
-from raylm.config.rollout import RolloutSection
+from raylm.config.data import DataConfig
+from raylm.config.rollout import RolloutConfig
 from raylm.data.sources.files import strip_time
 from raylm.data.sources.resolve import name_files
 from raylm.rollouts.origin import check_replayed_run, set_stale_rounds_aside
@@ -84,7 +84,7 @@ class StartedRun:
 def start_run(
     resolved: ResolvedRun,
     *,
-    engines: RolloutSection | None = None,
+    engines: RolloutConfig | None = None,
     prepared: PreparedData | None = None,
     resources: Resources | None = None,
     wait_s: float = 0.0,
@@ -188,7 +188,7 @@ def _make_job(
 ) -> WorkerJob:
     config = resolved.config
     # Workers read no data files, and Ray shows their arguments in its dashboard.
-    data_section = DataSection.model_validate(hide_secrets(config.data.model_dump(mode="json")))
+    data_section = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
     job = WorkerJob(
         config=config.model_copy(update={"data": data_section}),
         run=run,

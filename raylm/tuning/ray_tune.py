@@ -10,7 +10,7 @@ from ray import tune
 from ray.tune.schedulers import AsyncHyperBandScheduler, FIFOScheduler, TrialScheduler
 from ray.tune.search import Searcher
 
-from raylm.config.sweep import SchedulerSection
+from raylm.config.sweep import SchedulerConfig
 from raylm.errors import last_line
 from raylm.runs.run_dir import RunDir
 from raylm.training.launch.ray_train import free_group
@@ -68,7 +68,7 @@ def run_on_tune(session: Session, data: Mapping[str, Any], *, concurrency: int) 
             free_group(RunDir(session.trial_dir(trial.number)))
 
 
-def make_scheduler(section: SchedulerSection, mode: str, state: SweepState) -> TrialScheduler:
+def make_scheduler(section: SchedulerConfig, mode: str, state: SweepState) -> TrialScheduler:
     """Returns Ray Tune's scheduler, which also knows the trials that ended in earlier sessions."""
     if section.name == "none":
         return FIFOScheduler()

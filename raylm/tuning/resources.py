@@ -4,7 +4,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Literal
 
-from raylm.config.sweep import ResourcesSection
+from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
 from raylm.training.launch.nodes import Resources, worker_slots
@@ -33,7 +33,7 @@ def local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal["auto"
 
 def plan_resources(
     configs: Sequence[TrainConfig],
-    section: ResourcesSection,
+    section: ResourcesConfig,
     concurrency: int | Literal["auto"],
     nodes: Sequence[Mapping[str, float]],
 ) -> tuple[Resources, int]:

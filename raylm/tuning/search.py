@@ -9,7 +9,7 @@ import zlib
 from functools import partial
 from typing import Any
 
-from raylm.config.search_space import DimensionSection
+from raylm.config.search_space import DimensionConfig
 from raylm.tuning.journal import SweepState, Trial
 from raylm.tuning.space import Settings, draw, walk
 from raylm.tuning.trial_configs import Candidates
@@ -67,7 +67,7 @@ class Search:
 
         params: dict[str, Any] = {}
 
-        def record(key: str, dimension: DimensionSection) -> Any:
+        def record(key: str, dimension: DimensionConfig) -> Any:
             value = trial.settings[key]
             params[_name(key, dimension)] = value if dimension.choice is None else dimension.choice.index(value)
             return value
@@ -82,7 +82,7 @@ class Search:
         return create_trial(state=state, value=value, params=params, distributions=fixed.distributions)
 
 
-def _choose(trial: Any, key: str, dimension: DimensionSection) -> Any:
+def _choose(trial: Any, key: str, dimension: DimensionConfig) -> Any:
     """Returns the value that a trial of Optuna has for a dimension."""
     name = _name(key, dimension)
     if dimension.choice is not None:
@@ -93,7 +93,7 @@ def _choose(trial: Any, key: str, dimension: DimensionSection) -> Any:
     return trial.suggest_float(name, low, high, log=dimension.is_logarithmic)
 
 
-def _name(key: str, dimension: DimensionSection) -> str:
+def _name(key: str, dimension: DimensionConfig) -> str:
     """Returns the parameter name for Optuna. It contains the values, because a setting can have several dimensions with
     different conditions, which Optuna must treat as separate parameters."""
     return f"{key} {dimension.kind} {dimension.choice or dimension.bounds}"

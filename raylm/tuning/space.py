@@ -4,13 +4,13 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from raylm.config.search_space import DimensionSection
+from raylm.config.search_space import DimensionConfig
 from raylm.errors import ConfigError
 from raylm.optim.registry import optimizer_row
 from raylm.utils.formatting import format_value
 
 Settings = dict[str, Any]
-Space = Mapping[str, Sequence[DimensionSection]]
+Space = Mapping[str, Sequence[DimensionConfig]]
 OPTIMIZER_KEY = "optimizer.name"
 MAX_GRID = 100_000
 
@@ -29,12 +29,12 @@ def sort_keys(space: Space) -> list[str]:
     return done
 
 
-def _dependencies(alternatives: Sequence[DimensionSection]) -> set[str]:
+def _dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
     keys = {key for dimension in alternatives for key in dimension.when}
     return keys | ({OPTIMIZER_KEY} if any(dimension.suggested for dimension in alternatives) else set())
 
 
-def walk(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionSection], Any]) -> Settings:
+def walk(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionConfig], Any]) -> Settings:
     """Returns a point of the space. choose: returns the value for a key and its active dimension. base: flat settings
     that apply if the space gives a setting no value."""
     settings: Settings = {}
@@ -44,7 +44,7 @@ def walk(space: Space, base: Mapping[str, Any], choose: Callable[[str, Dimension
     return settings
 
 
-def active_dimension(alternatives: Sequence[DimensionSection], values: Mapping[str, Any]) -> DimensionSection | None:
+def active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[str, Any]) -> DimensionConfig | None:
     """Returns the first dimension whose conditions are met, or None. A suggested range is replaced by that of the
     optimizer. Raises ConfigError for an unknown optimizer."""
     for dimension in alternatives:
@@ -54,7 +54,7 @@ def active_dimension(alternatives: Sequence[DimensionSection], values: Mapping[s
         ):
             if dimension.suggested:
                 rates = optimizer_row(str(values.get(OPTIMIZER_KEY))).learning_rates
-                return DimensionSection(loguniform=rates, points=dimension.points)
+                return DimensionConfig(loguniform=rates, points=dimension.points)
             return dimension
     return None
 
@@ -62,7 +62,7 @@ def active_dimension(alternatives: Sequence[DimensionSection], values: Mapping[s
 def draw(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:
     """Returns a random point. edges: only uses the ends of ranges."""
 
-    def choose(key: str, dimension: DimensionSection) -> Any:
+    def choose(key: str, dimension: DimensionConfig) -> Any:
         if dimension.choice is not None:
             return rng.choice(dimension.choice)
         if edges:
@@ -90,14 +90,14 @@ def grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
     return points
 
 
-def _grid_values(dimension: DimensionSection) -> Sequence[Any]:
+def _grid_values(dimension: DimensionConfig) -> Sequence[Any]:
     if dimension.choice is not None:
         return dimension.choice
     count = dimension.points or 2
     return list(dict.fromkeys(_value_at(dimension, number / (count - 1)) for number in range(count)))
 
 
-def _value_at(dimension: DimensionSection, fraction: float) -> float | int:
+def _value_at(dimension: DimensionConfig, fraction: float) -> float | int:
     """Returns the value at a fraction of a range, on the scale of the dimension, with six significant digits."""
     low, high = dimension.bounds
     value = low * (high / low) ** fraction if dimension.is_logarithmic else low + fraction * (high - low)

@@ -16,7 +16,7 @@ from typing import Any
 from raylm.config.draft import DistillConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
@@ -73,7 +73,7 @@ def run_distillation(config: DistillConfig) -> DistillResult:
     work = output / _WORK
     if output.exists() and (not output.is_dir() or {path.name for path in output.iterdir()} - {_WORK}):
         raise ModelError(str(output), "exists and is not an empty folder.", "Choose another output.")
-    section = ModelSection(path=config.model)
+    section = ModelConfig(path=config.model)
     layers = _choose_layers(config, load_model_config(section))
     list_files(config.data, "the setting data")
     _train_config(config, "m", "d", output, max_seq_len=_MIN_SEQ_LEN)
@@ -158,7 +158,7 @@ def _choose_layers(config: DistillConfig, model_config: Any) -> tuple[int, ...]:
     return select_evenly(total, count)
 
 
-def _write_untrained(section: ModelSection, layers: Sequence[int], target: Path) -> tuple[int, int]:
+def _write_untrained(section: ModelConfig, layers: Sequence[int], target: Path) -> tuple[int, int]:
     """Writes the draft before training. Returns the numbers of parameters of the draft and the target."""
     model = load_as_stored(section)
     draft = keep_layers(model, layers)
@@ -206,7 +206,7 @@ def _train(config: DistillConfig, rows: Sequence[dict[str, Any]], draft: str, wo
 def _seq_len(rows: Sequence[dict[str, Any]], draft: str) -> int:
     """Returns the length of the longest row, plus a few tokens that the template adds after an answer."""
     longest = max(row["prompt_tokens"] + row["tokens"] for row in rows)
-    limit = max_positions(load_model_config(ModelSection(path=draft)))
+    limit = max_positions(load_model_config(ModelConfig(path=draft)))
     wanted = max(_MIN_SEQ_LEN, longest + 8)
     return wanted if limit is None else min(wanted, limit)
 
@@ -253,13 +253,13 @@ def _answer(
     from prometheus_client import REGISTRY, generate_latest
     from vllm import SamplingParams
 
-    from raylm.config.speculative import SpeculationSection
+    from raylm.config.speculative import SpeculationConfig
     from raylm.engines.speculative import engine_options
 
     options: dict[str, Any] = {"disable_log_stats": False, "enable_prefix_caching": False}
     if draft is not None:
         count = config.num_speculative_tokens
-        section = SpeculationSection(method="draft_model", model=draft, num_speculative_tokens=count, off_above=None)
+        section = SpeculationConfig(method="draft_model", model=draft, num_speculative_tokens=count, off_above=None)
         options |= engine_options(section, model, use_gpu=use_gpu, max_model_len=config.max_model_len)
     engine = load_engine(
         model,

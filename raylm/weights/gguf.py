@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, nearest
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
@@ -87,7 +87,7 @@ def _read_back(folder: Path, file: Path) -> Any:
     import gguf
     import torch
 
-    model = load_for_sharding(ModelSection(path=str(folder)), torch.device("cpu"), precision="fp32")
+    model = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
     architecture = _architecture(model.config, str(folder))
     names = _tensor_names(model.config, architecture)
     tensors = {tensor.name: tensor for tensor in gguf.GGUFReader(file).tensors}
@@ -115,7 +115,7 @@ def _write(folder: Path, file: Path, kind: str) -> None:
     import numpy as np
     from transformers import AutoTokenizer
 
-    config = load_config(ModelSection(path=str(folder)))
+    config = load_config(ModelConfig(path=str(folder)))
     architecture = _architecture(config, str(folder))
     with closing(gguf.GGUFWriter(file, architecture.name)) as writer, ExitStack() as files:
         tensors = _tensors(folder, config, architecture, kind, files)

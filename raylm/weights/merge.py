@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.load import load_config as load_settings
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import ExportSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import end_tokens, prompt_renderer
 from raylm.errors import ModelError
 from raylm.models.export.comparison import compare_with_files, distance
@@ -48,11 +48,11 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     adapter = adapter.expanduser()
     output = output.expanduser()
     check_output(output)
-    load_settings(ExportSection, {"dtype": dtype})
+    load_settings(ExportConfig, {"dtype": dtype})
     base = base or read_peft_config(adapter).base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Name it with --base.")
-    section = ModelSection(path=base, attention="eager")  # the prompts of the probe are padded
+    section = ModelConfig(path=base, attention="eager")  # the prompts of the probe are padded
     if getattr(load_config(section), "quantization_config", None) is not None:
         raise ModelError(
             base, "is quantized, so an adapter cannot be merged into it.", "Name the original model with --base."
@@ -81,7 +81,7 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
         setting="--dtype=",
         end_tokens=ends,
     )
-    merged = load_mapped(ModelSection(path=str(output)), output.parent, scores=is_scorer)
+    merged = load_mapped(ModelConfig(path=str(output)), output.parent, scores=is_scorer)
     difference = float((sample_logits(merged) - expected).abs().max())
     return MergeResult(str(output), base, difference, written.dtype, written.kept_share)
 

@@ -5,11 +5,11 @@ import pytest
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.config.speculative import SPECULATION_METHODS, SpeculationSection
+from raylm.config.speculative import SPECULATION_METHODS, SpeculationConfig
 from raylm.errors import ConfigError
 
 
-def section(**keys: object) -> SpeculationSection:
+def section(**keys: object) -> SpeculationConfig:
     return load_config(ServeConfig, {"model": "m", "speculation": keys}).speculation or pytest.fail("no section")
 
 

@@ -10,7 +10,7 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
@@ -53,12 +53,12 @@ def put(bucket: Any, key: str, body: bytes = LINES) -> None:
 
 
 def read(*sources: Any) -> list[Any]:
-    section = DataSection.model_validate({"train": list(sources)})
+    section = DataConfig.model_validate({"train": list(sources)})
     return [row for file in list_files(section.train) for row in read_rows(file.path, file.options)]
 
 
 def paths(path: str) -> list[str]:
-    return [file.path for file in list_files([SourceSection(path=path)])]
+    return [file.path for file in list_files([SourceConfig(path=path)])]
 
 
 def values_of(rows: list[Any]) -> list[Any]:

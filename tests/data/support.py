@@ -6,7 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.pipeline import TokenizerSource, raw_table, row_tokenizer
@@ -35,7 +35,7 @@ def chat(*contents: str) -> dict[str, Any]:
 
 
 def rows_of(tokenizer: Any, template: str = "auto", form: str = "auto", **options: Any) -> RowTokenizer:
-    section = DataSection.model_validate({"train": "a.json", "max_seq_len": 512, "template": template, **options})
+    section = DataConfig.model_validate({"train": "a.json", "max_seq_len": 512, "template": template, **options})
     files = [SourceFile("a.json", format=form)]
     source = TokenizerSource("m", "m")
     return row_tokenizer(files, section, source, tokenizer, text_only=True)

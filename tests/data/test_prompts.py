@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 from raylm.cli.arguments import is_setting
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.config.generate import GenerateConfig
 from raylm.data.prompts import Question, QuestionReader
 from raylm.data.schema import IMAGE_MARK, RowProblem, as_row_problem
@@ -222,7 +222,7 @@ def test_a_file_that_cannot_be_read_on_is_not_finished(tmp_path: Path, monkeypat
     text = "".join(f'{{"text": "row {row:03}"}}\n' for row in range(50))
     for name in ("a", "b"):
         (tmp_path / f"{name}.jsonl").write_text(text)
-    files = list_files([SourceSection(path=str(tmp_path))])
+    files = list_files([SourceConfig(path=str(tmp_path))])
 
     def brought(max_rows: int | None = None) -> list[tuple[int, int, int, int]]:
         tables = read_files(pa.table({"numbers": [[0, 1]]}), files, {}, batch_size=3, max_rows=max_rows)
@@ -300,7 +300,7 @@ def test_progress_speaks_now_and_then_and_knows_what_is_left() -> None:
 def test_max_rows_counts_over_files_whatever_is_done(tmp_path: Path) -> None:
     for name, count in (("a", 3), ("b", 5), ("c", 2)):
         (tmp_path / f"{name}.jsonl").write_text("".join(f'{{"text": "{name}{row}"}}\n' for row in range(count)))
-    files = list_files([SourceSection(path=str(tmp_path))])
+    files = list_files([SourceConfig(path=str(tmp_path))])
     for done in ({}, {0: [(0, 3)], 1: [(1, 2)]}):
         found = read_files(pa.table({"numbers": [[0, 1, 2]]}), files, done, batch_size=2, max_rows=6)
         batches = [batch for table in found for batch in from_table(table)]

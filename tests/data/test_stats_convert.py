@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from raylm.cli import main
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.convert import convert
 from raylm.data.estimate import survey
 from raylm.data.preview import preview_rows
@@ -29,8 +29,8 @@ ROWS = [
 ]
 
 
-def _section(path: Path, **more: Any) -> DataSection:
-    return DataSection.model_validate({"train": str(path), "max_seq_len": 64, **more})
+def _section(path: Path, **more: Any) -> DataConfig:
+    return DataConfig.model_validate({"train": str(path), "max_seq_len": 64, **more})
 
 
 def _written(path: Path, *rows: Any) -> Path:
@@ -133,7 +133,7 @@ def test_max_rows_limits_each_dataset_and_later_rows_are_not_read(tiny_model_dir
     _written(tmp_path / "a" / "1.jsonl", chat("a", "b"), chat("c", "d"))
     _written(tmp_path / "a" / "2.jsonl", chat("e", "f"), "{", "{")
     other = _written(tmp_path / "b.jsonl", chat("g", "h"), "{", chat("i", "j"), chat("k", "l"))
-    section = DataSection.model_validate({"train": [str(tmp_path / "a"), str(other)], "max_rows": 3})
+    section = DataConfig.model_validate({"train": [str(tmp_path / "a"), str(other)], "max_rows": 3})
     stats = data_stats(section, TokenizerSource(str(tiny_model_dir), "tiny"))
     assert [(source["rows"], source["used"]) for source in stats["sources"]] == [(3, 3), (3, 2)]
     assert stats["rejected"] == {"malformed": 1}
@@ -150,7 +150,7 @@ def test_an_estimate_reads_the_same_rows(
     _written(tmp_path / "a" / "2.jsonl", "{")
     _written(tmp_path / "b.jsonl", *[chat("g", "h")] * 700)
     paths = [str(tmp_path / "a"), str(tmp_path / "b.jsonl")]
-    section = DataSection.model_validate({"train": paths, "max_rows": 550, "cache": False})
+    section = DataConfig.model_validate({"train": paths, "max_rows": 550, "cache": False})
     found = survey(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train")
     assert found.num_sequences == 1100
     assert np.bincount(found.table.weights.sources).tolist() == [550, 550]

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.preview import mark_trained, preview_rows
 from raylm.data.sources import resolve
 from raylm.data.sources.readers import read_rows
@@ -36,8 +36,8 @@ class Traffic:
     def rate(self, number: int, key: str = "k", **opinion: Any) -> None:
         self._append(0, {"feedback": f"a{number}", "key": key, "index": 0, **opinion})
 
-    def source(self, form: str = "conversation", **filters: Any) -> SourceSection:
-        return SourceSection(path=str(self.folder), format=form, **filters)
+    def source(self, form: str = "conversation", **filters: Any) -> SourceConfig:
+        return SourceConfig(path=str(self.folder), format=form, **filters)
 
     def rows(self, form: str = "conversation", **filters: Any) -> list[Any]:
         [file] = resolve.list_files([self.source(form, **filters)])
@@ -48,7 +48,7 @@ class Traffic:
 
     def preview(self, form: str, model: Path) -> list[str]:
         """Returns the text of each sequence, with brackets around the tokens that carry loss."""
-        rows = preview_rows(DataSection(train=(self.source(form),)), TokenizerSource(str(model), "tiny"), count=20)
+        rows = preview_rows(DataConfig(train=(self.source(form),)), TokenizerSource(str(model), "tiny"), count=20)
         marked = (mark_trained([token[1] for token in row.tokens], [token[2] for token in row.tokens]) for row in rows)
         return [text.rstrip() for text in marked]
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
-from raylm.config.speculative import SpeculationSection
+from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import WORKER_REPAIR, check_set_once, engine_options, portable, speculative_config
 from raylm.errors import ConfigError, ModelError
 from tests.tiny import build_tiny_model
@@ -19,12 +19,12 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_tiny_model(tmp_path_factory.mktemp("target") / "target")
 
 
-def draft(folder: Path, **settings: Any) -> SpeculationSection:
+def draft(folder: Path, **settings: Any) -> SpeculationConfig:
     build_tiny_model(folder, num_hidden_layers=1, **settings)
-    return SpeculationSection(method="draft_model", model=str(folder))
+    return SpeculationConfig(method="draft_model", model=str(folder))
 
 
-def settings_of(section: SpeculationSection, target: Path, **options: Any) -> dict[str, Any]:
+def settings_of(section: SpeculationConfig, target: Path, **options: Any) -> dict[str, Any]:
     return speculative_config(section, str(target), **{"use_gpu": False, **options})
 
 
@@ -57,9 +57,9 @@ def test_vocabularies_of_hub_models_are_compared_too(
         (repository / "refs" / "main").write_text("abc")
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    section = SpeculationSection(method="draft_model", model="org/small")
+    section = SpeculationConfig(method="draft_model", model="org/small")
     assert speculative_config(section, "org/large", use_gpu=False)["use_heterogeneous_vocab"] is True
-    unknown = SpeculationSection(method="draft_model", model="org/unknown")
+    unknown = SpeculationConfig(method="draft_model", model="org/unknown")
     assert speculative_config(unknown, "org/large", use_gpu=False)["model"] == "org/unknown"
 
 
@@ -92,14 +92,14 @@ def test_unequal_lengths_without_a_tokenizer_to_compare_are_refused(tmp_path: Pa
 def test_an_adapter_is_not_a_draft(tmp_path: Path, target: Path) -> None:
     (tmp_path / "adapter_config.json").write_text("{}")
     (tmp_path / "adapter_model.safetensors").write_bytes(b"")
-    section = SpeculationSection(method="draft_model", model=str(tmp_path))
+    section = SpeculationConfig(method="draft_model", model=str(tmp_path))
     with pytest.raises(ModelError, match="is a LoRA adapter, not a full model"):
         settings_of(section, target)
 
 
 def test_a_draft_that_is_not_there_is_named(tmp_path: Path, target: Path) -> None:
     with pytest.raises(ModelError, match="absent: there is no such file or folder"):
-        settings_of(SpeculationSection(method="draft_model", model=str(tmp_path / "absent")), target)
+        settings_of(SpeculationConfig(method="draft_model", model=str(tmp_path / "absent")), target)
 
 
 def test_a_draft_with_fewer_positions_is_a_warning(
@@ -116,7 +116,7 @@ def test_a_draft_with_fewer_positions_is_a_warning(
 
 def test_a_head_of_another_width_is_refused(tmp_path: Path, target: Path) -> None:
     build_tiny_model(tmp_path / "head", hidden_size=64)
-    section = SpeculationSection(method="eagle", model=str(tmp_path / "head"))
+    section = SpeculationConfig(method="eagle", model=str(tmp_path / "head"))
     with pytest.raises(ModelError, match=r"expects hidden states of size 64, but .* has size 32"):
         settings_of(section, target)
     edit(tmp_path / "head" / "config.json", target_hidden_size=32)
@@ -124,7 +124,7 @@ def test_a_head_of_another_width_is_refused(tmp_path: Path, target: Path) -> Non
 
 
 def test_multi_token_prediction_needs_layers_for_it(tmp_path: Path, target: Path) -> None:
-    section = SpeculationSection(method="mtp")
+    section = SpeculationConfig(method="mtp")
     with pytest.raises(ModelError, match="needs a model with layers for multi-token prediction"):
         settings_of(section, target)
     build_tiny_model(tmp_path / "t")
@@ -137,11 +137,11 @@ def test_a_relative_draft_is_made_absolute_for_replicas(
 ) -> None:
     draft(tmp_path / "d")
     monkeypatch.chdir(tmp_path)
-    assert portable(SpeculationSection(method="draft_model", model="./d")).model == str(tmp_path / "d")
-    assert portable(SpeculationSection(method="ngram")).model is None
+    assert portable(SpeculationConfig(method="draft_model", model="./d")).model == str(tmp_path / "d")
+    assert portable(SpeculationConfig(method="ngram")).model is None
 
 
-NGRAM = SpeculationSection(method="ngram")
+NGRAM = SpeculationConfig(method="ngram")
 GIVEN = {"speculative_config": {"method": "ngram", "num_speculative_tokens": 2}}
 
 
@@ -159,7 +159,7 @@ GIVEN = {"speculative_config": {"method": "ngram", "num_speculative_tokens": 2}}
     ],
 )
 def test_without_gpu_the_repair_is_there_unless_another_extension_is(
-    tiny_model_dir: Path, section: SpeculationSection | None, engine: dict[str, Any], use_gpu: bool, repaired: bool
+    tiny_model_dir: Path, section: SpeculationConfig | None, engine: dict[str, Any], use_gpu: bool, repaired: bool
 ) -> None:
     found = engine_options(section, str(tiny_model_dir), use_gpu=use_gpu, engine=engine)
     assert found.get("worker_extension_cls") == (WORKER_REPAIR if repaired else None)
@@ -175,7 +175,7 @@ def test_without_gpu_the_repair_is_there_unless_another_extension_is(
     ],
 )
 def test_speculation_is_set_once(
-    section: SpeculationSection | None, engine: dict[str, Any], use_gpu: bool, said: str
+    section: SpeculationConfig | None, engine: dict[str, Any], use_gpu: bool, said: str
 ) -> None:
     with pytest.raises(ConfigError, match=said):
         check_set_once(section, engine, use_gpu=use_gpu)

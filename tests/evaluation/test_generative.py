@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import raylm
-from raylm.config.evaluation import TaskSection
+from raylm.config.evaluation import TaskConfig
 from raylm.errors import DataError
 from raylm.evaluation.generative import judge
 from raylm.evaluation.tasks import Question, load_tasks
@@ -26,14 +26,14 @@ NUMBER = r"-?\d[\d,]*(?:\.\d+)?"
     ],
 )
 def test_the_last_match_of_the_pattern_is_the_answer(text: str, answer: str | None, is_correct: bool) -> None:
-    task = TaskSection(data="d", prompt="p", pattern=NUMBER)
+    task = TaskConfig(data="d", prompt="p", pattern=NUMBER)
     line = judge(task, Question(0, ("?",), (), ("1000",), 0), {"answer": text, "finish_reason": "stop"})
     assert (line["answer"], line["correct"]) == (answer, is_correct)
     assert line["notes"] == ([] if answer else ["without an answer"])
 
 
 def test_a_truncated_answer_is_wrong_and_a_failed_one_has_no_score() -> None:
-    task = TaskSection(data="d", prompt="p")
+    task = TaskConfig(data="d", prompt="p")
     question = Question(0, ("?",), (), ("the  Answer",), 0)
     assert judge(task, question, {"answer": " The answer\n", "finish_reason": "stop"})["correct"]
     line = judge(task, question, {"answer": " The answer\n", "finish_reason": "length"})
@@ -45,7 +45,7 @@ def test_a_truncated_answer_is_wrong_and_a_failed_one_has_no_score() -> None:
 def test_a_task_can_have_its_own_judge() -> None:
     """As those of lm-evaluation-harness."""
     question = Question(0, ("Write without commas.",), (), ("",), 0, lambda text: "," not in text)
-    lines = [judge(TaskSection(data="d", prompt="p"), question, {"answer": text, "finish_reason": "stop"})
+    lines = [judge(TaskConfig(data="d", prompt="p"), question, {"answer": text, "finish_reason": "stop"})
              for text in ("yes and no", "yes, no")]  # fmt: skip
     assert [line["correct"] for line in lines] == [True, False]
 
@@ -65,10 +65,10 @@ def test_a_task_can_have_its_own_judge() -> None:
 )
 def test_thinking_is_not_part_of_the_answer(text: str, is_correct: bool, has_no_comma: bool) -> None:
     row = {"answer": text, "finish_reason": "stop"}
-    task = TaskSection(data="d", prompt="p", pattern=NUMBER)
+    task = TaskConfig(data="d", prompt="p", pattern=NUMBER)
     assert judge(task, Question(0, ("?",), (), ("42",), 0), row)["correct"] == is_correct
     rule = Question(0, ("?",), (), ("",), 0, lambda text: "," not in text)
-    assert judge(TaskSection(data="d", prompt="p"), rule, row)["correct"] == has_no_comma
+    assert judge(TaskConfig(data="d", prompt="p"), rule, row)["correct"] == has_no_comma
 
 
 @pytest.mark.parametrize("text", ["It is 1{,}250.", "1,250", "\\boxed{1{,}250}"])

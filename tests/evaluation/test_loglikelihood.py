@@ -10,12 +10,12 @@ from safetensors.torch import save_file
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ModelError
 from raylm.evaluation.loglikelihood import Scorer
 from raylm.evaluation.tasks import Question
 
-TASK = TaskSection(data="d", prompt="p", choices="c")
+TASK = TaskConfig(data="d", prompt="p", choices="c")
 QUESTIONS = [
     Question(
         number, (f"question {number}, who are you?",) * 3, (" yes", " no, the answer", " hello"), ("a", "b", "c"), 1

@@ -11,7 +11,7 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ConfigError, RunDirError, ServingError
 from raylm.evaluation.served_model import write_texts
 from raylm.inference.result_log import ResultLog
@@ -175,7 +175,7 @@ def test_the_thinking_in_a_response_is_split_from_the_answer(
     monkeypatch.setattr(Server, "owner", owner)
     monkeypatch.setattr(Server, "message", message)
     config = EvaluateConfig(model="m", tasks=("t",))
-    task = TaskSection(data="d", prompt="p", chat=True)
+    task = TaskConfig(data="d", prompt="p", chat=True)
     write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
     line = json.loads((tmp_path / "a.jsonl").read_text())
     assert line.get("final_answer", line["answer"]) == "4"
@@ -187,7 +187,7 @@ def test_thinking_that_was_cut_off_stays_open(url: str, tmp_path: Path, monkeypa
     monkeypatch.setattr(Server, "message", {"content": None, "reasoning": "5, or"})
     monkeypatch.setattr(Server, "finish_reason", "length")
     config = EvaluateConfig(model="m", tasks=("t",))
-    task = TaskSection(data="d", prompt="p", chat=True)
+    task = TaskConfig(data="d", prompt="p", chat=True)
     write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
     line = json.loads((tmp_path / "a.jsonl").read_text())
     assert (line["full_answer"], line["answer"]) == ("<think>\n5, or", "")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.config.evaluation import TaskSection
+from raylm.config.evaluation import TaskConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.tasks import Question, load_tasks, read_questions
@@ -14,7 +14,7 @@ from raylm.evaluation.tasks import Question, load_tasks, read_questions
 def _questions(tmp_path: Path, rows: list[object], limit: int | None = None, **task: str) -> list[Question]:
     file = tmp_path / "rows.jsonl"
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    section = TaskSection(data={"path": str(file)}, **{"prompt": "{{ q }}", "choices": "c", **task})
+    section = TaskConfig(data={"path": str(file)}, **{"prompt": "{{ q }}", "choices": "c", **task})
     return read_questions("mine", section, list_files([section.data]), limit)
 
 

@@ -115,7 +115,7 @@ def test_the_host_waits_for_the_gpu_once_in_a_step(process: Ranks, model: Path, 
 
 def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -> str:
     """Trains packed rows of a family for a step. Returns the attention that `auto` uses."""
-    from raylm.config.shared import ModelSection
+    from raylm.config.shared import ModelConfig
     from raylm.models.load import attention_of
     from raylm.objectives.module import LossModule, check_model
     from raylm.utils.device import autocast
@@ -126,7 +126,7 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     more = {"gemma4_text": {"global_head_dim": 16}, "granitemoehybrid": {"mamba_n_heads": 16}}
     settings |= more.get(family, {})
     with pretended_gpu(has_flash=has_flash):
-        chosen = attention_of(ModelSection(path="x"), families._config(family, settings), GPU, precision="bf16")
+        chosen = attention_of(ModelConfig(path="x"), families._config(family, settings), GPU, precision="bf16")
         module = LossModule(families._model(family, settings, chosen).to(GPU))
         check_model(module, family, packing=True, precision="bf16", may_change=True)
         with autocast("bf16", GPU):
@@ -191,7 +191,7 @@ def peak_at_scale(rank: int, world_size: int) -> float:
     import raylm.models.attention.packed as attention
     import raylm.objectives.module as module_file
     import raylm.training.strategies.fsdp as fsdp
-    from raylm.config.trainer import FsdpSection, OptimizerSection
+    from raylm.config.trainer import FsdpConfig, OptimizerConfig
     from raylm.data.batching.batch import batch_of
     from raylm.optim.build import build_optimizer
     from raylm.training.step import add_gradients
@@ -222,9 +222,9 @@ def peak_at_scale(rank: int, world_size: int) -> float:
         module = module_file.LossModule(model).train()
 
         def build(named: Any) -> Any:
-            return build_optimizer(named, OptimizerSection())
+            return build_optimizer(named, OptimizerConfig())
 
-        strategy = fsdp.FsdpStrategy(module, build, GPU, FsdpSection(), "bf16")
+        strategy = fsdp.FsdpStrategy(module, build, GPU, FsdpConfig(), "bf16")
         tracker = MemTracker()
         tracker.track_external(module, strategy.optimizer)
         with tracker:

@@ -9,9 +9,9 @@ import pytest
 
 from examples.vision.tiny import write_data
 from raylm.cli import main
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.config.load import load_config
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.batching.reader import planned_batches
@@ -35,7 +35,7 @@ def test_micro_batches_have_the_images_of_their_rows(ray_cluster: Any, vision_mo
     """In the order of the sequences. Rows with images are not cached, because the images may change."""
 
     data = write_data(tmp_path, 12)
-    section = DataSection(train=(str(data),), max_seq_len=64, cache=str(tmp_path / "cache"))
+    section = DataConfig(train=(str(data),), max_seq_len=64, cache=str(tmp_path / "cache"))
     source = TokenizerSource(str(vision_model_dir), "m")
     table, report = tokenize_files(section.train, section, source)
     assert report.used == 12
@@ -48,7 +48,7 @@ def test_micro_batches_have_the_images_of_their_rows(ray_cluster: Any, vision_mo
         names = [str(tmp_path / name) for row in batch.rows for name in asked[row]]
         assert [image.partition(" ")[2] for image in gather(table, batch.rows).images] == names
     assert sum(len(batch.rows) for batch in batches) == 12
-    reader = BatchReader(ModelSection(path=str(vision_model_dir)))
+    reader = BatchReader(ModelConfig(path=str(vision_model_dir)))
     read = list(reader.read(batches))
     assert [batch.step for batch in read] == list(range(len(batches))), "threads keep the order"
     assert sum(batch.images["pixel_values"].shape[1] for batch in read if batch.images) == sum(map(len, asked))

@@ -14,8 +14,8 @@ import torch
 from transformers import AutoConfig
 from transformers.models.auto import AutoModelForCausalLM
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LisaSection, LoraSection, OptimizerSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LisaConfig, LoraConfig, OptimizerConfig
 from raylm.data.batching.batch import batch_of
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, resolve_attention
@@ -278,14 +278,14 @@ def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None
     cells = []
     for method in ("full", "lora", "lisa"):
         model = _model(family, row.settings)
-        module = LossModule(add_lora(model, LoraSection(), seed=0) if method == "lora" else model).train()
+        module = LossModule(add_lora(model, LoraConfig(), seed=0) if method == "lora" else model).train()
         strategy = SingleStrategy(
-            module, lambda named: build_optimizer(named, OptimizerSection(learning_rate=0.01)), CPU
+            module, lambda named: build_optimizer(named, OptimizerConfig(learning_rate=0.01)), CPU
         )
         if method == "lora":
             adapted = sorted({name.partition(".lora_")[0].rpartition(".")[2] for name, _ in module.trainable()})
         if method == "lisa":
-            lisa = Lisa(LisaSection(num_active_layers=1), module.model, module.trainable(), seed=0)
+            lisa = Lisa(LisaConfig(num_active_layers=1), module.model, module.trainable(), seed=0)
             strategy.train_only(lisa.names(0))
         torch.manual_seed(0)  # some families have dropout
         losses = [train_step(strategy, [BATCH], max_grad_norm=1, precision="fp32", step=n)[0][0] for n in range(4)]
@@ -330,7 +330,7 @@ def test_other_families_are_refused_with_a_setting_that_works(family: str) -> No
 def test_auto_chooses_an_implementation_that_the_model_runs_with(family: str, chosen: str, tmp_path: Path) -> None:
     """GPT-J does not support other attention functions."""
     AutoModelForCausalLM.from_config(_config(family, {"rotary_dim": 8})).save_pretrained(tmp_path)
-    model = load_model(ModelSection(path=str(tmp_path)), CPU)
+    model = load_model(ModelConfig(path=str(tmp_path)), CPU)
     assert model.config._attn_implementation == chosen
     check_model(LossModule(model), family, packing=True)
 

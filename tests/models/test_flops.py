@@ -8,7 +8,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from transformers import LlamaConfig, MixtralConfig
 from transformers.models.auto import AutoModelForCausalLM
 
-from raylm.config.trainer import LoraSection
+from raylm.config.trainer import LoraConfig
 from raylm.data.batching.batch import batch_of
 from raylm.models.lora.apply import add_lora
 from raylm.objectives.module import LossModule
@@ -35,7 +35,7 @@ CASES: dict[str, Any] = {
     "dense": (LlamaConfig(**SIZES), lambda model: model),
     "tied": (LlamaConfig(**SIZES, tie_word_embeddings=True), lambda model: model),
     "experts": (MixtralConfig(**SIZES, **MOE), lambda model: model),
-    "lora": (LlamaConfig(**SIZES), lambda model: add_lora(model, LoraSection(), seed=0)),
+    "lora": (LlamaConfig(**SIZES), lambda model: add_lora(model, LoraConfig(), seed=0)),
     "frozen-lower-half": (LlamaConfig(**SIZES), _freeze_lower_half),
 }
 

@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 import raylm
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.export.save import export_model
@@ -28,7 +28,7 @@ def _write(folder: Path, name: str, content: dict[str, Any]) -> None:
 
 
 def _export(folder: Path, target: Path) -> dict[str, Any]:
-    model = load_model(ModelSection(path=str(folder)), torch.device("cpu"))
+    model = load_model(ModelConfig(path=str(folder)), torch.device("cpu"))
     export_model(model, load_tokenizer(str(folder)), target, dtype=torch.float32, end_tokens=["<|im_end|>"])
     written = json.loads((target / "generation_config.json").read_text())
     assert written.pop("eos_token_id")[0] == load_tokenizer(str(folder)).convert_tokens_to_ids("<|im_end|>")

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.models.greedy import MAX_TOKENS, sample_answers, split_answer
 from raylm.models.load import load_model
@@ -32,7 +32,7 @@ def test_the_last_answer_of_a_conversation_is_split_off() -> None:
 def test_answers_are_the_most_likely_ones_for_prompts_of_different_lengths(
     tiny_model_dir: Path, attention: Any
 ) -> None:
-    model = load_model(ModelSection(path=str(tiny_model_dir), attention=attention), torch.device("cpu")).eval()
+    model = load_model(ModelConfig(path=str(tiny_model_dir), attention=attention), torch.device("cpu")).eval()
     tokenizer = load_tokenizer(str(tiny_model_dir))
     rows = [_row(tokenizer, "Hi"), _row(tokenizer, "How many words does this longer question have?")]
     found = sample_answers(model, tokenizer, rows, CompletionReader(tokenizer).show)

@@ -10,7 +10,7 @@ import torch
 from transformers import GPT2Config
 from transformers.models.auto import AutoModelForCausalLM
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_for_sharding, load_model
 from raylm.models.nf4 import check_bitsandbytes, check_quantizable, num_elements, quantize_weights, use_4bit
@@ -72,7 +72,7 @@ def model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def _quantized(folder: Path, dtype: torch.dtype = torch.float32) -> Any:
-    model = load_for_sharding(ModelSection(path=str(folder)), CPU, precision="fp32")
+    model = load_for_sharding(ModelConfig(path=str(folder)), CPU, precision="fp32")
     use_4bit(model.requires_grad_(False), CPU, compute_dtype=dtype)
     quantize_weights(model, CPU)
     return model
@@ -81,7 +81,7 @@ def _quantized(folder: Path, dtype: torch.dtype = torch.float32) -> Any:
 def _pairs(folder: Path, dtype: torch.dtype = torch.float32) -> list[tuple[Any, Any]]:
     """Quantised linear modules beside those they were made of."""
     quantized = _quantized(folder, dtype)
-    plain = load_model(ModelSection(path=str(folder)), CPU)
+    plain = load_model(ModelConfig(path=str(folder)), CPU)
     others = dict(quantized.named_modules())
     return [
         (others[name], module)
@@ -119,7 +119,7 @@ def test_products_and_gradients_are_those_of_the_weights(model_dir: Path) -> Non
 
 def test_only_linear_modules_of_blocks_are_quantised_and_the_rest_is_fp32(model_dir: Path) -> None:
     model = _quantized(model_dir)
-    plain = load_model(ModelSection(path=str(model_dir)), CPU)
+    plain = load_model(ModelConfig(path=str(model_dir)), CPU)
     for name, parameter in model.named_parameters():
         is_matrix = ".layers." in name and name.endswith("proj.weight")
         assert parameter.dtype == (torch.uint8 if is_matrix else torch.float32)
@@ -138,7 +138,7 @@ def test_a_weight_takes_4_127_bits(model_dir: Path) -> None:
 
 def test_a_stored_type_gives_the_codes_of_its_values(model_dir: Path, tmp_path: Path) -> None:
     """bf16 weights are quantised as they are, without a copy of the whole model in fp32."""
-    plain = load_model(ModelSection(path=str(model_dir)), CPU).bfloat16()
+    plain = load_model(ModelConfig(path=str(model_dir)), CPU).bfloat16()
     plain.save_pretrained(tmp_path)
     for quantized, stored in _pairs(tmp_path):
         weight, certain = double_dequantized(stored.weight)

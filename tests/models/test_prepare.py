@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import Batch, batch_of
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
@@ -74,7 +74,7 @@ def test_only_the_next_token_loss_is_trained_with_dropout(tmp_path: Path, name: 
 def test_compiled_blocks_compute_the_same_and_serve_all_lengths(deep_model: Path) -> None:
     from torch._dynamo.utils import counters
 
-    section = ModelSection(path=str(deep_model))
+    section = ModelConfig(path=str(deep_model))
     module, plain = (LossModule(load_model(section, CPU)).train() for _ in range(2))
     compile_blocks(module.model)
     counters.clear()

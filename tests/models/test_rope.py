@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from raylm.config.load import load_config
-from raylm.config.shared import ModelSection, RopeSection
+from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import check_max_seq_len, load_model
@@ -60,8 +60,8 @@ EXPECTED = {
 }
 
 
-def _section(folder: Path, kind: Any, **options: Any) -> ModelSection:
-    return ModelSection(path=str(folder), rope=RopeSection(type=kind, factor=FACTOR, **options))
+def _section(folder: Path, kind: Any, **options: Any) -> ModelConfig:
+    return ModelConfig(path=str(folder), rope=RopeConfig(type=kind, factor=FACTOR, **options))
 
 
 @pytest.mark.parametrize("kind", TYPES)
@@ -84,7 +84,7 @@ def test_the_context_is_longer_by_the_factor(tiny_model_dir: Path, tmp_path: Pat
     with pytest.raises(ModelError, match="above the maximum context"):
         check_max_seq_len(section, config, 1025)
     load_model(section, torch.device("cpu")).save_pretrained(tmp_path)
-    assert max_positions(load_model_config(ModelSection(path=str(tmp_path)))) == ORIGINAL * FACTOR
+    assert max_positions(load_model_config(ModelConfig(path=str(tmp_path)))) == ORIGINAL * FACTOR
     assert vllm_config.ModelConfig(str(tmp_path), skip_tokenizer_init=True).max_model_len == ORIGINAL * FACTOR
 
 
@@ -106,9 +106,9 @@ def test_vllm_turns_by_the_angles_of_transformers(tiny_model_dir: Path, tmp_path
 
 def test_a_scaling_of_the_models_own_is_kept_unless_another_is_asked_for(tiny_model_dir: Path, tmp_path: Path) -> None:
     load_model(_section(tiny_model_dir, "yarn"), torch.device("cpu")).save_pretrained(tmp_path)
-    kept = load_model_config(ModelSection(path=str(tmp_path))).rope_parameters
+    kept = load_model_config(ModelConfig(path=str(tmp_path))).rope_parameters
     assert (kept["rope_type"], kept["factor"]) == ("yarn", FACTOR)
-    other = load_model_config(ModelSection(path=str(tmp_path), rope=RopeSection(type="linear", factor=8)))
+    other = load_model_config(ModelConfig(path=str(tmp_path), rope=RopeConfig(type="linear", factor=8)))
     assert other.rope_parameters["rope_type"] == "linear"
     assert max_positions(other) == 8 * ORIGINAL  # of what it was trained on, not of what yarn made of it
 
@@ -118,13 +118,13 @@ def test_a_scaling_of_the_models_own_is_kept_unless_another_is_asked_for(tiny_mo
 def test_a_factor_that_shortens_the_context_is_refused(tiny_model_dir: Path, before: str, kind: Any) -> None:
     config = load_model_config(_section(tiny_model_dir, before))
     with pytest.raises(ModelError, match=r"256 positions .* are 512, fewer than the 1024 .* Set a factor of 4 or more"):
-        scale_rope(config, RopeSection(type=kind, factor=2), "m")
+        scale_rope(config, RopeConfig(type=kind, factor=2), "m")
 
 
 def test_models_that_cannot_be_scaled_are_refused() -> None:
     from transformers import Gemma3TextConfig, GPT2Config
 
-    section = RopeSection(type="linear", factor=2)
+    section = RopeConfig(type="linear", factor=2)
     with pytest.raises(ModelError, match="has no rotary positions"):
         scale_rope(GPT2Config(), section, "m")
     with pytest.raises(ModelError, match="for each kind of layer"):

@@ -7,7 +7,7 @@ import torch
 from torch.nn.functional import kl_div, linear
 from transformers import AutoModelForCausalLM
 
-from raylm.config.objective import ObjectiveSection
+from raylm.config.objective import ObjectiveConfig
 from raylm.errors import ConfigError
 from raylm.models.structure import OutputLayer
 from raylm.objectives.distillation import divergence
@@ -78,4 +78,4 @@ def test_online_distillation_needs_no_rollout_settings(tmp_path: Path) -> None:
     settings = ["objective.name=online_distill", "objective.teacher=x", "data.max_seq_len=512"]
     config = make_config(tmp_path, tmp_path, *settings)
     assert config.rollout is not None
-    assert ObjectiveSection(name="distill", teacher="x").settings["divergence"] == "forward"
+    assert ObjectiveConfig(name="distill", teacher="x").settings["divergence"] == "forward"

@@ -10,8 +10,8 @@ import pytest
 import torch
 import transformers
 
-from raylm.config.rollout import RewardSection
-from raylm.config.shared import ModelSection
+from raylm.config.rollout import RewardConfig
+from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model
 from raylm.rollouts.rewards import Group, ModelScorer
@@ -63,7 +63,7 @@ def build_model(folder: Path, role: str, **entries: Any) -> Path:
     """Saves a tiny model for a role. entries: replace those of its config.json."""
     build_tiny_model(folder)
     if role == "reward":
-        load_model(ModelSection(path=str(folder)), CPU, scores=True).save_pretrained(folder)
+        load_model(ModelConfig(path=str(folder)), CPU, scores=True).save_pretrained(folder)
     file = folder / "config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | entries))
     return folder
@@ -147,7 +147,7 @@ def test_the_answers_of_a_pair_share_a_row_also_without_packing(tmp_path: Path) 
 
 
 def test_a_reward_model_does_not_rate_conversations_beyond_its_context(tmp_path: Path) -> None:
-    scorer = ModelScorer(RewardSection(path=str(build_model(tmp_path, "reward"))), use_gpu=False)
+    scorer = ModelScorer(RewardConfig(path=str(build_model(tmp_path, "reward"))), use_gpu=False)
     short, long = scorer.score(Group(PROMPT, ["yes", "z" * 300]), None)
     assert (short.status, long.status) == ("scored", "failed")
 
@@ -181,7 +181,7 @@ def test_each_model_needs_its_own_permission_to_run_code(
     with pytest.raises(ModelError, match="set trust_remote_code=true next to its path"):
         check("reward", reward)
     check("reward", f"[{{path: {reward}, trust_remote_code: true}}]")
-    scorer = ModelScorer(RewardSection(path=str(reward), trust_remote_code=True), use_gpu=False)
+    scorer = ModelScorer(RewardConfig(path=str(reward), trust_remote_code=True), use_gpu=False)
     assert scorer.score(Group(PROMPT, ["yes"]), None)[0].reward == 0
 
 
@@ -197,7 +197,7 @@ def test_teacher_and_reward_model_have_their_own_revisions(
     revision = f"objective.teacher_revision={commit}"
     check("teacher", "team/teacher", revision)
     assert distill(tiny_model_dir, "team/teacher", tmp_path / "run", revision) == pytest.approx(0, abs=1e-5)
-    scorer = ModelScorer(RewardSection(path="team/reward", revision=commit), use_gpu=False)
+    scorer = ModelScorer(RewardConfig(path="team/reward", revision=commit), use_gpu=False)
     assert scorer.score(Group(PROMPT, ["yes"]), None)[0].reward == 0
     with pytest.raises(ModelError, match=r"Check objective\.teacher"):
         check("teacher", "team/teacher")

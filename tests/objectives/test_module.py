@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LossSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LossConfig
 from raylm.data.batching.batch import batch_of
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
@@ -14,8 +14,8 @@ from raylm.objectives.sft import NextToken
 
 
 def _module(folder: Path, neftune_alpha: float = 0.0, **extras: float) -> LossModule:
-    model = load_model(ModelSection(path=str(folder)), torch.device("cpu"))
-    return LossModule(model, NextToken(LossSection(**extras)), neftune_alpha=neftune_alpha)
+    model = load_model(ModelConfig(path=str(folder)), torch.device("cpu"))
+    return LossModule(model, NextToken(LossConfig(**extras)), neftune_alpha=neftune_alpha)
 
 
 def test_noise_is_uniform_within_what_the_paper_says_for_each_packed_sequence(tiny_model_dir: Path) -> None:

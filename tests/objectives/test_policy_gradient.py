@@ -14,7 +14,7 @@ from torch.nn.functional import log_softmax
 from transformers import PreTrainedConfig
 
 from raylm.config.load import load_config
-from raylm.config.objective import OBJECTIVES, ObjectiveSection
+from raylm.config.objective import OBJECTIVES, ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import Batch, Samples
 from raylm.data.schema import IGNORE_INDEX
@@ -83,7 +83,7 @@ def test_the_expected_gradient_is_that_of_the_expected_reward(name: str) -> None
     probabilities = log_probs.sum(1).exp()
     expected = gradient(-(probabilities * rewards).sum(), policy)
     samples = Samples(log_probs.detach().flatten(), per_token(rewards), per_token(probabilities))
-    objective = PolicyObjective(ObjectiveSection(name=name), temperature=0.6)
+    objective = PolicyObjective(ObjectiveConfig(name=name), temperature=0.6)
     loss = objective(policy, policy.hidden(), batch_of_all(samples))[0]
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
 
@@ -100,7 +100,7 @@ def test_the_gradient_of_the_kl_term_is_that_of_the_divergence_at_each_token() -
     expected = gradient((prefixes * divergences).sum(), policy)
     weights = log_probs.detach().sum(1).exp()
     samples = Samples(log_probs.detach().flatten(), torch.zeros(72), per_token(weights), reference.flatten())
-    objective = PolicyObjective(ObjectiveSection(name="grpo", kl_weight=1.0), temperature=1.0)
+    objective = PolicyObjective(ObjectiveConfig(name="grpo", kl_weight=1.0), temperature=1.0)
     loss, *metrics = objective(policy, policy.hidden(), batch_of_all(samples))
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
     assert dict(zip(objective.metrics, metrics, strict=True))["sampler_gap"] < 1e-5
@@ -129,7 +129,7 @@ def test_ratios_are_limited_as_in_the_papers(
     batch = Batch(
         torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, samples=samples
     )
-    objective = PolicyObjective(ObjectiveSection(**settings), temperature=1.0)
+    objective = PolicyObjective(ObjectiveConfig(**settings), temperature=1.0)
     assert objective(causal, torch.ones(2, 1), batch)[0].item() == pytest.approx(expected, abs=1e-5)
 
 

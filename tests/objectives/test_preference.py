@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import log_softmax
 
-from raylm.config.objective import ObjectiveSection
-from raylm.config.shared import ModelSection
+from raylm.config.objective import ObjectiveConfig
+from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import Batch, empty_batch
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
@@ -60,7 +60,7 @@ def test_log_probabilities_and_gradients_equal_log_softmax(
 
 def _module(folder: Path, **settings: Any) -> LossModule:
     module = LossModule(
-        load_model(ModelSection(path=str(folder)), CPU), PairObjective(ObjectiveSection.model_validate(settings))
+        load_model(ModelConfig(path=str(folder)), CPU), PairObjective(ObjectiveConfig.model_validate(settings))
     )
     values = torch.randn(len(ROWS.sides), 2, generator=torch.Generator().manual_seed(1)) - 40
     module.objective.reference = ReferenceLogProbs(np.arange(len(ROWS.sides), dtype=np.uint64), values)  # type: ignore[attr-defined]
@@ -161,8 +161,8 @@ def test_dpo_reaches_its_closed_form_optimum(tiny_model_dir: Path) -> None:
         side = tuple((np.append(prompt, answers[place]).astype(np.int32), np.arange(4) == 3) for place in pair)
         rows.sides += [side] * count
     rows.margins = np.zeros(len(rows.sides), np.float32)
-    section = ObjectiveSection(name="dpo", beta=1.0)
-    module = LossModule(load_model(ModelSection(path=str(tiny_model_dir)), CPU), PairObjective(section)).train()
+    section = ObjectiveConfig(name="dpo", beta=1.0)
+    module = LossModule(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), PairObjective(section)).train()
 
     def log_probs() -> Tensor:
         with torch.no_grad():
@@ -236,8 +236,8 @@ def test_kto_has_one_baseline_for_the_whole_batch(tiny_model_dir: Path) -> None:
     """Compared with the formula. The second sequence of a row has the answer of another row."""
     rows = PairRows(7)
     rows.margins = np.array([1, -1, 1, 1, -1, -1, 1], np.float32)
-    section = ObjectiveSection(name="kto", beta=0.3, undesirable_weight=1.5)
-    module = LossModule(load_model(ModelSection(path=str(tiny_model_dir)), CPU), KtoObjective(section)).train()
+    section = ObjectiveConfig(name="kto", beta=0.3, undesirable_weight=1.5)
+    module = LossModule(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), KtoObjective(section)).train()
     after = torch.stack([torch.stack([_log_prob(module.model, *side) for side in sides]) for sides in rows.sides])
     before = after.detach().float() - torch.randn(7, 2, generator=torch.Generator().manual_seed(1)) - 1
     module.objective.reference = ReferenceLogProbs(np.arange(7, dtype=np.uint64), before)  # type: ignore[attr-defined]

@@ -9,9 +9,9 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from raylm.config.objective import ObjectiveSection
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LoraSection
+from raylm.config.objective import ObjectiveConfig
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.export.save import export_model
 from raylm.models.load import load_model, structure_of
@@ -35,8 +35,8 @@ ROWS = PairRows(12)
 
 
 def _module(folder: Path, **settings: float) -> LossModule:
-    section = ObjectiveSection.model_validate({"name": "reward", **settings})
-    return LossModule(load_model(ModelSection(path=str(folder)), CPU, scores=True), PairObjective(section))
+    section = ObjectiveConfig.model_validate({"name": "reward", **settings})
+    return LossModule(load_model(ModelConfig(path=str(folder)), CPU, scores=True), PairObjective(section))
 
 
 def _scores(model: torch.nn.Module, row: int) -> list[torch.Tensor]:
@@ -92,28 +92,28 @@ def test_an_exported_reward_model_has_the_scores_of_the_trained_one(
     with torch.no_grad():
         found = torch.stack([score for row in range(5) for score in _scores(loaded, row)])
     torch.testing.assert_close(found, scores, rtol=1e-4, atol=1e-5)
-    again = load_model(ModelSection(path=result.export_dir), CPU, scores=True)  # to continue its training
+    again = load_model(ModelConfig(path=result.export_dir), CPU, scores=True)  # to continue its training
     torch.testing.assert_close(again.score.weight, loaded.score.weight)
 
 
 def test_a_classifier_is_no_reward_model(tiny_model_dir: Path, tmp_path: Path) -> None:
     AutoModelForSequenceClassification.from_pretrained(tiny_model_dir, num_labels=3).save_pretrained(tmp_path / "m")
     with pytest.raises(ModelError, match="is a classifier with 3 labels"):
-        load_model(ModelSection(path=str(tmp_path / "m")), CPU, scores=True)
+        load_model(ModelConfig(path=str(tmp_path / "m")), CPU, scores=True)
 
 
 def test_architectures_without_a_classifier_are_named(vision_model_dir: Path) -> None:
     with pytest.raises(ModelError, match="cannot become a reward model: transformers has no classifier for idefics3"):
-        structure_of(ModelSection(path=str(vision_model_dir)), scores=True)
+        structure_of(ModelConfig(path=str(vision_model_dir)), scores=True)
 
 
 def test_adapters_of_reward_models_and_language_models_are_kept_apart(tiny_model_dir: Path, tmp_path: Path) -> None:
-    section = LoraSection(rank=2)
-    model = ModelSection(path=str(tiny_model_dir))
+    section = LoraConfig(rank=2)
+    model = ModelConfig(path=str(tiny_model_dir))
     for scores in (False, True):
         adapter = tmp_path / str(scores)
         add_lora(load_model(model, CPU, scores=scores), section, seed=0).save_pretrained(adapter)
-        adopted = adopt_settings(LoraSection(adapter=str(adapter)))
+        adopted = adopt_settings(LoraConfig(adapter=str(adapter)))
         assert continue_adapter(load_model(model, CPU, scores=scores), adopted)
         with pytest.raises(ModelError, match=r"is an adapter of a .* model, and the run trains a"):
             continue_adapter(load_model(model, CPU, scores=not scores), adopted)
@@ -121,7 +121,7 @@ def test_adapters_of_reward_models_and_language_models_are_kept_apart(tiny_model
 
 
 def test_a_reward_model_has_no_output_layer_to_train(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> None:
-    load_model(ModelSection(path=str(tiny_model_dir)), CPU, scores=True).save_pretrained(tmp_path / "scorer")
+    load_model(ModelConfig(path=str(tiny_model_dir)), CPU, scores=True).save_pretrained(tmp_path / "scorer")
     AutoTokenizer.from_pretrained(tiny_model_dir).save_pretrained(tmp_path / "scorer")
     config = make_config(tmp_path / "scorer", tmp_path / "run", f"data.train={write_dataset([('a', 'b')])}")
     with pytest.raises(ModelError, match="is a reward model, which has no output layer"):
@@ -138,7 +138,7 @@ def test_padding_never_changes_the_score_of_an_exported_model(
         own = copy.deepcopy(tokenizer)
         own.pad_token = "<|im_end|>"
         own.chat_template = template
-        scorer = load_model(ModelSection(path=str(tiny_model_dir)), CPU, scores=True)
+        scorer = load_model(ModelConfig(path=str(tiny_model_dir)), CPU, scores=True)
         export_model(scorer, own, tmp_path / str(number), dtype=torch.float32, end_tokens=[])
         expected = None if padding is None else own.convert_tokens_to_ids(padding)
         assert (

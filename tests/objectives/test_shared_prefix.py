@@ -7,8 +7,8 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from raylm.config.objective import ObjectiveSection
-from raylm.config.shared import ModelSection
+from raylm.config.objective import ObjectiveConfig
+from raylm.config.shared import ModelConfig
 from raylm.models.attention.packed import SEGMENTS, resolve_attention
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule, try_shared_prompts
@@ -36,7 +36,7 @@ def test_a_row_has_each_common_beginning_once() -> None:
 def test_losses_and_gradients_are_the_same(settings: dict[str, object], tiny_model_dir: Path) -> None:
     rows = PairRows(8)
     module = LossModule(
-        load_model(ModelSection(path=str(tiny_model_dir)), CPU), PairObjective(ObjectiveSection(name="simpo"))
+        load_model(ModelConfig(path=str(tiny_model_dir)), CPU), PairObjective(ObjectiveConfig(name="simpo"))
     )
     if settings:
         config = AutoConfig.for_model(**{**module.model.config.to_dict(), **settings})

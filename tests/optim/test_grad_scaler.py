@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import FsdpSection, OptimizerSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import FsdpConfig, OptimizerConfig
 from raylm.data.batching.batch import Batch, batch_of
 from raylm.errors import ConfigError, TrainingError
 from raylm.models.load import load_model
@@ -24,7 +24,7 @@ from tests.ranks import Ranks
 from tests.training.support import make_config, whole_state
 
 CPU = torch.device("cpu")
-OPTIMIZER = OptimizerSection(learning_rate=1e-2)
+OPTIMIZER = OptimizerConfig(learning_rate=1e-2)
 STEPS = 14
 INTERVAL = 4
 INITIAL = 2.0**24
@@ -36,7 +36,7 @@ def _batch(step: int) -> Batch:
 
 
 def _module(folder: Path) -> LossModule:
-    return LossModule(load_model(ModelSection(path=str(folder)), CPU))
+    return LossModule(load_model(ModelConfig(path=str(folder)), CPU))
 
 
 def _run(strategy: Any, scaler: LossScaler, steps: range) -> list[tuple[float, int]]:
@@ -108,7 +108,7 @@ def test_ranks_agree_on_the_steps_they_pass_over(pool: Ranks, tiny_model_dir: Pa
 
 
 def _rank(rank: int, world_size: int, folder: str, name: str, more: int) -> list[tuple[float, int]]:
-    section = FsdpSection() if name == "fsdp" else None
+    section = FsdpConfig() if name == "fsdp" else None
     build = lambda named: build_optimizer(named, OPTIMIZER)  # noqa: E731
     strategy = strategy_class(name)(_module(Path(folder)), build, CPU, section)
     scaler = LossScaler(initial=INITIAL / more, growth_interval=INTERVAL)

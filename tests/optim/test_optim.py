@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.trainer import OptimizerSection
+from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError
 from raylm.optim.build import build_optimizer, check_optimizer, option_names
 from raylm.optim.registry import OPTIMIZERS
@@ -17,7 +17,7 @@ def test_adamw_matches_the_algorithm_of_its_paper() -> None:
     start = rng.standard_normal((4, 3))
     gradients = rng.standard_normal((20, 4, 3))
     weight = torch.nn.Parameter(torch.tensor(start, dtype=torch.float64))
-    section = OptimizerSection(learning_rate=1e-2, weight_decay=0.1, options={"betas": (0.8, 0.95), "eps": 1e-6})
+    section = OptimizerConfig(learning_rate=1e-2, weight_decay=0.1, options={"betas": (0.8, 0.95), "eps": 1e-6})
     optimizer = build_optimizer([("w", weight)], section)
     expected = start.copy()
     first = np.zeros_like(start)
@@ -35,7 +35,7 @@ def test_adamw_matches_the_algorithm_of_its_paper() -> None:
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_norms_and_biases_do_not_decay(name: str) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.RMSNorm(4), torch.nn.Embedding(5, 4))
-    optimizer = build_optimizer(model.named_parameters(), OptimizerSection(name=name, weight_decay=0.1), head_dim=2)
+    optimizer = build_optimizer(model.named_parameters(), OptimizerConfig(name=name, weight_decay=0.1), head_dim=2)
     decays = {id(p): group["weight_decay"] for group in optimizer.param_groups for p in group["params"]}
     assert sum(len(group["params"]) for group in optimizer.param_groups) == len(list(model.parameters()))
     assert {name: decays[id(p)] for name, p in model.named_parameters()} == {
@@ -58,7 +58,7 @@ def test_two_dimensional_norms_and_biases_do_not_decay(name: str) -> None:
         "lm_head.weight": True,
     }
     named = {name: torch.nn.Parameter(torch.ones(4, 3)) for name in shaped}
-    optimizer = build_optimizer(named.items(), OptimizerSection(name=name, weight_decay=0.1))
+    optimizer = build_optimizer(named.items(), OptimizerConfig(name=name, weight_decay=0.1))
     groups = {id(p): group for group in optimizer.param_groups for p in group["params"]}
     assert {name: groups[id(p)]["weight_decay"] > 0 for name, p in named.items()} == shaped
     hidden = [name for name, p in named.items() if groups[id(p)].get("hidden")]
@@ -75,7 +75,7 @@ def test_embeddings_decay_unless_disabled() -> None:
     others = ("lm_head.weight", "model.layers.0.mlp.up_proj.weight")
     named = {name: torch.nn.Parameter(torch.ones(4, 3)) for name in (*embeddings, *others)}
     for decay in (True, False):
-        section = OptimizerSection(weight_decay=0.1, decay_embeddings=decay)
+        section = OptimizerConfig(weight_decay=0.1, decay_embeddings=decay)
         optimizer = build_optimizer(named.items(), section)
         found = {id(p): group["weight_decay"] for group in optimizer.param_groups for p in group["params"]}
         assert {name for name, p in named.items() if not found[id(p)]} == (set() if decay else set(embeddings))
@@ -83,7 +83,7 @@ def test_embeddings_decay_unless_disabled() -> None:
 
 def test_learning_rates_can_be_set_by_pattern() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.RMSNorm(4), torch.nn.Embedding(5, 4))
-    section = OptimizerSection(learning_rate=1.0, weight_decay=0.1, learning_rates={"0.*as": 0.5, "0": 0.25, "2": 0.0})
+    section = OptimizerConfig(learning_rate=1.0, weight_decay=0.1, learning_rates={"0.*as": 0.5, "0": 0.25, "2": 0.0})
     optimizer = build_optimizer(model.named_parameters(), section)
     found = {id(p): (group["lr"], group["weight_decay"]) for group in optimizer.param_groups for p in group["params"]}
     assert {name: found[id(p)] for name, p in model.named_parameters()} == {
@@ -94,17 +94,17 @@ def test_learning_rates_can_be_set_by_pattern() -> None:
     }
     assert optimizer.param_groups[0]["lr"] == 1.0
     with pytest.raises(ConfigError, match=r"'lm_hed' matches no trainable parameter"):
-        build_optimizer(model.named_parameters(), OptimizerSection(learning_rates={"lm_hed": 1e-3}))
+        build_optimizer(model.named_parameters(), OptimizerConfig(learning_rates={"lm_hed": 1e-3}))
 
 
 def test_unknown_optimizers_and_options_name_the_nearest() -> None:
     with pytest.raises(ConfigError, match=r"'adamv' is not an optimizer\. Did you mean adam"):
-        check_optimizer(OptimizerSection(name="adamv"))
+        check_optimizer(OptimizerConfig(name="adamv"))
     with pytest.raises(ConfigError, match=r"adamw has no option beta\. Did you mean betas\?"):
-        check_optimizer(OptimizerSection(options={"beta": 0.9}))
+        check_optimizer(OptimizerConfig(options={"beta": 0.9}))
     with pytest.raises(ConfigError, match=r"adamw does not accept betas=0\.9: "):
-        check_optimizer(OptimizerSection(options={"betas": 0.9}))
-    check_optimizer(OptimizerSection(options={"betas": [0.8, 0.9]}, learning_rates={"lm_head": 1e-3}))
+        check_optimizer(OptimizerConfig(options={"betas": 0.9}))
+    check_optimizer(OptimizerConfig(options={"betas": [0.8, 0.9]}, learning_rates={"lm_head": 1e-3}))
 
 
 @pytest.mark.parametrize(
@@ -121,22 +121,22 @@ def test_unknown_optimizers_and_options_name_the_nearest() -> None:
 )
 def test_invalid_options_of_our_optimizers_are_rejected(name: str, options: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=rf"{name} does not accept .*: {said}"):
-        check_optimizer(OptimizerSection(name=name, options=options))
+        check_optimizer(OptimizerConfig(name=name, options=options))
 
 
 def test_the_error_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "raylm.optim.bnb_8bit", raising=False)
     monkeypatch.setitem(sys.modules, "bitsandbytes.optim", None)
     with pytest.raises(ConfigError, match=r"adamw_8bit needs the package bitsandbytes\. pip install 'raylm\[quant"):
-        check_optimizer(OptimizerSection(name="adamw_8bit"))
+        check_optimizer(OptimizerConfig(name="adamw_8bit"))
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_every_optimizer_accepts_its_options_and_rejects_others(name: str) -> None:
-    check_optimizer(OptimizerSection(name=name))
+    check_optimizer(OptimizerConfig(name=name))
     assert set(OPTIMIZERS[name].options) <= option_names(name)
     with pytest.raises(ConfigError, match=rf"{name} has no option momentun\. (Did you mean \w+\?|Choose one of \w+)"):
-        check_optimizer(OptimizerSection(name=name, options={"momentun": 0.9}))
+        check_optimizer(OptimizerConfig(name=name, options={"momentun": 0.9}))
 
 
 def test_muon_updates_only_matrices_of_decoder_blocks() -> None:
@@ -149,7 +149,7 @@ def test_muon_updates_only_matrices_of_decoder_blocks() -> None:
         "model.embed_tokens.weight": torch.nn.Parameter(torch.ones(4, 3)),
         "lm_head.weight": torch.nn.Parameter(torch.ones(4, 3)),
     }
-    optimizer = build_optimizer(named.items(), OptimizerSection(name="muon", weight_decay=0.1))
+    optimizer = build_optimizer(named.items(), OptimizerConfig(name="muon", weight_decay=0.1))
     hidden = {id(p) for group in optimizer.param_groups if group["hidden"] for p in group["params"]}
     assert [name for name, p in named.items() if id(p) in hidden] == [
         "model.layers.0.mlp.up_proj.weight",

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.trainer import OptimizerSection
+from raylm.config.trainer import OptimizerConfig
 from raylm.optim.build import build_optimizer, is_hidden
 from raylm.optim.registry import OPTIMIZERS
 from raylm.planning.optimizer_state import state_bytes
@@ -50,8 +50,8 @@ def _named(dtype: torch.dtype = torch.float64) -> list[tuple[str, torch.nn.Param
     return [(name, torch.nn.Parameter(torch.tensor(value, dtype=dtype))) for name, value in START.items()]
 
 
-def _section(name: str, options: dict[str, Any] | None = None) -> OptimizerSection:
-    return OptimizerSection(name=name, learning_rate=RATES[0], weight_decay=DECAY, options=options or {})
+def _section(name: str, options: dict[str, Any] | None = None) -> OptimizerConfig:
+    return OptimizerConfig(name=name, learning_rate=RATES[0], weight_decay=DECAY, options=options or {})
 
 
 def _step(optimizer: Any, named: Any, step: int) -> None:

@@ -15,7 +15,7 @@ from safetensors.numpy import save_file
 import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import OptimizerSection
+from raylm.config.trainer import OptimizerConfig
 from raylm.data.batching.batch import batch_of
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.models.load import load_model
@@ -348,7 +348,7 @@ BATCH = ("training.global_batch_size=2",)
 
 
 def test_the_state_of_an_optimizer_by_shape() -> None:
-    assert state_bytes(OptimizerSection(), [(30, 20), (30,)]) == 2 * 4 * 630 + 2 * 4
+    assert state_bytes(OptimizerConfig(), [(30, 20), (30,)]) == 2 * 4 * 630 + 2 * 4
 
 
 def test_quantised_weights_and_averages_are_counted(model: Path, make_plan: Any) -> None:

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import feather
 
-from raylm.config.trainer import OptimizerSection, ScheduleSection
+from raylm.config.trainer import OptimizerConfig, ScheduleConfig
 from raylm.rollouts.origin import set_stale_rounds_aside
 from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import RunDir
@@ -19,8 +19,8 @@ def attempt(
     first_step: int, *, rate: float = 1.0, num_steps: int = 8, schedule: Any = "cosine", **code: str
 ) -> Attempt:
     identity = {
-        "optimizer": OptimizerSection(learning_rate=rate).model_dump(mode="json"),
-        "schedule": ScheduleSection(name=schedule).model_dump(mode="json"),
+        "optimizer": OptimizerConfig(learning_rate=rate).model_dump(mode="json"),
+        "schedule": ScheduleConfig(name=schedule).model_dump(mode="json"),
         "rollout": {"steps_per_round": 2},
     }
     return Attempt(

@@ -13,9 +13,9 @@ import pytest
 import torch
 from transformers import AutoTokenizer
 
-from raylm.config.data import DataSection, SourceSection
-from raylm.config.rollout import RewardSection, RolloutSection
-from raylm.config.shared import ModelSection
+from raylm.config.data import DataConfig, SourceConfig
+from raylm.config.rollout import RewardConfig, RolloutConfig
+from raylm.config.shared import ModelConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import Markers
 from raylm.data.tokenization.pipeline import TokenizerSource
@@ -137,22 +137,22 @@ def test_answers_without_a_reward_have_a_reason(functions: Path, text: str, stat
 
 
 def test_functions_get_token_ids_and_the_step_as_in_trl(functions: Path) -> None:
-    check_arguments(RolloutSection(rewards=f"{functions}:brevity"), row("a"))
+    check_arguments(RolloutConfig(rewards=f"{functions}:brevity"), row("a"))
     group = Group(row("a"), ["x y", "z"], [[5, 6], [7]])
     assert rate(FunctionScorer(f"{functions}:brevity"), group, TrainerState(1, 4)) == [-0.5, -0.25]
 
 
 def test_arguments_of_trl_that_are_not_passed_are_named(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(ConfigError, match=r"the argument environments, but it is not passed: .* get_reward"):
-        check_arguments(RolloutSection(rewards=f"{functions}:of_environments"), row("a"))
-    check_arguments(RolloutSection(rewards=f"{functions}:of_environments"), row("a", environments=["a column"]))
-    check_arguments(RolloutSection(rewards=f"{functions}:logs"), row("a"))
+        check_arguments(RolloutConfig(rewards=f"{functions}:of_environments"), row("a"))
+    check_arguments(RolloutConfig(rewards=f"{functions}:of_environments"), row("a", environments=["a column"]))
+    check_arguments(RolloutConfig(rewards=f"{functions}:logs"), row("a"))
     (warning,) = caplog.messages
     assert warning.startswith(f"The argument log_extra of {functions}:logs keeps its default value")
 
 
 def test_an_environment_needs_a_reward_unless_rewards_are_optional(functions: Path) -> None:
-    section = RolloutSection(environment=f"{functions}:Chat")
+    section = RolloutConfig(environment=f"{functions}:Chat")
     check_rewards(section, needs_rewards=False)
     with pytest.raises(ConfigError, match="has no method get_reward"):
         check_rewards(section)
@@ -162,15 +162,15 @@ def test_functions_get_completions_with_thinking_and_final_answers_without(tmp_p
     body = "[100 * len(text) + len(answer) for text, answer in zip(completions, final_answers)]"
     (tmp_path / "lengths.py").write_text(f"def both(completions, final_answers):\n    return {body}\n")
     path = f"{tmp_path}/lengths.py:both"
-    check_arguments(RolloutSection(rewards=path), row("a"))
+    check_arguments(RolloutConfig(rewards=path), row("a"))
     scorer = FunctionScorer(path, [Markers("((", "))")])
     assert rate(scorer, Group(row("a"), ["((x)) yes", "((x", "no"])) == [903, 300, 202]
 
 
 def test_arguments_must_be_columns_of_the_dataset(functions: Path) -> None:
-    check_arguments(RolloutSection(rewards=f"{functions}:by_word"), row("a", word="x"))
+    check_arguments(RolloutConfig(rewards=f"{functions}:by_word"), row("a", word="x"))
     with pytest.raises(ConfigError, match=r"the argument word, .* no such column.*trainer_state, other"):
-        check_arguments(RolloutSection(rewards=f"{functions}:by_word"), row("a", other="x"))
+        check_arguments(RolloutConfig(rewards=f"{functions}:by_word"), row("a", other="x"))
 
 
 @pytest.mark.parametrize(
@@ -198,14 +198,14 @@ def test_a_file_can_import_its_neighbors_and_its_objects_can_be_pickled(tmp_path
 
 def prompts_of(model: Path, *rows: dict[str, Any]) -> list[str]:
     """Returns the rows as reward functions and models get them."""
-    section = DataSection(train=(SourceSection(path="a.json"),))
+    section = DataConfig(train=(SourceConfig(path="a.json"),))
     reader = PromptReader([SourceFile("a.json")], section, TokenizerSource(str(model), "tiny"), max_tokens=99)
     raw = [{"file": 0, "index": 0, "line": 1, "text": json.dumps(row)} for row in rows]
     return reader.table(pa.Table.from_pylist(raw, RAW_SCHEMA))["row"].to_pylist()
 
 
 def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir: Path, tmp_path: Path) -> None:
-    scorer = load_model(ModelSection(path=str(tiny_model_dir)), torch.device("cpu"), scores=True)
+    scorer = load_model(ModelConfig(path=str(tiny_model_dir)), torch.device("cpu"), scores=True)
     torch.nn.init.normal_(scorer.score.weight, generator=torch.Generator().manual_seed(0))
     scorer.save_pretrained(tmp_path)
     tokenizer = AutoTokenizer.from_pretrained(tiny_model_dir)
@@ -221,7 +221,7 @@ def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir
         {"messages": [asked], "tools": [{"type": "function", "function": {"name": "f"}}]},
         {"messages": [asked], "chat_template_kwargs": {"mood": "sad"}},
     )
-    model = ModelScorer(RewardSection(path=str(tmp_path)), use_gpu=False)
+    model = ModelScorer(RewardConfig(path=str(tmp_path)), use_gpu=False)
     scores = [rate(model, Group(row, ["A model."])) for row in rows]
     assert scores[0] == pytest.approx(scores[1], rel=1e-5)
     assert len({round(score, 4) for (score,) in scores[1:]}) == 4

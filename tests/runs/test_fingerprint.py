@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from safetensors.torch import load_file, save_file
 
 import raylm
-from raylm.config.base import Section, types_in
+from raylm.config.base import BaseConfig, types_in
 from raylm.config.load import load_config, section_type
 from raylm.config.reference import TREES
 from raylm.config.serving import ServeConfig
@@ -270,7 +270,7 @@ def test_a_hub_that_does_not_answer_is_no_change(
     def open_results(commit: str | None, split: str = "train") -> ResultLog:
         commits.append(commit)
         file = SourceFile("hf://org/rows", options=ReadOptions(split=split))
-        return ResultLog(str(tmp_path / "answers.jsonl"), describe(Section(), [], [file]))
+        return ResultLog(str(tmp_path / "answers.jsonl"), describe(BaseConfig(), [], [file]))
 
     with open_results(first) as results:
         results.add_lines(0, [{"id": 0}], 2)

@@ -25,7 +25,7 @@ from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from examples.vision.tiny import COLORS
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.data.formats.images import as_data_url
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
@@ -260,7 +260,7 @@ def check_record(cell: Cell) -> None:
     cell.send_feedback(id=private.id, index=1, better="hello ann@example.org")
     traffic = cell.runs / f"traffic/{cell.route}-{cell.name}"
     assert not [file for file in cell.runs.glob("traffic/*/*") if "ann@example.org" in file.read_text()]
-    [file] = list_files([SourceSection(path=str(traffic), format="conversation")])
+    [file] = list_files([SourceConfig(path=str(traffic), format="conversation")])
     rows = [json.loads(str(row.text)) for row in read_rows(file.path, file.options)]
     completions = {row["completion"][0]["content"] for row in rows}
     assert completions == {COMPLETIONS[cell.model.run]["hello"], "hello [mail]"}

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 
-from raylm.config.speculative import SpeculationSection
+from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import engine_options
 from raylm.serving.lora.checks import CPU_EXTENSION
 from tests.tiny import build_tiny_model
@@ -47,7 +47,7 @@ def run_engines(vllm: VllmPrograms, jobs: list[dict[str, Any]], folder: Path) ->
 def engine(model: Path, speculation: dict[str, Any] | None = None, **options: Any) -> dict[str, Any]:
     """Returns vLLM's arguments for a model and a section `speculation`."""
     arguments: dict[str, Any] = {"model": str(model), "max_num_seqs": RUNNING, **options}
-    section = SpeculationSection.model_validate(speculation) if speculation is not None else None
+    section = SpeculationConfig.model_validate(speculation) if speculation is not None else None
     return arguments | engine_options(section, str(model), use_gpu=False)
 
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import OptimizerSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model, structure_of
 from raylm.models.prepare import freeze
@@ -33,7 +33,7 @@ def test_what_is_frozen_keeps_every_bit_and_has_no_state(
     settings = [patterns, "export.enabled=true", "export.dtype=fp32", f"training.method={method}"]
     with caplog.at_level("INFO", logger="raylm"):
         run_in_process(make_config(tiny_model_dir, tmp_path, *settings), ROWS)
-    base = load_model(ModelSection(path=str(tiny_model_dir)), torch.device("cpu"))
+    base = load_model(ModelConfig(path=str(tiny_model_dir)), torch.device("cpu"))
     frozen = {n for n, _ in base.named_parameters() if "embed_tokens" in n or ("layers.0." in n and "norm" in n)}
     assert len(frozen) == 3
     count = sum(base.get_parameter(name).numel() for name in frozen)
@@ -58,15 +58,15 @@ def test_the_first_step_of_the_others_is_that_of_all(tiny_model_dir: Path, tmp_p
 
 
 def test_patterns_match_whole_parts_of_names(tmp_path: Path) -> None:
-    structure = structure_of(ModelSection(path=str(build_tiny_model(tmp_path, num_hidden_layers=12))))
+    structure = structure_of(ModelConfig(path=str(build_tiny_model(tmp_path, num_hidden_layers=12))))
     freeze(structure, ["layers.1"])
     assert {name.split(".")[2] for name, p in structure.named_parameters() if not p.requires_grad} == {"1"}
-    optimizer = build_optimizer(structure.named_parameters(), OptimizerSection(learning_rates={"layers.1": 1e-6}))
+    optimizer = build_optimizer(structure.named_parameters(), OptimizerConfig(learning_rates={"layers.1": 1e-6}))
     assert sum(len(group["params"]) for group in optimizer.param_groups if group["lr"] == 1e-6) == 9
 
 
 def test_patterns_that_cannot_be_meant_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
-    structure = structure_of(ModelSection(path=str(tiny_model_dir)))
+    structure = structure_of(ModelConfig(path=str(tiny_model_dir)))
     with pytest.raises(ModelError, match=r"training.freeze: 'h\.0\.' matches no parameter"):
         freeze(structure, ["norm", "h.0."])
     with pytest.raises(ModelError, match="freezes all parameters"):

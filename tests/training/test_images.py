@@ -11,8 +11,8 @@ import torch
 
 import raylm
 from examples.vision.tiny import write_data
-from raylm.config.data import DataSection
-from raylm.config.shared import ModelSection
+from raylm.config.data import DataConfig
+from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import Batch, append_sequences, batch_of
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.sources.resolve import list_files
@@ -32,7 +32,7 @@ class PictureRows(Rows):
             for number in range(4):
                 chat = [{"role": "user", "content": "What?"}, {"role": "assistant", "content": f"left {number}"}]
                 file.write(json.dumps({"messages": chat}) + "\n")
-        section = DataSection(train=str(data), max_seq_len=64)
+        section = DataConfig(train=str(data), max_seq_len=64)
         files = list_files(section.train)
         rows = row_tokenizer(files, section, TokenizerSource(str(model), "m"))
         (table,) = (rows.table(raw) for raw in read_files([0], files, section, 0))
@@ -40,7 +40,7 @@ class PictureRows(Rows):
         self.masks = [np.array(mask) for mask in table["loss_mask"].to_pylist()]
         self.images = [images or [] for images in table["images"].to_pylist()]
         self.lengths = np.array([len(ids) for ids in self.ids], np.int32)
-        self._reader = BatchReader(ModelSection(path=str(model)))
+        self._reader = BatchReader(ModelConfig(path=str(model)))
 
     def batch(self, rows: Iterable[int]) -> Batch:
         """See Rows."""
@@ -56,7 +56,7 @@ def rows(vision_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Pi
 
 @pytest.mark.parametrize("attention", ["segments", "sdpa", "eager"])
 def test_packed_rows_equal_rows_alone(vision_model_dir: Path, rows: PictureRows, attention: str) -> None:
-    section = ModelSection(path=str(vision_model_dir), attention=attention)
+    section = ModelConfig(path=str(vision_model_dir), attention=attention)
     module = LossModule(load_model(section, CPU)).eval()
     check_model(module, "m", packing=True)
     chosen = [0, 17, 1, 2, 18, 3]
@@ -71,7 +71,7 @@ def test_packed_rows_equal_rows_alone(vision_model_dir: Path, rows: PictureRows,
 
 def test_answers_to_the_same_images(vision_model_dir: Path, rows: PictureRows) -> None:
     """The common prompt of a preference pair is computed only once, but not if it has images."""
-    module = LossModule(load_model(ModelSection(path=str(vision_model_dir)), CPU)).eval()
+    module = LossModule(load_model(ModelConfig(path=str(vision_model_dir)), CPU)).eval()
     pair = replace(rows.batch([0, 0]), group_sizes=(2,))
     with torch.no_grad():
         expected = module.hidden(module.model, pair)
@@ -120,7 +120,7 @@ def test_an_evaluation_has_the_loss_of_training(vision_model_dir: Path, tmp_path
     nll, _ = (one.scores["model"].value for one in result.results)
     batch = rows.batch(range(len(rows.ids)))
     with torch.no_grad():
-        loss = LossModule(load_model(ModelSection(path=str(vision_model_dir)), CPU)).eval()(batch)[0]
+        loss = LossModule(load_model(ModelConfig(path=str(vision_model_dir)), CPU)).eval()(batch)[0]
     assert nll == pytest.approx(float(loss) / batch.loss_tokens, rel=1e-5)
 
 
@@ -164,7 +164,7 @@ def test_with_a_blank_image_gradients_have_the_order_of_a_batch_with_images(
     module.zero_grad()
     order.clear()
     states = module.hidden(module.model, text)
-    text = append_sequences(text, BatchReader(ModelSection(path=str(vision_model_dir))).blank_image())
+    text = append_sequences(text, BatchReader(ModelConfig(path=str(vision_model_dir))).blank_image())
     torch.testing.assert_close(module.hidden(module.model, text)[: len(states)], states)
     module(text).backward()
     assert order == expected

@@ -11,8 +11,8 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LoraSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
@@ -31,7 +31,7 @@ CPU = torch.device("cpu")
 
 
 def test_the_run_is_that_of_lora_over_dequantised_weights(tiny_model_dir: Path, tmp_path: Path) -> None:
-    section = ModelSection(path=str(tiny_model_dir))
+    section = ModelConfig(path=str(tiny_model_dir))
     plain = load_model(section, CPU)
     quantized = load_model(section, CPU)
     use_4bit(quantized.requires_grad_(False), CPU, compute_dtype=torch.float32)
@@ -59,7 +59,7 @@ def test_adapter_and_export_are_on_the_base_as_it_is_stored(tiny_model_dir: Path
     assert newest is not None
     state = read_checkpoint(newest)
     exported = load_file(tmp_path / "export" / "model.safetensors")
-    base = load_model(ModelSection(path=str(tiny_model_dir)), CPU)
+    base = load_model(ModelConfig(path=str(tiny_model_dir)), CPU)
     for name, weight in exported.items():
         expected = base.get_parameter(name)
         path = f"model/base_model.model.{name.removesuffix('.weight')}"
@@ -85,7 +85,7 @@ def test_dora_and_gradient_checkpointing_go_with_it(tiny_model_dir: Path, tmp_pa
 
 @torch.no_grad()
 def test_the_norms_of_a_new_dora_adapter_are_those_of_the_weights_in_4_bits(tiny_model_dir: Path) -> None:
-    model = add_lora(load_model(ModelSection(path=str(tiny_model_dir)), CPU), LoraSection(use_dora=True), seed=0)
+    model = add_lora(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), LoraConfig(use_dora=True), seed=0)
     use_4bit(model, CPU, compute_dtype=torch.float32, new_norms=True)
     quantize_weights(model, CPU)
     layer = decoder_blocks(model)[0].mlp.up_proj

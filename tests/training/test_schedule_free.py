@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
@@ -57,7 +57,7 @@ def test_evaluation_and_export_use_the_averages(run: Any, tiny_model_dir: Path) 
     for name, tensor in exported.items():
         torch.testing.assert_close(tensor, averages[name], rtol=1e-4, atol=1e-5)
         assert not torch.allclose(tensor, trained[f"model/{name}"], rtol=1e-4, atol=1e-5)
-    module = LossModule(load_model(ModelSection(path=str(folder / "export")), torch.device("cpu"))).eval()
+    module = LossModule(load_model(ModelConfig(path=str(folder / "export")), torch.device("cpu"))).eval()
     batches = list(ROWS.stream(make_plan(make_config(tiny_model_dir, folder), ROWS), 1))[:3]
     with torch.no_grad():
         loss = sum(float(module(batch)) for batch in batches) / sum(batch.loss_tokens for batch in batches)

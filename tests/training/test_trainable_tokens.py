@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import LoraSection
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora, add_new_rows
@@ -170,7 +170,7 @@ def test_resuming_equals_the_uninterrupted_run_bit_for_bit(tmp_path: Path, metho
 def test_frozen_new_rows_are_warned_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     config = _config(extended_model(tmp_path), tmp_path / "run", "lora")
     with caplog.at_level(logging.WARNING):
-        adapted = add_lora(load_model(config.model, CPU), LoraSection(new_rows=False), seed=0)
+        adapted = add_lora(load_model(config.model, CPU), LoraConfig(new_rows=False), seed=0)
     assert "the 16 tokens that are new to this model will not be learned" in caplog.text
     assert not any("token" in name for name, p in adapted.named_parameters() if p.requires_grad)
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from PIL import Image
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule, check_model
@@ -39,7 +39,7 @@ def test_packed_rows_equal_those_of_transformers(architecture: str, tmp_path: Pa
     folder = build_vision_model(architecture, tmp_path / "model")
     rows = PictureRows(folder, tmp_path)
     chosen = [0, 17, 1, 2, 18, 3, 4]
-    module = LossModule(load_model(ModelSection(path=str(folder)), CPU)).eval()
+    module = LossModule(load_model(ModelConfig(path=str(folder)), CPU)).eval()
     check_model(module, architecture, packing=True)
     model = AutoModelForImageTextToText.from_pretrained(folder, attn_implementation="eager").eval()
     processor = AutoProcessor.from_pretrained(folder)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from raylm.config.load import load_config
-from raylm.config.sweep import ResourcesSection
+from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
 from raylm.training.launch.nodes import Resources
@@ -20,17 +20,17 @@ def config(**cluster: Any) -> TrainConfig:
 
 
 def test_the_number_of_parallel_trials_leaves_one_cpu_each_for_data() -> None:
-    planned = plan_resources([config(num_workers=2, cpus_per_worker=1)], ResourcesSection(), "auto", [{"CPU": 10.0}])
+    planned = plan_resources([config(num_workers=2, cpus_per_worker=1)], ResourcesConfig(), "auto", [{"CPU": 10.0}])
     assert planned == (Resources(2, 1, False, threads=1), 3)
 
 
 def test_trials_with_fractions_of_gpus_share_them() -> None:
     nodes = [{"CPU": 16.0, "GPU": 1.0}]
-    half = plan_resources([config()], ResourcesSection(gpus_per_worker=0.5), "auto", nodes)
+    half = plan_resources([config()], ResourcesConfig(gpus_per_worker=0.5), "auto", nodes)
     assert half == (Resources(1, 1, True, gpus_per_worker=0.5, threads=1), 2)
-    whole = plan_resources([config()], ResourcesSection(), "auto", nodes)
+    whole = plan_resources([config()], ResourcesConfig(), "auto", nodes)
     assert whole == (Resources(1, 1, True, threads=1), 1)
-    none = plan_resources([config()], ResourcesSection(gpus_per_worker=0), "auto", nodes)
+    none = plan_resources([config()], ResourcesConfig(gpus_per_worker=0), "auto", nodes)
     assert none == (Resources(1, 1, False, threads=1), 8)
 
 
@@ -57,7 +57,7 @@ def test_requests_that_the_cluster_can_never_meet_are_rejected(
     cluster: dict[str, Any], section: dict[str, Any], concurrency: Any, message: str
 ) -> None:
     with pytest.raises(ClusterError, match=message):
-        plan_resources([config(**cluster)], ResourcesSection(**section), concurrency, [{"CPU": 2.0}, {"CPU": 2.0}])
+        plan_resources([config(**cluster)], ResourcesConfig(**section), concurrency, [{"CPU": 2.0}, {"CPU": 2.0}])
 
 
 def test_a_local_ray_has_enough_cpus_for_the_requested_trials(monkeypatch: pytest.MonkeyPatch) -> None:

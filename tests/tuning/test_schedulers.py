@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raylm.config.sweep import SchedulerSection
+from raylm.config.sweep import SchedulerConfig
 from raylm.tuning.journal import Report, SweepState, Trial
 from raylm.tuning.ray_tune import make_scheduler
 
@@ -14,7 +14,7 @@ CONTINUE = "CONTINUE"
 
 
 def made(name: str, state: SweepState, **settings: Any) -> Any:
-    return make_scheduler(SchedulerSection(name=name, **settings), "min", state)
+    return make_scheduler(SchedulerConfig(name=name, **settings), "min", state)
 
 
 def past(*values: tuple[str, list[float]]) -> SweepState:

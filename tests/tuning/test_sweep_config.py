@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from raylm.config.load import load_config
-from raylm.config.search_space import DimensionSection
+from raylm.config.search_space import DimensionConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -108,4 +108,4 @@ def test_an_empty_space_is_rejected() -> None:
 
 
 def test_equal_values_of_different_types_are_different_choices() -> None:
-    assert DimensionSection(choice=(1, True, 1.0)).choice == (1, True, 1.0)
+    assert DimensionConfig(choice=(1, True, 1.0)).choice == (1, True, 1.0)

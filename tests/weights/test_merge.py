@@ -10,8 +10,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.cli import main
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LoraSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.export.save import export_adapter
 from raylm.models.load import load_model
@@ -27,8 +27,8 @@ def _adapter(folder: Path, *, tied: bool, new: bool = True) -> Any:
     """Creates a base, the base with three more tokens, and an adapter for it. Returns the adapted model."""
     base = build_tiny_model(folder / "base", tie_word_embeddings=tied)
     raylm.extend_vocabulary({"model": str(base), "output": str(folder / "extended"), "special": TOKENS})
-    model = load_model(ModelSection(path=str(folder / "extended")), torch.device("cpu"))
-    adapted = add_lora(model, LoraSection(rank=4, new_rows=new), seed=0)
+    model = load_model(ModelConfig(path=str(folder / "extended")), torch.device("cpu"))
+    adapted = add_lora(model, LoraConfig(rank=4, new_rows=new), seed=0)
     torch.manual_seed(1)
     for parameter in adapted.parameters():
         if parameter.requires_grad:
@@ -61,7 +61,7 @@ def test_an_adapter_that_saved_whole_matrices_merges_too(tmp_path: Path, tied: b
     import peft
 
     _adapter(tmp_path, tied=tied)
-    model = load_model(ModelSection(path=str(tmp_path / "extended")), torch.device("cpu"))
+    model = load_model(ModelConfig(path=str(tmp_path / "extended")), torch.device("cpu"))
     live = peft.get_peft_model(
         model, peft.LoraConfig(r=2, target_modules=["q_proj"], modules_to_save=["embed_tokens", "lm_head"])
     )

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import Batch, batch_of
 from raylm.data.batching.reader import MicroBatch
 from raylm.data.tokenization.table import gather
@@ -30,7 +30,7 @@ MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
 class BatchReader:
     """Reads the tokens and images of micro-batches."""
 
-    def __init__(self, section: ModelSection) -> None:
+    def __init__(self, section: ModelConfig) -> None:
         """section: the model, whose processor is loaded for the first image."""
         self._section = section
 

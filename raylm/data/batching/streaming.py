@@ -20,8 +20,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.config.data import DataSection
-from raylm.config.objective import ObjectiveSection
+from raylm.config.data import DataConfig
+from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.packing import plan_epoch
 from raylm.data.batching.reader import MicroBatch, planned_batches
 from raylm.data.batching.sampler import RunPlan
@@ -50,8 +50,8 @@ class WindowedData:
     """
 
     files: Sequence[SourceFile]
-    section: DataSection
-    objective: ObjectiveSection
+    section: DataConfig
+    objective: ObjectiveConfig
     source: TokenizerSource
     sizes: Sequence[float]
     folder: Path

@@ -15,7 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.data.formats.columns import Rows, suggest_columns
 from raylm.data.formats.content import PromptUse, has_value, is_content, is_frequent, is_messages, parse_container
 from raylm.data.formats.parse import FORMATS, ParsedRow, detect_format, parse_row
@@ -118,13 +118,13 @@ def add_advice(
 
 
 @lru_cache(maxsize=64)
-def _suggest_for_dataset(text: str, kind: type[SourceSection], modified_ns: int, prompts: PromptUse | None) -> str:
+def _suggest_for_dataset(text: str, kind: type[SourceConfig], modified_ns: int, prompts: PromptUse | None) -> str:
     """Caches the advice, because all rows of a file can have the same problem. text: the dataset as JSON."""
     dataset = kind.model_validate_json(text)
     return _suggest_setting(_read_examples(dataset), dataset, prompts)
 
 
-def _suggest_setting(examples: Rows, dataset: SourceSection | None, prompts: PromptUse | None) -> str:
+def _suggest_setting(examples: Rows, dataset: SourceConfig | None, prompts: PromptUse | None) -> str:
     """Returns a sentence with the setting that uses all content of the examples, or "" if none was found."""
     neutral = _neutral_columns(dataset.columns if dataset else {})
     columns = {**suggest_columns(examples, prompts), **neutral}
@@ -187,7 +187,7 @@ def _neutral_columns(columns: Columns) -> Columns:
     return {key: names for key, names in columns.items() if key in NEUTRAL_KEYS}
 
 
-def _read_examples(dataset: SourceSection) -> list[Mapping[str, Any]]:
+def _read_examples(dataset: SourceConfig) -> list[Mapping[str, Any]]:
     files: list[SourceFile] = []
     with suppress(DataError):  # the problem of the row is still reported
         files = list_files([dataset])[:_MAX_FILES]

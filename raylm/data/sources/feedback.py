@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from pydantic import TypeAdapter, ValidationError
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.config.objective import ANSWERS, LABELED, PAIRS
 from raylm.data.formats.parse import parse_row
 from raylm.data.schema import IGNORE_INDEX, Message, RowProblem, UnusedRow, as_row_problem, parse_messages
@@ -69,7 +69,7 @@ class RecordedRow:
     format: str
 
 
-def is_recorded(source: SourceSection) -> bool:
+def is_recorded(source: SourceConfig) -> bool:
     """Returns whether a dataset is a folder of recorded answers. Raises DataError if its settings do not fit."""
     folder = Path(source.path).expanduser()
     if not scheme_of(source.path) and folder.is_dir() and list_record_files(folder):
@@ -83,7 +83,7 @@ def is_recorded(source: SourceSection) -> bool:
     return False
 
 
-def for_objective(source: SourceSection, rows: str) -> SourceSection:
+def for_objective(source: SourceConfig, rows: str) -> SourceConfig:
     """Returns a dataset with the format that an objective needs, if it has recorded answers. rows: a key of
     ROW_KINDS."""
     if source.format != "auto" or not is_recorded(source):
@@ -95,7 +95,7 @@ class RecordReader:
     """One pass over a folder. After it, `unused` has the number of answers and lines without rows by reason, and `keys`
     the names of all API keys with answers."""
 
-    def __init__(self, folder: str, source: SourceSection) -> None:
+    def __init__(self, folder: str, source: SourceConfig) -> None:
         self.unused = Counter[str]()
         self.keys: set[str] = set()
         self._folder = Path(folder)

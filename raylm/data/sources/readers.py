@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, BinaryIO
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.data.sources.feedback import RecordReader
@@ -62,7 +62,7 @@ class ReadOptions:
     split: str = "train"
     revision: str | None = None
     streaming: bool = True
-    recorded: SourceSection | None = None
+    recorded: SourceConfig | None = None
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:

@@ -13,7 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import check_format
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, mapped_columns
 from raylm.data.schema import RowProblem, from_json_text
@@ -47,7 +47,7 @@ class SourceFile:
     weight: float = 1.0
     template: str | None = None
     options: ReadOptions = field(default_factory=ReadOptions)
-    dataset: SourceSection | None = field(default=None, compare=False)
+    dataset: SourceConfig | None = field(default=None, compare=False)
 
     def is_guessed(self, declared_format: str) -> bool:
         """Returns whether the format of the rows is a guess: neither the user nor the file itself names it."""
@@ -60,7 +60,7 @@ class SourceFile:
         return settings
 
 
-def list_files(sources: Sequence[SourceSection], setting: str = "data.train and data.eval") -> list[SourceFile]:
+def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and data.eval") -> list[SourceFile]:
     """Returns the files of all datasets, in order. setting: name of the setting, for messages.
 
     Raises DataError for files that are missing, unreadable or listed twice, and for a column in a list of `columns`
@@ -159,7 +159,7 @@ def _find_hub_commit(file: SourceFile) -> str:
         return ""
 
 
-def _check_listed_columns(source: SourceSection, files: Sequence[SourceFile]) -> None:
+def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> None:
     """Raises DataError for a wrong name in a list of `columns`. A single row does not show it, because it may lack
     these columns. If the dataset is too large to search, and no column has a similar name, it only warns."""
     listed = [name for names in source.columns.values() if not isinstance(names, str) for name in names]

@@ -5,8 +5,8 @@ from dataclasses import dataclass, replace
 from itertools import groupby, islice
 from typing import Any
 
-from raylm.config.data import SourceSection
-from raylm.config.objective import ObjectiveSection
+from raylm.config.data import SourceConfig
+from raylm.config.objective import ObjectiveConfig
 from raylm.data.formats.parse import ParsedRow, parse_row
 from raylm.data.formats.preference_pairs import kind_of_row
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
@@ -36,7 +36,7 @@ class FileRow:
         return place_in_file(self.file.path, self.index, self.line)
 
 
-def iterate_rows(sources: Sequence[SourceSection], role_map: Mapping[str, str]) -> Iterator[FileRow]:
+def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -> Iterator[FileRow]:
     """Yields all rows in order, including those with problems. Raises DataError if a file is missing."""
     files = list_files(sources)
     count_unused_records(files)
@@ -78,7 +78,7 @@ def _rows_of(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]
 
 
 def check_first_rows(
-    files: Sequence[SourceFile], role_map: Mapping[str, str], objective: ObjectiveSection, *, on_bad_row: str
+    files: Sequence[SourceFile], role_map: Mapping[str, str], objective: ObjectiveConfig, *, on_bad_row: str
 ) -> None:
     """Checks the first rows in the first local file of each dataset, to find unknown formats, unused content and rows
     for another objective before the run starts. Raises DataError."""

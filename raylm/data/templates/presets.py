@@ -11,14 +11,14 @@ from typing import Annotated, Any, Literal
 import yaml
 from pydantic import Field, model_validator
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 from raylm.config.load import load_config
 from raylm.errors import DataError, nearest
 
 WithContent = Annotated[str, Field(pattern=r"\{content\}")]
 
 
-class TemplateList(Section):
+class TemplateList(BaseConfig):
     """Text around the tools of a conversation (`{tool}`, as JSON), the tool calls of an answer (`{name}`,
     `{arguments}`), or consecutive tool results (`{content}`)."""
 
@@ -32,7 +32,7 @@ class TemplateList(Section):
     """Text between the content of an answer, if any, and its tool calls."""
 
 
-class Preset(Section):
+class Preset(BaseConfig):
     """Text around the turns of a conversation. `{content}` is the text of a turn; `{bos}` and `{eos}` are tokens of the
     tokenizer.
 

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.sources.files import num_bytes
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files, version_of_rows
@@ -70,7 +70,7 @@ class TokenizerSource:
 
 def row_tokenizer(
     files: Sequence[SourceFile],
-    section: DataSection,
+    section: DataConfig,
     source: TokenizerSource,
     tokenizer: Any = None,
     *,
@@ -87,7 +87,7 @@ def row_tokenizer(
 
 
 def _templates(
-    files: Sequence[SourceFile], section: DataSection, source: TokenizerSource, tokenizer: Any
+    files: Sequence[SourceFile], section: DataConfig, source: TokenizerSource, tokenizer: Any
 ) -> list[ChatTemplate | None]:
     """Returns the template of each file."""
     names = [file.template or section.template for file in files]
@@ -103,8 +103,8 @@ def _templates(
 
 
 def tokenize_files(
-    sources: Sequence[SourceSection],
-    section: DataSection,
+    sources: Sequence[SourceConfig],
+    section: DataConfig,
     source: TokenizerSource,
     *,
     seed: int = 0,
@@ -136,7 +136,7 @@ def tokenize_files(
 
 def find_cache(
     files: Sequence[SourceFile],
-    section: DataSection,
+    section: DataConfig,
     source: TokenizerSource,
     tokenizer: Any,
     seed: int,
@@ -175,7 +175,7 @@ def _fetch_heads(refs: list[Any]) -> tuple[list[Any], list[pa.Table]]:
 
 
 def _tokenize(
-    files: Sequence[SourceFile], section: DataSection, source: TokenizerSource, tokenizer: Any, seed: int
+    files: Sequence[SourceFile], section: DataConfig, source: TokenizerSource, tokenizer: Any, seed: int
 ) -> list[Any]:
     """Returns references of blocks of TOKENS_SCHEMA, in file order.
 
@@ -208,7 +208,7 @@ def _tokenize(
 def tokenize_stage(
     raw: Any,
     files: Sequence[SourceFile],
-    section: DataSection,
+    section: DataConfig,
     source: TokenizerSource,
     tokenizer: Any,
     pool: Any,
@@ -245,7 +245,7 @@ def tokenize_stage(
 
 
 def read_files(
-    numbers: Iterable[int], files: Sequence[SourceFile], section: DataSection, seed: int
+    numbers: Iterable[int], files: Sequence[SourceFile], section: DataConfig, seed: int
 ) -> Iterator[pa.Table]:
     """Reads files as RAW_SCHEMA, in batches, up to `data.max_rows` of each dataset."""
     num_rows: Counter[int] = Counter()
@@ -275,7 +275,7 @@ def raw_tables(rows: Iterable[tuple[int, RawRow]]) -> Iterator[pa.Table]:
     yield raw_table(numbers, batch)
 
 
-def select_rows(number: int, file: SourceFile, section: DataSection, seed: int) -> Iterator[RawRow]:
+def select_rows(number: int, file: SourceFile, section: DataConfig, seed: int) -> Iterator[RawRow]:
     """Yields the rows of a file that `data.sample` selects, by the seed and `number`, the index of the file."""
     draw = random.Random(f"{seed} {number}").random
     rows = read_rows(file.path, file.options)
@@ -294,7 +294,7 @@ class _TokenizeStage:
     def __init__(
         self,
         files: Sequence[SourceFile],
-        section: DataSection,
+        section: DataConfig,
         source: TokenizerSource,
         tokenizer: Any,
         num_threads: int,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import PROMPTS
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import describe_column
@@ -40,7 +40,7 @@ class PromptReader:
     def __init__(
         self,
         files: Sequence[SourceFile],
-        section: DataSection,
+        section: DataConfig,
         source: TokenizerSource,
         *,
         max_tokens: int,
@@ -129,7 +129,7 @@ def reward_arguments(row: Mapping[str, Any], messages: Sequence[Mapping[str, Any
     return json.dumps({"prompt": prompt, "columns": columns, **asked}, ensure_ascii=False)
 
 
-def end_token_ids(tokenizer: Any, name: str, section: DataSection) -> list[int]:
+def end_token_ids(tokenizer: Any, name: str, section: DataConfig) -> list[int]:
     """Returns the control tokens that end an answer with the templates of the datasets, or with `data.template`, which
     sessions and agents use. name: name of the model."""
     settings = {section.template, *(source.template for source in (*section.train, *section.eval) if source.template)}
@@ -138,19 +138,19 @@ def end_token_ids(tokenizer: Any, name: str, section: DataSection) -> list[int]:
     return sorted({tokenizer.convert_tokens_to_ids(token) for template in templates for token in template.end_tokens()})
 
 
-def markers_of_prompts(tokenizer: Any, name: str, section: DataSection) -> tuple[Markers, ...]:
+def markers_of_prompts(tokenizer: Any, name: str, section: DataConfig) -> tuple[Markers, ...]:
     """Returns the markers of thinking in answers to the prompts. name: name of the model."""
     settings = [section.template, *(source.template for source in (*section.train, *section.eval) if source.template)]
     return reasoning_markers(settings, tokenizer, name, section.template_options)
 
 
-def _encoders(names: Sequence[str], tokenizer: Any, model: str, section: DataSection) -> dict[str, PromptEncoder]:
+def _encoders(names: Sequence[str], tokenizer: Any, model: str, section: DataConfig) -> dict[str, PromptEncoder]:
     return {name: PromptEncoder(tokenizer, model, name, section.template_options) for name in dict.fromkeys(names)}
 
 
 def read_prompts(
-    sources: Sequence[SourceSection],
-    section: DataSection,
+    sources: Sequence[SourceConfig],
+    section: DataConfig,
     source: TokenizerSource,
     *,
     max_tokens: int,

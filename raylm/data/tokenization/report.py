@@ -16,8 +16,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.config.data import SourceSection
-from raylm.config.objective import ObjectiveSection
+from raylm.config.data import SourceConfig
+from raylm.config.objective import ObjectiveConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import describe_column
 from raylm.data.schema import BLANK, RECORDED
@@ -128,7 +128,7 @@ class DataReport:
         if self.unused_content:
             raise self.unused_content[0].error(texts)
 
-    def check_kind(self, where: str, objective: ObjectiveSection) -> None:
+    def check_kind(self, where: str, objective: ObjectiveConfig) -> None:
         """Raises DataError if the objective cannot train on some of the used rows."""
         for kind, count in self.kinds.items():
             if mismatch := objective.problem_with(kind):
@@ -189,7 +189,7 @@ def describe_bad_share(num_used: int, rejected_by_reason: Mapping[str, int], max
 def make_table(
     heads: Sequence[pa.Table],
     files: Sequence[SourceFile],
-    sources: Sequence[SourceSection],
+    sources: Sequence[SourceConfig],
     prompts: PromptUse | None = None,
 ) -> tuple[TokenTable, DataReport]:
     """Returns the usable sequences of the datasets, and the counts of all their rows.

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.data.formats.images import ImageText
 from raylm.data.formats.parse import ParsedRow
@@ -80,7 +80,7 @@ class RowTokenizer:
     def __init__(
         self,
         tokenizer: Any,
-        section: DataSection,
+        section: DataConfig,
         files: Sequence[SourceFile],
         templates: Sequence[ChatTemplate | None],
         load_processor: Callable[[], Any] | None = None,

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.export.comparison import distance, is_rounded, measure_share
 from raylm.models.export.log_probs import log_probs_of, rounding_outputs
@@ -155,7 +155,7 @@ def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
     return probe.kept_share
 
 
-def load_mapped(section: ModelSection, scratch: Path | None, *, scores: bool = False) -> Any:
+def load_mapped(section: ModelConfig, scratch: Path | None, *, scores: bool = False) -> Any:
     """Loads a memory-mapped model for the CPU. scratch: folder for temporary files with the joined experts. With None,
     the weights of experts are undefined."""
     section = section.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
@@ -200,7 +200,7 @@ def _avoids_fp16(model_config: Any) -> bool:
 def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
     """Returns the probe with the log-probabilities and the share of the files in `folder`."""
     probe = trained.probe
-    section = ModelSection(path=str(folder), trust_remote_code=trained.trust_remote_code)
+    section = ModelConfig(path=str(folder), trust_remote_code=trained.trust_remote_code)
     scores = not trained.causal.can_generate()
     model = None
     with warn_if_unreadable(target):
@@ -219,7 +219,7 @@ def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
     return probe
 
 
-def _check_loadable(section: ModelSection, target: Path, *, scores: bool) -> None:
+def _check_loadable(section: ModelConfig, target: Path, *, scores: bool) -> None:
     """Raises ModelError if a written folder cannot be loaded even without its experts, which may not fit on the disk.
 
     The files are then moved next to `target`, because another program may be able to use them.

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.export.shards import unique_tensors, write_model
 from raylm.models.folder import complete_folder
@@ -85,7 +85,7 @@ def check_files(name: str, *writers: Callable[[Path], Any]) -> None:
                 raise ModelError(name, problem, "Correct the file in the model's folder.") from None
 
 
-def storage_dtype(name: str, section: ModelSection, *, scores: bool = False) -> torch.dtype:
+def storage_dtype(name: str, section: ModelConfig, *, scores: bool = False) -> torch.dtype:
     """Returns the data type for `export.dtype`. `auto`: that of the base model. scores: it is for a reward model."""
     if name != "auto":
         return DTYPES[name]

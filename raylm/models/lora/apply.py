@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from raylm.config.trainer import LoraSection
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.structure import base_of, head_of
 from raylm.models.vision import outside_decoder
@@ -22,7 +22,7 @@ from raylm.models.vocabulary import new_rows
 logger = logging.getLogger(__name__)
 
 
-def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool = False) -> Any:
+def add_lora(model: Any, section: LoraConfig, *, seed: int, vision_tower: bool = False) -> Any:
     """Adds LoRA adapters to the linear modules of a model. Only they and the rows of selected tokens require gradients.
 
     vision_tower: whether modules outside the text decoder of a vision-language model get adapters too.
@@ -72,7 +72,7 @@ def add_lora(model: Any, section: LoraSection, *, seed: int, vision_tower: bool 
     return adapted
 
 
-def check_lora(model: Any, section: LoraSection, *, vision_tower: bool = False) -> None:
+def check_lora(model: Any, section: LoraConfig, *, vision_tower: bool = False) -> None:
     """Raises ModelError if a name in the section has no effect, or names a module that cannot be trained.
 
     The model needs no weights. vision_tower: see add_lora. Names from an adapter (`lora.adapter`) may have no effect:
@@ -167,7 +167,7 @@ def _is_linear(module: Any) -> bool:
     return isinstance(module, (torch.nn.Linear, Conv1D))
 
 
-def _check_heads(model: Any, section: LoraSection) -> None:
+def _check_heads(model: Any, section: LoraConfig) -> None:
     """Raises ModelError if the output layer gets an adapter, or if a copy of one of two tied layers is trained."""
     embedding = model.get_input_embeddings()
     head = model.get_output_embeddings()
@@ -188,7 +188,7 @@ def _check_heads(model: Any, section: LoraSection) -> None:
             )
 
 
-def _check_token_indices(model: Any, section: LoraSection) -> None:
+def _check_token_indices(model: Any, section: LoraConfig) -> None:
     """Raises ModelError if the rows of `lora.trainable_token_indices` do not exist or cannot be trained."""
     if not section.trainable_token_indices:
         return
@@ -199,7 +199,7 @@ def _check_token_indices(model: Any, section: LoraSection) -> None:
     _trainable_row_layers(model)
 
 
-def _check_names(model: Any, section: LoraSection, *, outside: str | None) -> None:
+def _check_names(model: Any, section: LoraConfig, *, outside: str | None) -> None:
     """Raises ModelError if a name in the section has no effect. outside: pattern of modules without adapters."""
     named = dict(model.named_modules())
     head = head_of(model)

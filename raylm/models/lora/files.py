@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from raylm.config.trainer import LoraSection
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.folder import read_model_config
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
@@ -122,7 +122,7 @@ def check_folder(folder: str, model: str) -> int:
     return check_servable(config, shapes, folder, linear=linear_shapes(model))
 
 
-def adopt_settings(section: LoraSection) -> LoraSection:
+def adopt_settings(section: LoraConfig) -> LoraConfig:
     """Replaces the settings of section `lora` by those of the adapter that training continues.
 
     Raises ModelError if raylm cannot train the adapter, or if a setting contradicts it.
@@ -255,12 +255,12 @@ def linear_shapes(model: str) -> dict[str, Shape] | None:
     import torch
     from transformers.core_model_loading import revert_weight_conversion
 
-    from raylm.config.shared import ModelSection
+    from raylm.config.shared import ModelConfig
     from raylm.models.load import structure_of
     from raylm.models.vision import outside_decoder
 
     try:
-        built = structure_of(ModelSection(path=model))
+        built = structure_of(ModelConfig(path=model))
     except (ModelError, OSError, ValueError, ImportError, RuntimeError, KeyError, TypeError, AttributeError):
         return None
     head = built.get_output_embeddings()

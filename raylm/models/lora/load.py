@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LoraSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.layerwise import running_in_fp32
 from raylm.models.load import load_model
@@ -71,7 +71,7 @@ def load_into(model: Any, folder: Path, peft_config: Any, *, trainable: bool = F
     return adapted
 
 
-def continue_adapter(model: Any, section: LoraSection) -> Any:
+def continue_adapter(model: Any, section: LoraConfig) -> Any:
     """Loads the adapter of `lora.adapter` into a model. Only the parameters of the adapter require gradients.
 
     On the meta device, checks only names and shapes. Raises ModelError if the adapter belongs to another model.
@@ -98,7 +98,7 @@ def continue_adapter(model: Any, section: LoraSection) -> Any:
     return load_into(model, folder, peft_config, trainable=True)
 
 
-def load_adapted(section: ModelSection, folder: Path, *, num_tokens: int) -> Any:
+def load_adapted(section: ModelConfig, folder: Path, *, num_tokens: int) -> Any:
     """Loads a base model in fp32 on the CPU, and an adapter into it. Does not merge them.
 
     num_tokens: size of the tokenizer in the adapter folder, 0 if it has none. If the adapter was trained with another

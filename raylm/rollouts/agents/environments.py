@@ -13,7 +13,7 @@ from typing import Any
 from openai import BadRequestError, DefaultHttpxClient, OpenAI
 from transformers.utils import get_json_schema
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError, first_line
 from raylm.rollouts.agents.openenv import RemoteEnvironment
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, LIMIT_REACHED, Assignment
@@ -43,7 +43,7 @@ class Environment:
         """Whether it is a class without `get_reward`."""
         return isinstance(self.source, type) and not hasattr(self.source, "get_reward")
 
-    def play(self, section: RolloutSection, assignment: Assignment, context: Context) -> object:
+    def play(self, section: RolloutConfig, assignment: Assignment, context: Context) -> object:
         """Has one conversation with the model. Returns the reward of the environment, or None."""
         names = [schema["function"]["name"] for schema in self.schemas]
         instance: Any
@@ -59,7 +59,7 @@ class Environment:
         return context.wait(instance.get_reward()) if hasattr(instance, "get_reward") else None
 
 
-def load_environment(section: RolloutSection) -> Environment:
+def load_environment(section: RolloutConfig) -> Environment:
     """Imports the environment of a run. Raises ConfigError, also for a tool without types or descriptions."""
     if section.is_remote:
         return Environment(None, [])
@@ -113,7 +113,7 @@ def _open(instance: Any, tools: Tools, context: Context) -> None:
 
 
 def _converse(
-    section: RolloutSection,
+    section: RolloutConfig,
     environment: Any,
     tools: Tools,
     schemas: list[Message],

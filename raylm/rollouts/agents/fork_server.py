@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 from urllib.request import getproxies
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import Assignment, LoadedProgram, Outcome, Seeds
 from raylm.rollouts.agents.supervisor import Context, ProgramFailure, supervise
@@ -41,20 +41,20 @@ _LAZY_MODULES = ("openai.resources.chat", "openai.types.chat", "ray.cloudpickle"
 """Modules that most conversations would import at their first call."""
 
 
-def main(function: Callable[[RolloutSection, socket.socket], None]) -> NoReturn:
+def main(function: Callable[[RolloutConfig, socket.socket], None]) -> NoReturn:
     """Calls a function with the arguments that runner.py has given to this process."""
-    section = RolloutSection.model_validate_json(sys.argv.pop())
+    section = RolloutConfig.model_validate_json(sys.argv.pop())
     connection = socket.socket(fileno=int(sys.argv.pop()))  # a program that parses its arguments finds none
     connection.set_inheritable(False)
     _run_and_exit(partial(function, section, connection))
 
 
-def send_loaded_program(section: RolloutSection, caller: socket.socket) -> None:
+def send_loaded_program(section: RolloutConfig, caller: socket.socket) -> None:
     """Sends the result of a trial import: a LoadedProgram or a ConfigError."""
     caller.sendall(pickle.dumps(_load_in_child(section, caller)))
 
 
-def serve(section: RolloutSection, connection: socket.socket) -> None:
+def serve(section: RolloutConfig, connection: socket.socket) -> None:
     """Forks a supervisor for each socket that arrives. Returns when the other side closes the connection."""
     program = partial(_run_command, section) if section.is_command else _preload(section)
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
@@ -85,7 +85,7 @@ def _run_and_exit(function: Callable[[], None]) -> NoReturn:
 _Program = Callable[[Assignment, Context], object]
 
 
-def _supervise_conversation(program: _Program, section: RolloutSection, caller: socket.socket) -> None:
+def _supervise_conversation(program: _Program, section: RolloutConfig, caller: socket.socket) -> None:
     os.setsid()  # Ray can kill the process group of an engine, and the program must still be stopped
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     with caller.makefile("rb") as stream:
@@ -104,7 +104,7 @@ def _supervise_conversation(program: _Program, section: RolloutSection, caller: 
     caller.sendall(pickle.dumps(Outcome(report.value, problem, has_failed=bool(report.failure))))
 
 
-def _set_variables(section: RolloutSection, address: str, seeds: Seeds) -> None:
+def _set_variables(section: RolloutConfig, address: str, seeds: Seeds) -> None:
     os.environ["RAYLM_SEED"] = str(seeds.conversation)
     os.environ["RAYLM_GROUP_SEED"] = str(seeds.group)
     if section.agent:
@@ -129,7 +129,7 @@ def _agent_argument(assignment: Assignment) -> dict[str, Any]:
     return {"prompt": row["prompt"], **row["columns"]}
 
 
-def _run_command(section: RolloutSection, assignment: Assignment, context: Context) -> None:
+def _run_command(section: RolloutConfig, assignment: Assignment, context: Context) -> None:
     # After an interruption, subprocess.run would kill the command. The supervisor first sends SIGTERM.
     process = subprocess.Popen(section.command, stdin=subprocess.PIPE, text=True)
     process.communicate(json.dumps(_agent_argument(assignment)))
@@ -137,7 +137,7 @@ def _run_command(section: RolloutSection, assignment: Assignment, context: Conte
         raise ProgramFailure(f"ended its process with exit code {process.returncode}")
 
 
-def _preload(section: RolloutSection) -> _Program:
+def _preload(section: RolloutConfig) -> _Program:
     """Imports the packages that a Python program needs. Returns the function that runs it in a fork."""
     from raylm.rollouts.agents.seeds import find_generators, replace_entropy, seed_generators
 
@@ -169,7 +169,7 @@ def _preload(section: RolloutSection) -> _Program:
     return run
 
 
-def _load(section: RolloutSection) -> Any:
+def _load(section: RolloutConfig) -> Any:
     """Returns the function of an agent, or an Environment."""
     if section.agent:
         return load_function(section.agent, "rollout.agent")
@@ -178,7 +178,7 @@ def _load(section: RolloutSection) -> Any:
     return load_environment(section)
 
 
-def _load_in_child(section: RolloutSection, caller: socket.socket | None) -> LoadedProgram | ConfigError:
+def _load_in_child(section: RolloutConfig, caller: socket.socket | None) -> LoadedProgram | ConfigError:
     limits = section.model_copy(update={"timeout_s": section.timeout_s + _PACKAGES_IMPORT_S})
     report = supervise(lambda _: _try_import(section), limits, caller)
     setting = "rollout.agent" if section.agent else "rollout.environment"
@@ -189,7 +189,7 @@ class _ModelWasCalled(KeyboardInterrupt):
     """Ends a trial import."""
 
 
-def _try_import(section: RolloutSection) -> LoadedProgram | ConfigError:
+def _try_import(section: RolloutConfig) -> LoadedProgram | ConfigError:
     """Imports the program. An import that calls a model, for example for its name, ends there without an error."""
     listener = socket.create_server(("127.0.0.1", 0))
     address = f"http://127.0.0.1:{listener.getsockname()[1]}/v1"
@@ -229,7 +229,7 @@ class _LibraryRecorder:
     a client with it. The fork server does not have these variables.
     """
 
-    def __init__(self, section: RolloutSection) -> None:
+    def __init__(self, section: RolloutConfig) -> None:
         self._former_modules = set(sys.modules)
         self._changed_variables: set[str] = set()
         self._modules: dict[str, Any] | None = None

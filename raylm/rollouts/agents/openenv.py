@@ -12,7 +12,7 @@ from typing import Any
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.rollouts.agents.supervisor import Context, ProgramFailure
 
 Message = dict[str, Any]
@@ -25,7 +25,7 @@ _LAST_ADMISSION = RawValue("d", 0.0)
 class RemoteEnvironment:
     """Sends the answers of the model as actions, and returns the observations as text."""
 
-    def __init__(self, section: RolloutSection, seed: int, context: Context) -> None:
+    def __init__(self, section: RolloutConfig, seed: int, context: Context) -> None:
         """seed: for the server's `reset`, unless the dataset has a column `seed`."""
         self._section = section
         self._address = str(section.environment).rstrip("/").removesuffix("/ws")

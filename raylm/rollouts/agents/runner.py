@@ -30,7 +30,7 @@ import sys
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 
 LIMIT_REACHED = "the conversation ended because it has reached"
@@ -83,7 +83,7 @@ class LoadedProgram:
     """Whether it is an environment without `reset`, the only method that gets the columns of a row."""
 
 
-def load_program(section: RolloutSection) -> LoadedProgram:
+def load_program(section: RolloutConfig) -> LoadedProgram:
     """Imports the agent or environment in another process, in which OPENAI_BASE_URL leads to no model.
 
     Raises ConfigError if the program cannot be loaded, or if its command does not exist.
@@ -110,7 +110,7 @@ def load_program(section: RolloutSection) -> LoadedProgram:
 class Programs:
     """Starts the program of a run once for each conversation. Belongs to an event loop."""
 
-    def __init__(self, section: RolloutSection) -> None:
+    def __init__(self, section: RolloutConfig) -> None:
         self._section = section
         self._free = asyncio.Semaphore(_MAX_CONVERSATIONS)
         self._lock = asyncio.Lock()
@@ -164,7 +164,7 @@ class Programs:
         return ours
 
 
-def _start_python(function: str, section: RolloutSection) -> "tuple[subprocess.Popen[bytes], socket.socket]":
+def _start_python(function: str, section: RolloutConfig) -> "tuple[subprocess.Popen[bytes], socket.socket]":
     """Calls a function of fork_server.py in a new Python process. Returns the process and a socket to it."""
     code = (
         "import json, sys; sys.path[:] = json.loads(sys.argv.pop()); "

@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.templates.reasoning import Completion, CompletionReader
 from raylm.data.templates.resolve import chat_template
 from raylm.engines.tool_parsers import parser_of_template
@@ -285,13 +285,13 @@ class Endpoint:
             _CURRENT.reset(token)
 
 
-def template_and_parser(tokenizer: Any, data: DataSection) -> tuple[str, str | None]:
+def template_and_parser(tokenizer: Any, data: DataConfig) -> tuple[str, str | None]:
     """Returns the chat template of the training, and vLLM's parser for its tool calls. None: the format is unknown."""
     template = chat_template(data.template, tokenizer, _MODEL, data.template_options).jinja()
     return template, parser_of_template(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 
-async def start_endpoint(engine: Any, tokenizer: Any, data: DataSection) -> Endpoint:
+async def start_endpoint(engine: Any, tokenizer: Any, data: DataConfig) -> Endpoint:
     """Starts the endpoint in this event loop, with the chat template of the training."""
     import uvicorn
     from vllm.entrypoints.launchers.api_server.app_state import init_app_state

@@ -29,7 +29,7 @@ from typing import IO, Any, Generic, NoReturn, TypeVar
 
 import psutil
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.utils.code_files import is_user_file
 from raylm.utils.imports import describe_error
 
@@ -80,7 +80,7 @@ class _ClockRestart:
     pass
 
 
-def supervise(work: "Callable[[Context], T]", section: RolloutSection, caller: socket.socket | None) -> Report[T]:
+def supervise(work: "Callable[[Context], T]", section: RolloutConfig, caller: socket.socket | None) -> Report[T]:
     """Calls `work` in a child process. Returns when all descendants of this process have ended.
 
     caller: the work is stopped if the other side closes this socket.
@@ -247,7 +247,7 @@ class _Supervisor:
         reader: Connection,
         caller: socket.socket | None,
         trace: IO[bytes],
-        section: RolloutSection,
+        section: RolloutConfig,
     ) -> None:
         self._process_id = process_id
         self._reader = reader

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.base import flat_settings
-from raylm.config.metrics import MetricsSection
+from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.utils.urls import hide_secrets
 
@@ -18,7 +18,7 @@ MAX_METRICS, MAX_PARAMETERS, MAX_LENGTH = 1000, 100, 6000
 _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 
 
-def tracking_uri(section: MetricsSection) -> str | None:
+def tracking_uri(section: MetricsConfig) -> str | None:
     """Returns the address of the MLflow server. None: a database in the run directory."""
     return section.mlflow_or_default.tracking_uri or os.environ.get("MLFLOW_TRACKING_URI") or None
 

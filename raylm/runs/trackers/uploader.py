@@ -18,7 +18,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Protocol
 
-from raylm.config.metrics import MetricsSection
+from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, first_line
 from raylm.runs.metrics import METRICS_FILE, Tail
@@ -57,7 +57,7 @@ def tracker_class(name: str) -> type[Tracker]:
     return importlib.import_module(f"raylm.runs.trackers.{name}").Tracker
 
 
-def check_sinks(section: MetricsSection) -> None:
+def check_sinks(section: MetricsConfig) -> None:
     """Raises ConfigError if the package of a tracker is not installed, or if W&B has no API key."""
     packages: list[str] = [*section.sinks]
     if "mlflow" in packages and not re.match(r"https?://|databricks", tracking_uri(section) or ""):

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ServeArgs
 from raylm.serving.middleware.access_log import write_line
 from raylm.serving.middleware.asgi import (
@@ -49,7 +49,7 @@ class GuardSettings:
 
     keys: tuple[ApiKey, ...] = ()
     """If empty, requests need no key."""
-    limits: LimitsSection = field(default_factory=LimitsSection)
+    limits: LimitsConfig = field(default_factory=LimitsConfig)
     access_log: bool = True
     log_prompts: bool = False
 

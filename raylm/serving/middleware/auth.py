@@ -15,7 +15,7 @@ from typing import Annotated, Any, Self
 
 from pydantic import Field, ValidationError, model_validator
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 from raylm.config.limits import Positive
 from raylm.errors import ServingError
 
@@ -105,7 +105,7 @@ def find_key(keys: Sequence[ApiKey], authorization: bytes) -> ApiKey | None:
     return match
 
 
-class _Entry(Section):
+class _Entry(BaseConfig):
     """One entry of the YAML list."""
 
     name: str = Field(min_length=1, max_length=64, pattern=r"^[\w.@:+-]+$")

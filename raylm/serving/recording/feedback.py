@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, Self
 from fastapi import HTTPException, Request
 from pydantic import Field, model_validator
 
-from raylm.config.base import Section
+from raylm.config.base import BaseConfig
 from raylm.data.schema import RowProblem, as_utf8
 from raylm.data.sources.feedback import Opinion, can_use_tokens, make_rows
 from raylm.data.sources.records import Answer, ChatRecord, FeedbackRecord, time_text
@@ -30,7 +30,7 @@ _NOT_RECORDED = {
 }
 
 
-class Feedback(Section):
+class Feedback(BaseConfig):
     """Body of `POST /v1/feedback`. Later feedback on an answer completes earlier one."""
 
     id: Annotated[str, Field(min_length=1)]

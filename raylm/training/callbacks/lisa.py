@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from raylm.config.trainer import LisaSection
+from raylm.config.trainer import LisaConfig
 from raylm.errors import ConfigError
 from raylm.models.structure import decoder_blocks
 from raylm.training.callbacks.base import Callback, Run
@@ -26,7 +26,7 @@ class Lisa(Callback):
     """Selects the decoder blocks to train at the start of each interval."""
 
     def __init__(
-        self, section: LisaSection, model: Any, named: Sequence[tuple[str, nn.Parameter]], *, seed: int
+        self, section: LisaConfig, model: Any, named: Sequence[tuple[str, nn.Parameter]], *, seed: int
     ) -> None:
         """model: a transformers model. named: parameters that may be trained. Raises ModelError."""
         self._section = section
@@ -60,7 +60,7 @@ class Lisa(Callback):
         return frozenset(name for name, block in self._blocks.items() if block in active)
 
 
-def check_lisa(section: LisaSection, model_config: Any) -> None:
+def check_lisa(section: LisaConfig, model_config: Any) -> None:
     """Raises ConfigError if the model has too few layers."""
     number = model_config.get_text_config().num_hidden_layers
     if section.num_active_layers > number:

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import torch
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.errors import UnscoredError
 from raylm.optim.build import averaging_beta
 from raylm.rollouts.advantages import has_signal
@@ -138,7 +138,7 @@ class RatedAnswers(Callback):
 class Rollouts(RatedAnswers):
     """Gets the round of each step of online training from its record, or from the engines."""
 
-    def __init__(self, section: RolloutSection, start: "Callable[[], RoundMaker] | None") -> None:
+    def __init__(self, section: RolloutConfig, start: "Callable[[], RoundMaker] | None") -> None:
         """start: see RatedAnswers."""
         super().__init__(start, section.max_age)
         self._section = section

@@ -4,7 +4,7 @@ import re
 
 import torch
 
-from raylm.config.evaluation import EvaluateConfig, TaskSection
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, nearest
 from raylm.evaluation.harness import read_task
@@ -65,7 +65,7 @@ class TaskScores(Evaluation):
         return accuracies
 
 
-def _read_tasks(config: TrainConfig) -> dict[str, tuple[TaskSection, list[Question]]]:
+def _read_tasks(config: TrainConfig) -> dict[str, tuple[TaskConfig, list[Question]]]:
     section = config.evaluation
     assert section is not None
     tasks = load_tasks(section.tasks, folder=section.task_data).items()

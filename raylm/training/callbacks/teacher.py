@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import Batch
 from raylm.models.structure import OutputLayer, base_of, output_layer
 from raylm.objectives.distillation import DistillObjective
@@ -66,7 +66,7 @@ class Teacher(Callback):
             self._teacher.release()
 
 
-def _num_shared_rows(model: ModelSection, teacher: ModelSection) -> int | None:
+def _num_shared_rows(model: ModelConfig, teacher: ModelConfig) -> int | None:
     """Returns the number of the model's tokens if the teacher has more, else None. The model can have padding rows at
     the ids of the additional tokens, and must not learn to generate them."""
     num_tokens: int = max(tokenizer_source(model).load().get_vocab().values()) + 1

@@ -30,7 +30,7 @@ from torch.distributed.fsdp import (
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
-from raylm.config.trainer import FsdpSection
+from raylm.config.trainer import FsdpConfig
 from raylm.data.batching.batch import Batch
 from raylm.errors import ConfigError
 from raylm.models.nf4 import quantize_weights, scales_as_parameters
@@ -54,7 +54,7 @@ class FsdpStrategy(Strategy):
         module: LossModule,
         build_optimizer: BuildOptimizer,
         device: torch.device,
-        section: FsdpSection,
+        section: FsdpConfig,
         precision: str = "fp32",
     ) -> None:
         """Shards the module in place. precision: precision of a step. Raises ConfigError for CPU offloading without a

@@ -5,7 +5,7 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
 from raylm.data.tokenization.prompts import PromptReader
@@ -22,7 +22,7 @@ _MAX_FILES = 16
 _NO_LIMIT = 2**30
 
 
-def read_dataset_rows(section: DataSection, source: TokenizerSource) -> list[list[int]]:
+def read_dataset_rows(section: DataConfig, source: TokenizerSource) -> list[list[int]]:
     """Returns rows of `data.train` with about CALIBRATION_TOKENS tokens, from the first block of several files.
 
     A pair has the tokens of both answers, and a row without an answer those of its prompt. Raises DataError if the

@@ -18,10 +18,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from raylm.config.data import DataSection, EvalSourceSection, SourceSection
+from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.split import HELD_OUT
 from raylm.data.sources.resolve import list_files
@@ -94,7 +94,7 @@ def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeR
         raise ConfigError(f"type={kind}", "is not a type of quantized weights.", f"Use {', '.join(KINDS)}.")
     check_output(target)
     if data:
-        list_files([SourceSection(path=data)], "data=")
+        list_files([SourceConfig(path=data)], "data=")
     source = local_folder(model)
     _check_source(source)
     original = _load(source)
@@ -166,22 +166,22 @@ def _check_source(folder: Path) -> None:
 def _load(folder: Path) -> Any:
     """Returns a language model or reward model whose files are memory-mapped."""
     scores = has_score_head(read_json(folder / "config.json").get("architectures"))
-    return load_for_sharding(ModelSection(path=str(folder)), torch.device("cpu"), precision="fp32", scores=scores)
+    return load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32", scores=scores)
 
 
-def _data_of(run: RunDir | None, data: str | None) -> DataSection | None:
+def _data_of(run: RunDir | None, data: str | None) -> DataConfig | None:
     """Returns the section `data` of the run, with `data` as its training data and with its held-out rows."""
     if run is None:
-        return DataSection(train=data) if data else None
+        return DataConfig(train=data) if data else None
     section = load_config(TrainConfig, run.path / CONFIG_FILE).data
     if not section.eval and (run.path / HELD_OUT).is_file():
-        section = section.model_copy(update={"eval": (EvalSourceSection(path=str(run.path / HELD_OUT)),)})
+        section = section.model_copy(update={"eval": (EvalSourceConfig(path=str(run.path / HELD_OUT)),)})
     if data:
-        section = section.model_copy(update={"train": (SourceSection(path=data),), "sample": 1.0, "max_rows": None})
+        section = section.model_copy(update={"train": (SourceConfig(path=data),), "sample": 1.0, "max_rows": None})
     return section
 
 
-def _calibration_rows(folder: Path, section: DataSection | None, run: RunDir | None) -> list[list[int]]:
+def _calibration_rows(folder: Path, section: DataConfig | None, run: RunDir | None) -> list[list[int]]:
     """Returns token ids from the rounds of the run, or else from the training data. Raises ConfigError."""
     remedy = "Add a dataset: data=FILE. Or use type=int8, which needs none."
     rows = read_round_rows(run.rounds) if run else []
@@ -195,11 +195,11 @@ def _calibration_rows(folder: Path, section: DataSection | None, run: RunDir | N
         raise ConfigError(error.where, f"cannot calibrate 4-bit weights: {error.problem}", remedy) from None
 
 
-def _measure_baseline(folder: Path, section: DataSection | None, data: str | None, kind: str) -> _Baseline:
+def _measure_baseline(folder: Path, section: DataConfig | None, data: str | None, kind: str) -> _Baseline:
     """Measures the original model on the first evaluation dataset of its run, or else on `data`."""
     if section is None or not (section.eval or data):
         return _Baseline("there is no evaluation data. Add data=FILE.")
-    dataset = section.eval[0] if section.eval else EvalSourceSection(path=data)
+    dataset = section.eval[0] if section.eval else EvalSourceConfig(path=data)
     config = EvaluateConfig(
         model=str(folder),
         data=[dataset],

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import MESSAGE_LISTS
 from raylm.data.schema import IMAGE_MARK
 from raylm.data.sources.rows import iterate_rows
@@ -12,7 +12,7 @@ from raylm.errors import DataError
 _TEXT_KEYS = (*MESSAGE_LISTS, "content", "reasoning", "input", "outputs")
 
 
-def iterate_texts(sources: Sequence[SourceSection]) -> Iterator[str]:
+def iterate_texts(sources: Sequence[SourceConfig]) -> Iterator[str]:
     """Yields every text of every row: messages, prompts and answers. Raises DataError if a row cannot be read."""
     for file_row in iterate_rows(sources, {}):
         if file_row.row is None:

@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylm.config.data import DataSection
-from raylm.config.objective import ObjectiveSection
+from raylm.config.data import DataConfig
+from raylm.config.objective import ObjectiveConfig
 from raylm.data import estimate
 from raylm.data.batching import streaming
 from raylm.data.batching.streaming import WindowedData, split_windows
@@ -65,12 +65,12 @@ def data(tiny_model_dir: Path, tmp_path: Path) -> WindowedData:
         file.parent.mkdir(exist_ok=True)
         file.write_text("".join(json.dumps({"text": f"number {n}"}) + "\n" for n in range(first, first + count)))
     sources = ({"path": str(tmp_path / "a")}, {"path": str(tmp_path / "b.jsonl"), "weight": 2})
-    section = DataSection.model_validate({"train": sources, "max_seq_len": 64, "window_tokens": 300})
+    section = DataConfig.model_validate({"train": sources, "max_seq_len": 64, "window_tokens": 300})
     source = TokenizerSource(str(tiny_model_dir), "tiny")
     folder = tmp_path / "run"
     folder.mkdir()
     return WindowedData(
-        list_files(section.train), section, ObjectiveSection(), source, [60, 20], folder, 3, 64, 2, 30, (15, 15), ""
+        list_files(section.train), section, ObjectiveConfig(), source, [60, 20], folder, 3, 64, 2, 30, (15, 15), ""
     )
 
 
@@ -141,7 +141,7 @@ def test_a_run_takes_the_steps_of_its_windows(data: WindowedData, tiny_model_dir
     with pytest.raises(DataError, match=r"2\.jsonl: line 36: .*quarantine"):
         _steps(data)
     with pytest.raises(DataError, match=r"cannot be used with objective\.name=reward"):
-        _steps(replace(data, objective=ObjectiveSection(name="reward")))
+        _steps(replace(data, objective=ObjectiveConfig(name="reward")))
     section = data.section.model_copy(update={"on_bad_row": "quarantine"})
     data = replace(data, section=section, num_steps=8, folder=tmp_path)
     expected = _steps(data)

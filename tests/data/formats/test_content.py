@@ -7,7 +7,7 @@ import pytest
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import parse_row
 from raylm.errors import DataError, ModelError
@@ -54,7 +54,7 @@ def use_of(folder: Path, function: str, environment: str = "") -> PromptUse:
     file = folder / "content_rewards.py"
     file.write_text(CODE)
     settings = {"rewards": f"{file}:{function}", "environment": f"{file}:{environment}" if environment else None}
-    section = RolloutSection.model_validate(settings)
+    section = RolloutConfig.model_validate(settings)
     return prompt_use(section, program_ignores_columns=check_rewards(section).ignores_columns)
 
 

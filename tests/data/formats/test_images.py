@@ -11,7 +11,7 @@ import pytest
 from PIL import Image
 
 from examples.vision.tiny import draw_question, write_data
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.convert import convert
 from raylm.data.formats.images import inspect_image, load_image
 from raylm.data.formats.parse import parse_row
@@ -78,7 +78,7 @@ def test_rows_whose_images_have_no_place(row: dict[str, Any], problem: str) -> N
 
 
 def _table(model: Path, data: Path, **options: Any) -> list[dict[str, Any]]:
-    section = DataSection.model_validate({"train": str(data), "max_seq_len": 256, **options})
+    section = DataConfig.model_validate({"train": str(data), "max_seq_len": 256, **options})
     files = list_files(section.train)
     rows = row_tokenizer(files, section, TokenizerSource(str(model), "m"))
     return [row for raw in read_files([0], files, section, 0) for row in rows.table(raw).to_pylist()]
@@ -188,7 +188,7 @@ def test_preferences_have_the_images_of_their_prompt(vision_model_dir: Path, tmp
     assert row["problem"] == ""
     assert (row["kind"], row["num_images"], len(set(row["images"]))) == ("pairs", 2, 1)
     with pytest.raises(DataError, match="is a row of kind preference, which cannot be converted yet"):
-        convert(DataSection(train=(str(data),)), tmp_path / "out.jsonl")
+        convert(DataConfig(train=(str(data),)), tmp_path / "out.jsonl")
 
 
 def test_sequences_are_never_cut_inside_an_image(vision_model_dir: Path, tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ def test_sequences_are_never_cut_inside_an_image(vision_model_dir: Path, tmp_pat
 
 def test_a_preview_counts_the_tokens_of_images(vision_model_dir: Path, tmp_path: Path) -> None:
     data = write_data(tmp_path, 3)
-    rows = list(preview_rows(DataSection(train=(str(data),)), TokenizerSource(str(vision_model_dir), "m"), count=3))
+    rows = list(preview_rows(DataConfig(train=(str(data),)), TokenizerSource(str(vision_model_dir), "m"), count=3))
     for line, row in zip(data.read_text().splitlines(), rows, strict=True):
         text = "".join(text for _, text, _ in row.tokens)
         assert text.count("[4 x <image>]") == len(json.loads(line)["images"])

@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raylm.config.data import SourceSection
-from raylm.config.objective import ObjectiveSection
+from raylm.config.data import SourceConfig
+from raylm.config.objective import ObjectiveConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.report import make_table
 from raylm.errors import DataError
@@ -187,10 +187,10 @@ def test_an_unusable_answer_costs_no_other_row(tokenizer: Any) -> None:
 
 def test_rows_of_another_kind_than_the_objective_needs_are_an_error(tokenizer: Any) -> None:
     heads = [rows_of(tokenizer).table(table_of([json.dumps(row) for row in (PAIR, PAIR, chat("a", "b"))]))]
-    _, report = make_table(heads, [SourceFile("a.json")], [SourceSection(path="a.json")])
+    _, report = make_table(heads, [SourceFile("a.json")], [SourceConfig(path="a.json")])
     with pytest.raises(DataError, match=r"data.train: 2 of 3 sequences: preference pairs .* cannot be used with"):
-        report.check_kind("data.train", ObjectiveSection())
+        report.check_kind("data.train", ObjectiveConfig())
     with pytest.raises(
         DataError, match=r"1 of 3 sequences: conversations or texts cannot be used with objective.name=dpo"
     ):
-        report.check_kind("data.train", ObjectiveSection(name="dpo"))
+        report.check_kind("data.train", ObjectiveConfig(name="dpo"))

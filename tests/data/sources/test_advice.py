@@ -12,10 +12,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from raylm.cli import main
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.load import load_config
-from raylm.config.objective import ObjectiveSection
-from raylm.config.rollout import RolloutSection
+from raylm.config.objective import ObjectiveConfig
+from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows
@@ -138,7 +138,7 @@ def write(path: Path, rows: list[Row]) -> Path:
 
 def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> list[str]:
     """Returns the rendered rows of a dataset. Raises the errors with which training stops."""
-    section = load_config(DataSection, {"template": "qwen2_5", "max_seq_len": 4096}, [f"train={dataset}"])
+    section = load_config(DataConfig, {"template": "qwen2_5", "max_seq_len": 4096}, [f"train={dataset}"])
     files = list_files(section.train)
     source = _Loaded("m", "m")
     _Loaded.tokenizer = tokenizer
@@ -281,7 +281,7 @@ def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> No
     path = write(tmp_path / "a.jsonl", [{"prompt": QUESTION, "rubric": THOUGHT, "solution": ANSWER}])
 
     def use_of(function: str) -> PromptUse:
-        return prompt_use(RolloutSection.model_validate({"rewards": f"{tmp_path}/column_rewards.py:{function}"}))
+        return prompt_use(RolloutConfig.model_validate({"rewards": f"{tmp_path}/column_rewards.py:{function}"}))
 
     assert train_on(path, tokenizer, use_of("named")) == train_on(path, tokenizer, use_of("every"))
     with pytest.raises(DataError, match="format prompt_response does not use the column rubric,"):
@@ -293,7 +293,7 @@ def test_rows_without_a_file_get_advice(tokenizer: Any) -> None:
     """As those of a session."""
     text = json.dumps({"text": QUESTION, "label": ANSWER})
     block = rows_of(tokenizer).table(table_of([text]))
-    _, report = make_table([block], [SourceFile("rows")], [SourceSection(path="rows")])
+    _, report = make_table([block], [SourceFile("rows")], [SourceConfig(path="rows")])
     with pytest.raises(DataError, match=r"`columns: \{prompt: text, response: label\}`.* remove it from the rows"):
         report.check_unused_content([text])
 
@@ -302,7 +302,7 @@ def test_the_first_rows_stop_a_run_before_it_starts(tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{"prompt": QUESTION, "response": ANSWER, "rejected_response": BAD}])
     with pytest.raises(DataError, match="chosen: response, rejected: rejected_response"):
         check_first_rows(
-            list_files([SourceSection(path=str(path))]), {}, ObjectiveSection(name="dpo"), on_bad_row="quarantine"
+            list_files([SourceConfig(path=str(path))]), {}, ObjectiveConfig(name="dpo"), on_bad_row="quarantine"
         )
 
 
@@ -333,4 +333,4 @@ def test_examples_and_real_datasets_have_no_unused_content() -> None:
     examples = Path(__file__).parents[3] / "examples" / "data"
     patterns = ("llamafactory-demo/*.*", "gsm8k*.json", "eval/gsm8k/*.jsonl")
     paths = [*examples.iterdir(), *(path for pattern in patterns for path in shared.glob(pattern))]
-    assert list(check_unused_content(iterate_rows([SourceSection(path=str(path)) for path in paths], {})))
+    assert list(check_unused_content(iterate_rows([SourceConfig(path=str(path)) for path in paths], {})))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raylm.cli.entry import main
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import ANSWERS, LABELED, PAIRS, PROMPTS
 from raylm.data.estimate import survey
 from raylm.data.preview import preview_rows
@@ -48,7 +48,7 @@ def texts(rows: list[Any], key: str) -> list[Any]:
 
 
 def test_each_objective_gets_its_rows(traffic: Traffic) -> None:
-    source = SourceSection(path=str(traffic.folder))
+    source = SourceConfig(path=str(traffic.folder))
     assert for_objective(source, ANSWERS).format == "tokens"
     assert sorted(texts(traffic.rows("tokens"), "completion")) == ["answer 1", "short"]
     assert for_objective(source, PAIRS).format == "preference"
@@ -143,8 +143,8 @@ def test_tokens_of_another_model_are_refused(traffic: Traffic, tiny_model_dir: P
         ids = tokenizer.encode(text if number == 10 else "hello world", add_special_tokens=False)
         traffic.answer(number, text, ids=ids)
         traffic.rate(number, rating=1)
-    source = SourceSection(path=str(traffic.folder), format="tokens")
-    rows = preview_rows(DataSection(train=(source,)), TokenizerSource(str(tiny_model_dir), "tiny"), count=20)
+    source = SourceConfig(path=str(traffic.folder), format="tokens")
+    rows = preview_rows(DataConfig(train=(source,)), TokenizerSource(str(tiny_model_dir), "tiny"), count=20)
     problems = [row.problem for row in rows if row.problem]
     assert len(problems) == 1
     assert problems[0].startswith("has the tokens of another model.")
@@ -153,7 +153,7 @@ def test_tokens_of_another_model_are_refused(traffic: Traffic, tiny_model_dir: P
 def test_other_datasets_have_no_such_filters(tmp_path: Path) -> None:
     (tmp_path / "rows.jsonl").write_text('{"text": "a"}\n')
     with pytest.raises(DataError, match=r"contains no answers of a server, so it cannot be filtered by rating"):
-        list_files([SourceSection(path=str(tmp_path / "rows.jsonl"), rating=1)])
+        list_files([SourceConfig(path=str(tmp_path / "rows.jsonl"), rating=1)])
 
 
 def test_a_folder_without_fitting_feedback_says_so(tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ def test_a_folder_without_fitting_feedback_says_so(tmp_path: Path) -> None:
     traffic.answer(1, "yes")
     assert "has 1 recorded answers, but none that a user has corrected" in traffic.rows("preference")[0]
     with pytest.raises(DataError, match=r"cannot be read as format alpaca\. Choose one of auto"):
-        list_files([SourceSection(path=str(traffic.folder), format="alpaca")])
+        list_files([SourceConfig(path=str(traffic.folder), format="alpaca")])
 
 
 USER = {"role": "user", "content": "capital?"}
@@ -185,7 +185,7 @@ def test_one_client_cannot_stop_a_training(kind: str, tmp_path: Path, tiny_model
     traffic.answer(1, "no")
     traffic.rate(1, better="yes")
     model = TokenizerSource(str(tiny_model_dir), "tiny")
-    section = DataSection(train=(traffic.source("tokens"),), max_seq_len=128, cache=False)
+    section = DataConfig(train=(traffic.source("tokens"),), max_seq_len=128, cache=False)
     assert survey(section.train, section, model, seed=0, where="data.train").report.used == 1
     files = list_files([traffic.source("auto")])
     reader = PromptReader(files, section, model, max_tokens=128)
@@ -201,7 +201,7 @@ def test_the_token_of_an_image_is_not_trained_without_its_image(tmp_path: Path, 
     for number, text in enumerate(("<image>", "image")):
         traffic.answer(number, text, ids=model.load().encode(text, add_special_tokens=False))
         traffic.rate(number, rating=1)
-    section = DataSection(train=(traffic.source("tokens"),), cache=False)
+    section = DataConfig(train=(traffic.source("tokens"),), cache=False)
     assert survey(section.train, section, model, seed=0, where="data.train").report.used == 1
 
 
@@ -234,7 +234,7 @@ def test_the_same_row_in_a_file_of_the_operator_stops_a_training(tmp_path: Path,
     rows = [[*UNTRAINABLE["second system message"]["messages"]], [USER]]
     lines = [json.dumps({"messages": [*messages, {"role": "assistant", "content": "a"}]}) for messages in rows]
     (tmp_path / "rows.jsonl").write_text("\n".join(lines))
-    section = DataSection(train=(SourceSection(path=str(tmp_path / "rows.jsonl")),), cache=False)
+    section = DataConfig(train=(SourceConfig(path=str(tmp_path / "rows.jsonl")),), cache=False)
     with pytest.raises(DataError, match="system message after the first"):
         survey(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train")
 

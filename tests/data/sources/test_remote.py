@@ -9,7 +9,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.sources.files import fingerprint
 from raylm.data.sources.readers import place_in_file
 from raylm.data.sources.resolve import list_files
@@ -38,7 +38,7 @@ def test_folders_patterns_and_lists_on_s3(bucket: Any) -> None:
     assert paths("s3://data/**/c.jsonl") == ["s3://data/in/sub/c.jsonl"]
     assert paths("s3://data/*/[bc].jsonl") == ["s3://data/in/b.jsonl"]
     files = list_files(
-        DataSection.model_validate({"train": ["s3://data/inner.jsonl", {"path": "s3://data/in", "weight": 0.5}]}).train
+        DataConfig.model_validate({"train": ["s3://data/inner.jsonl", {"path": "s3://data/in", "weight": 0.5}]}).train
     )
     assert [file.weight for file in files] == [1, 0.5, 0.5, 0.5]
     assert len(values_of(read("s3://data/inner.jsonl", "s3://data/in"))) == 80

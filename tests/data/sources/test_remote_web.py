@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.sources.files import fingerprint
 from raylm.data.tokenization import pipeline as store_module
 from raylm.data.tokenization.cache import MANIFEST
@@ -122,7 +122,7 @@ def test_what_could_not_be_read_is_not_cached(
     handler.files["a.jsonl"] = LINES
     handler.headers_of["a.jsonl"] = {"ETag": "1"}
     handler.cut.add("a.jsonl")
-    section = DataSection.model_validate({"train": f"{address}/a.jsonl", "cache": str(tmp_path), "max_seq_len": 64})
+    section = DataConfig.model_validate({"train": f"{address}/a.jsonl", "cache": str(tmp_path), "max_seq_len": 64})
     source = store_module.TokenizerSource(str(tiny_model_dir), "tiny")
     _, report = store_module.tokenize_files(section.train, section, source)
     with pytest.raises(DataError, match=r"a\.jsonl: cannot be read: the server closed the connection"):

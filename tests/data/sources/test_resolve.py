@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from raylm.config.data import SourceSection
-from raylm.config.objective import ObjectiveSection
+from raylm.config.data import SourceConfig
+from raylm.config.objective import ObjectiveConfig
 from raylm.data.sources.resolve import list_files, name_files
 from raylm.data.sources.rows import check_first_rows
 from raylm.errors import DataError
@@ -14,7 +14,7 @@ TEXT = json.dumps({"type": "conversation", "instances": [ROW, ROW]})
 
 
 def _files(*paths: object) -> list[str]:
-    return [Path(file.path).name for file in list_files([SourceSection(path=str(path)) for path in paths])]
+    return [Path(file.path).name for file in list_files([SourceConfig(path=str(path)) for path in paths])]
 
 
 def test_folders_are_read_in_order_without_hidden_files(tmp_path: Path) -> None:
@@ -44,7 +44,7 @@ def test_missing_empty_unknown_and_doubled_paths(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="is listed twice"):
         _files(file, tmp_path)
     with pytest.raises(DataError, match=r"unknown format 'alpca'. Did you mean alpaca\?"):
-        list_files([SourceSection(path=str(file), format="alpca")])
+        list_files([SourceConfig(path=str(file), format="alpca")])
 
 
 def test_a_dataset_saved_to_disk(tmp_path: Path) -> None:
@@ -64,8 +64,8 @@ def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
     (tmp_path / "empty.jsonl").write_text("")
 
     def check(*names: str, objective: str = "sft", on_bad_row: str = "error") -> None:
-        files = list_files([SourceSection(path=str(tmp_path / name)) for name in names])
-        check_first_rows(files, {}, ObjectiveSection.model_validate({"name": objective}), on_bad_row=on_bad_row)
+        files = list_files([SourceConfig(path=str(tmp_path / name)) for name in names])
+        check_first_rows(files, {}, ObjectiveConfig.model_validate({"name": objective}), on_bad_row=on_bad_row)
 
     check("good.json", "late.jsonl", "empty.jsonl")  # a later row is seen when all are read
     with pytest.raises(
@@ -78,5 +78,5 @@ def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
 
 
 def test_two_splits_of_a_hub_dataset_have_different_names() -> None:
-    files = list_files([SourceSection(path="hf://org/rows", split=split) for split in ("train", "test")])
+    files = list_files([SourceConfig(path="hf://org/rows", split=split) for split in ("train", "test")])
     assert name_files(files) == ["hf://org/rows", "hf://org/rows#2"]

@@ -6,7 +6,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.cache import MANIFEST, Cache, cache_root
 from raylm.data.tokenization.pipeline import TokenizerSource, find_cache
@@ -81,7 +81,7 @@ def test_a_second_run_does_not_tokenize(
 
     def run(**options: Any) -> Any:
         tree = {"train": [{"path": str(data), "weight": options.pop("weight", 1)}], "cache": str(tmp_path / "cache")}
-        section = DataSection.model_validate({**tree, "max_seq_len": 64, **options})
+        section = DataConfig.model_validate({**tree, "max_seq_len": 64, **options})
         found, report = pipeline.tokenize_files(section.train, section, source)
         return found.lengths.tolist(), report.rejected_by_reason, report.rows
 
@@ -116,7 +116,7 @@ def test_only_templates_with_a_date_are_tokenized_again_the_next_day(
     dated.chat_template = "{{ strftime_now('%d %b %Y') }}" + tokenizer.chat_template
 
     def find(tokenizer: Any, date: str) -> Cache | None:
-        section = DataSection.model_validate({"train": str(tmp_path / "a.jsonl"), "cache": str(tmp_path), "date": date})
+        section = DataConfig.model_validate({"train": str(tmp_path / "a.jsonl"), "cache": str(tmp_path), "date": date})
         return find_cache(list_files(section.train), section, source, tokenizer, 0)
 
     assert find(tokenizer, "2026-12-23") == find(tokenizer, "2026-12-24") is not None
@@ -132,7 +132,7 @@ def test_a_hub_dataset_is_cached_by_its_commit(
 
     def find(**options: str) -> Cache | None:
         """Returns the cache entry of a dataset on the hub."""
-        section = DataSection.model_validate({"train": {"path": "hf://a/b", **options}, "cache": str(tmp_path)})
+        section = DataConfig.model_validate({"train": {"path": "hf://a/b", **options}, "cache": str(tmp_path)})
         return find_cache(list_files(section.train), section, source, source.load(), 0)
 
     assert find() is find(revision="main") is None, "tests do not reach the hub"

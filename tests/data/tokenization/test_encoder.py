@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import iterate_rows
@@ -166,7 +166,7 @@ def _demo_rows() -> Iterator[Any]:
     names = ("alpaca_en_demo", "alpaca_zh_demo", "glaive_toolcall_en_demo", "identity")
     paths = [SHARED / "llamafactory-demo" / f"{name}.json" for name in names]
     paths += [SHARED / "llamafactory-demo" / "c4_demo.jsonl", SHARED / "llamafactory-demo" / "wiki_demo.txt"]
-    for found in iterate_rows([SourceSection(path=str(path)) for path in paths], {}):
+    for found in iterate_rows([SourceConfig(path=str(path)) for path in paths], {}):
         assert found.row is not None, (found.where, found.problem)
         yield found.row
 
@@ -192,7 +192,7 @@ def test_masks_of_real_tokenizers_on_all_demo_data(name: str, template: str) -> 
     answers."""
     tokenizer = _real(name)
     chosen = chat_template(template, tokenizer, name)
-    rows = RowTokenizer(tokenizer, DataSection(train=("a",), max_seq_len=10**6), [SourceFile("a")], [chosen])
+    rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=10**6), [SourceFile("a")], [chosen])
     encoder = Encoder(tokenizer)
     segments: list[list[Segment]] = []
     refused = 0

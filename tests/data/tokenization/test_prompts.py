@@ -1,7 +1,7 @@
 import json
 from pathlib import Path
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.data.tokenization.prompts import PromptReader
@@ -9,7 +9,7 @@ from tests.data.support import table_of
 
 
 def test_prompts_without_a_system_text_get_that_of_the_settings(tiny_model_dir: Path) -> None:
-    section = DataSection(train="a.jsonl", system="Be brief.")  # type: ignore[arg-type]
+    section = DataConfig(train="a.jsonl", system="Be brief.")  # type: ignore[arg-type]
     source = TokenizerSource(str(tiny_model_dir), "tiny")
     reader = PromptReader([SourceFile("a.jsonl")], section, source, max_tokens=100)
     (row,) = reader.table(table_of([json.dumps({"prompt": "hi"})])).to_pylist()

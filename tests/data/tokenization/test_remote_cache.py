@@ -6,7 +6,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.batching.sampler import plan_run
 from raylm.data.tokenization import pipeline as store_module
 from raylm.data.tokenization.cache import Cache
@@ -88,7 +88,7 @@ def test_data_and_cache_on_s3_through_ray(
         (tmp_path / "in" / name).write_bytes(content)
 
     def run(source: str, cache: str | bool) -> Any:
-        section = DataSection.model_validate({"train": source, "cache": cache, "max_seq_len": 64})
+        section = DataConfig.model_validate({"train": source, "cache": cache, "max_seq_len": 64})
         store, report = store_module.tokenize_files(
             section.train, section, store_module.TokenizerSource(str(tiny_model_dir), "tiny")
         )

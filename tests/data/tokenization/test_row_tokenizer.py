@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from transformers.utils import chat_template_utils
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.tokenization.pipeline import TokenizerSource, row_tokenizer
@@ -51,7 +51,7 @@ def _with_date(tokenizer: Any) -> Any:
 
 def test_a_run_of_several_days_has_the_same_tokens_every_day(tokenizer: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """`data.eval_share` selects rows by their tokens, and a resumed run compares them."""
-    section = DataSection(train=["a.json"])
+    section = DataConfig(train=["a.json"])
     files = [SourceFile("a.json")]
     source = TokenizerSource("m", "m")
 
@@ -221,7 +221,7 @@ def test_texts_without_an_end_are_counted(tokenizer: Any) -> None:
 
 
 def test_plain_text_needs_no_chat_template(tokenizer: Any) -> None:
-    rows = RowTokenizer(tokenizer, DataSection(train=("a",), max_seq_len=64), [SourceFile("a")], [None])
+    rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=64), [SourceFile("a")], [None])
     columns = _table(rows, {"text": "hello"}, chat("hi", "yes"))
     assert columns["reason"] == ["", "malformed"]
     assert "the tokenizer has no chat template" in columns["problem"][1]

@@ -14,8 +14,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForImageTextToText
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LoraSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
@@ -85,8 +85,8 @@ def published(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         config = AutoConfig.for_model(name, text_config={"model_type": text, **settings}, vision_config=tower)
         torch.manual_seed(0)
         AutoModelForImageTextToText.from_config(config).save_pretrained(folder)
-        model = load_model(ModelSection(path=str(folder)), CPU)
-        add_lora(model, LoraSection(rank=2), seed=0).save_pretrained(folder / "adapter")
+        model = load_model(ModelConfig(path=str(folder)), CPU)
+        add_lora(model, LoraConfig(rank=2), seed=0).save_pretrained(folder / "adapter")
     return folders
 
 
@@ -115,15 +115,15 @@ def test_peft_loads_the_adapter_into_the_published_model(published: dict[str, Pa
 
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_packed_rows_of_text_are_correct(published: dict[str, Path], name: str) -> None:
-    check_model(LossModule(load_model(ModelSection(path=str(published[name])), CPU)), name, packing=True)
+    check_model(LossModule(load_model(ModelConfig(path=str(published[name])), CPU)), name, packing=True)
 
 
 def test_an_adapter_with_a_part_for_the_vision_tower_is_served_with_a_warning(
     published: dict[str, Path], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Plain PEFT adapts `q_proj` everywhere. vLLM ignores the matrices of the vision tower."""
-    model = load_model(ModelSection(path=str(published["gemma3"])), CPU)
-    add_lora(model, LoraSection(rank=2), seed=0, vision_tower=True).save_pretrained(tmp_path)
+    model = load_model(ModelConfig(path=str(published["gemma3"])), CPU)
+    add_lora(model, LoraConfig(rank=2), seed=0, vision_tower=True).save_pretrained(tmp_path)
     assert any("vision_tower" in name for name in _names(tmp_path))
     assert check_folder(str(tmp_path), str(published["gemma3"])) == 2
     assert "vLLM ignores its part for the vision tower" in caplog.text

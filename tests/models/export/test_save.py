@@ -12,8 +12,8 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LoraSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.export.save import export_adapter, export_model
 from raylm.models.folder import complete_folder, model_files
@@ -27,7 +27,7 @@ IDS = torch.tensor([[5, 9, 200, 31, 7]])
 
 
 def _load(path: Path) -> Any:
-    return load_model(ModelSection(path=str(path)), CPU)
+    return load_model(ModelConfig(path=str(path)), CPU)
 
 
 @torch.no_grad()
@@ -112,7 +112,7 @@ def test_a_cast_that_overflows_is_refused_and_leaves_no_folder(tiny_model_dir: P
 def test_lora_merged_equals_the_adapter_on_its_base(tiny_model_dir: Path, tmp_path: Path) -> None:
     from peft import PeftModel
 
-    peft_model = add_lora(_load(tiny_model_dir), LoraSection(rank=4), seed=0)
+    peft_model = add_lora(_load(tiny_model_dir), LoraConfig(rank=4), seed=0)
     trainable = [name for name, p in peft_model.named_parameters() if p.requires_grad]
     assert len(trainable) == 2 * 7 * 2
     assert not any("lm_head" in name or "embed" in name for name in trainable)
@@ -130,13 +130,13 @@ def test_lora_merged_equals_the_adapter_on_its_base(tiny_model_dir: Path, tmp_pa
 
 def test_lora_targets_that_match_nothing_are_named(tiny_model_dir: Path) -> None:
     with pytest.raises(ModelError, match="W_pack match no linear module of the model"):
-        add_lora(_load(tiny_model_dir), LoraSection(target_modules=("q_proj", "W_pack")), seed=0)
+        add_lora(_load(tiny_model_dir), LoraConfig(target_modules=("q_proj", "W_pack")), seed=0)
     with pytest.raises(ModelError, match="lm_head is the output layer"):  # it would stay untrained without a word
-        add_lora(_load(tiny_model_dir), LoraSection(target_modules=("q_proj", "lm_head")), seed=0)
+        add_lora(_load(tiny_model_dir), LoraConfig(target_modules=("q_proj", "lm_head")), seed=0)
 
 
 def test_rows_longer_than_the_model_are_refused(tiny_model_dir: Path) -> None:
-    section = ModelSection(path=str(tiny_model_dir))
+    section = ModelConfig(path=str(tiny_model_dir))
     config = load_config(section)
     check_max_seq_len(section, config, 256)
     with pytest.raises(ModelError, match="257 is above the maximum context"):

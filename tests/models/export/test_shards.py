@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from raylm.config.trainer import LoraSection
+from raylm.config.trainer import LoraConfig
 from raylm.models.export import shards
 from raylm.models.export.shards import merged_tensors, unique_tensors, write_model
 from raylm.models.lora.apply import add_lora
@@ -54,7 +54,7 @@ def test_names_and_bits_are_those_of_transformers(
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
     if method != "full":
         model.config.raylm_new_rows = [290, 10]
-        model = add_lora(model, LoraSection(rank=2, **METHODS[method]), seed=0)
+        model = add_lora(model, LoraConfig(rank=2, **METHODS[method]), seed=0)
         for parameter in model.parameters():
             if parameter.requires_grad:
                 torch.nn.init.normal_(parameter, std=0.1)

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LoraSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LoraConfig
 from raylm.data.batching.batch import batch_of
 from raylm.errors import ModelError
 from raylm.models.export.save import export_adapter
@@ -29,18 +29,18 @@ def untied_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def _load(folder: Path) -> Any:
-    return load_model(ModelSection(path=str(folder)), torch.device("cpu"))
+    return load_model(ModelConfig(path=str(folder)), torch.device("cpu"))
 
 
-def _trained(folder: Path, section: LoraSection) -> Any:
+def _trained(folder: Path, section: LoraConfig) -> Any:
     """Trains an adapter for three steps. Returns the model in evaluation mode."""
     import numpy as np
 
-    from raylm.config.trainer import OptimizerSection
+    from raylm.config.trainer import OptimizerConfig
     from raylm.optim.build import build_optimizer
 
     module = LossModule(add_lora(_load(folder), section, seed=0))
-    optimizer = OptimizerSection(learning_rate=1e-2)
+    optimizer = OptimizerConfig(learning_rate=1e-2)
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, optimizer), torch.device("cpu"))
     for step in range(3):
         ids = np.random.default_rng(step).integers(3, 200, 20).astype(np.int32)
@@ -56,15 +56,15 @@ def _logits(model: Any) -> torch.Tensor:
 @pytest.mark.parametrize(
     "section",
     [
-        LoraSection(rank=4),
-        LoraSection(rank=4, use_rslora=True),
-        LoraSection(rank=4, use_dora=True),
-        LoraSection(rank=4, rank_pattern={"mlp.down_proj": 8}, alpha_pattern={"q_proj": 3}),
-        LoraSection(rank=4, target_modules=("q_proj", "v_proj"), modules_to_save=("norm",)),
+        LoraConfig(rank=4),
+        LoraConfig(rank=4, use_rslora=True),
+        LoraConfig(rank=4, use_dora=True),
+        LoraConfig(rank=4, rank_pattern={"mlp.down_proj": 8}, alpha_pattern={"q_proj": 3}),
+        LoraConfig(rank=4, target_modules=("q_proj", "v_proj"), modules_to_save=("norm",)),
     ],
     ids=["plain", "rslora", "dora", "patterns", "modules_to_save"],
 )
-def test_adapter_merged_model_and_live_model_agree(tiny_model_dir: Path, tmp_path: Path, section: LoraSection) -> None:
+def test_adapter_merged_model_and_live_model_agree(tiny_model_dir: Path, tmp_path: Path, section: LoraConfig) -> None:
     from peft import PeftModel
 
     model = _trained(tiny_model_dir, section)
@@ -77,7 +77,7 @@ def test_adapter_merged_model_and_live_model_agree(tiny_model_dir: Path, tmp_pat
 
 
 def test_scaling_and_ranks_are_as_asked(tiny_model_dir: Path) -> None:
-    section = LoraSection(rank=4, alpha=8, use_rslora=True, rank_pattern={"down_proj": 16}, alpha_pattern={"q_proj": 2})
+    section = LoraConfig(rank=4, alpha=8, use_rslora=True, rank_pattern={"down_proj": 16}, alpha_pattern={"q_proj": 2})
     found = {name: module for name, module in add_lora(_load(tiny_model_dir), section, seed=0).named_modules()}
     layers = {name.rsplit(".", 1)[-1]: module for name, module in found.items() if hasattr(module, "scaling")}
     assert layers["k_proj"].scaling["default"] == pytest.approx(8 / math.sqrt(4))
@@ -88,7 +88,7 @@ def test_scaling_and_ranks_are_as_asked(tiny_model_dir: Path) -> None:
 
 def test_a_whole_output_layer_beside_adapters_learns(untied_model_dir: Path) -> None:
     """The loss reads the weight of the output layer directly. It must use the copy that PEFT trains."""
-    model = _trained(untied_model_dir, LoraSection(rank=4, modules_to_save=("lm_head",)))
+    model = _trained(untied_model_dir, LoraConfig(rank=4, modules_to_save=("lm_head",)))
     trained = merge(model).lm_head.weight
     base = _load(untied_model_dir).lm_head.weight
     assert not torch.equal(trained, base)
@@ -96,19 +96,19 @@ def test_a_whole_output_layer_beside_adapters_learns(untied_model_dir: Path) -> 
 
 def test_names_that_match_nothing_or_a_tied_matrix_are_refused(tiny_model_dir: Path) -> None:
     with pytest.raises(ModelError, match=r"lora.rank_pattern: w_pack matches no linear module"):
-        add_lora(_load(tiny_model_dir), LoraSection(rank_pattern={"w_pack": 3}), seed=0)
+        add_lora(_load(tiny_model_dir), LoraConfig(rank_pattern={"w_pack": 3}), seed=0)
     with pytest.raises(ModelError, match=r"lora.modules_to_save: nom matches no module"):
-        add_lora(_load(tiny_model_dir), LoraSection(modules_to_save=("nom",)), seed=0)
+        add_lora(_load(tiny_model_dir), LoraConfig(modules_to_save=("nom",)), seed=0)
     for name in ("lm_head", "embed_tokens"):
         with pytest.raises(ModelError, match="is tied"):
-            add_lora(_load(tiny_model_dir), LoraSection(modules_to_save=(name,)), seed=0)
+            add_lora(_load(tiny_model_dir), LoraConfig(modules_to_save=(name,)), seed=0)
 
 
 def test_dora_over_weights_in_bf16_starts_with_their_outputs(tiny_model_dir: Path) -> None:
     """If norms were computed from rounded weights, outputs would change by up to 0.4 %."""
     base = _load(tiny_model_dir).bfloat16()
     expected = _logits(copy.deepcopy(base).float())
-    adapted = add_lora(base, LoraSection(rank=4, use_dora=True), seed=0).float()
+    adapted = add_lora(base, LoraConfig(rank=4, use_dora=True), seed=0).float()
     torch.testing.assert_close(_logits(adapted), expected, rtol=1e-5, atol=1e-5)
 
 
@@ -122,14 +122,14 @@ def test_a_pattern_without_effect_is_refused(
     tiny_model_dir: Path, key: str, patterns: dict[str, int], unused: str
 ) -> None:
     """PEFT uses the first pattern that matches a module."""
-    section = LoraSection.model_validate({"target_modules": ["q_proj"], key: patterns})
+    section = LoraConfig.model_validate({"target_modules": ["q_proj"], key: patterns})
     with pytest.raises(ModelError, match=rf"lora\.{key}: {unused} matches no linear module that has an adapter"):
         add_lora(_load(tiny_model_dir), section, seed=0)
 
 
 def test_a_target_in_the_frozen_vision_tower_is_refused(vision_model_dir: Path) -> None:
     """PEFT would add adapters to the other modules only."""
-    section = LoraSection(target_modules=("q_proj", "fc1"))
+    section = LoraConfig(target_modules=("q_proj", "fc1"))
     with pytest.raises(ModelError, match=r"fc1 match no linear module of the text decoder"):
         add_lora(_load(vision_model_dir), section, seed=0)
     adapted = add_lora(_load(vision_model_dir), section, seed=0, vision_tower=True)

@@ -13,7 +13,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeArgs
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.inference.generate import run_generation
 from raylm.models.lora.files import check_folder
@@ -148,7 +148,7 @@ def test_an_adapter_is_not_applied_to_a_model_that_contains_it(tmp_path: Path) -
     adapter = build_adapter(tmp_path / "adapter", model, seed=1)
     for use in (
         lambda: check_folder(str(adapter), str(model)),
-        lambda: load_adapted(ModelSection(path=str(model)), adapter, num_tokens=0),
+        lambda: load_adapted(ModelConfig(path=str(model)), adapter, num_tokens=0),
         lambda: resolve_adapters(ServeArgs(model=str(model), adapter=str(adapter))),
     ):
         with pytest.raises(ModelError, match="is already part of"):
@@ -161,10 +161,10 @@ def test_an_adapter_of_a_smaller_model_is_a_warning(tmp_path: Path, caplog: pyte
     names = [f"model.layers.0.self_attn.{name}" for name in ("q_proj", "v_proj")]
     adapter = build_adapter(tmp_path / "adapter", small, seed=1, target_modules=names)
     check_folder(str(adapter), str(small))
-    load_adapted(ModelSection(path=str(small)), adapter, num_tokens=0)
+    load_adapted(ModelConfig(path=str(small)), adapter, num_tokens=0)
     assert "smaller model" not in caplog.text
     check_folder(str(adapter), str(large))
-    load_adapted(ModelSection(path=str(large)), adapter, num_tokens=0)
+    load_adapted(ModelConfig(path=str(large)), adapter, num_tokens=0)
     assert caplog.text.count("Was it trained on a smaller model?") == 2
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.rollouts.agents.runner import Outcome, Programs, Seeds
 
 Message = dict[str, Any]
@@ -68,7 +68,7 @@ def run(address: str, rows: Sequence[dict[str, Any]], seeds: Sequence[Seeds] = (
         for row in rows:
             columns = {name: value for name, value in row.items() if name != "prompt"}
             texts.append(json.dumps({"prompt": row.get("prompt", "who are you?"), "columns": columns}))
-        with closing(Programs(RolloutSection(**settings))) as programs:
+        with closing(Programs(RolloutConfig(**settings))) as programs:
             calls = [programs.run(text, address, seeds[place] if seeds else None) for place, text in enumerate(texts)]
             return list(await asyncio.gather(*calls))
 

@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 import pytest
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import Outcome, Programs, Seeds, load_program
 from raylm.rollouts.rewards import check_rewards
@@ -366,7 +366,7 @@ def test_a_client_that_an_agent_creates_on_import_talks_to_the_policy(
     (tmp_path / "my project").mkdir()
     (tmp_path / "my project/clients.py").write_text(CLIENTS)
     agent = f"{tmp_path}/my project/clients.py:solve"
-    check_rewards(RolloutSection(agent=agent))
+    check_rewards(RolloutConfig(agent=agent))
     assert "clients" not in sys.modules
     assert run(policy.address, [{"has_judge": has_key}], agent=agent) == [Outcome(1.0)]
     assert [one["model"] for one in policy.requests] == ["warm-up", "at import", "of a package", "old variable"]
@@ -383,17 +383,17 @@ def test_a_client_that_an_agent_creates_on_import_talks_to_the_policy(
 def test_a_program_that_cannot_be_imported_is_refused(tmp_path: Path, code: str, problem: str) -> None:
     (tmp_path / "agent.py").write_text(code)
     with pytest.raises(ConfigError, match=problem):
-        load_program(RolloutSection(agent=f"{tmp_path}/agent.py:solve"))
+        load_program(RolloutConfig(agent=f"{tmp_path}/agent.py:solve"))
 
 
 def test_an_environment_is_checked_without_calling_its_service(paid_service: ScriptedModel, tmp_path: Path) -> None:
     call = "import openai\nPERSONA = openai.OpenAI().chat.completions.create(model='user', messages=[])\n"
     (tmp_path / "user.py").write_text(f"{call}class User:\n    pass\n")
-    check_rewards(RolloutSection(environment=f"{tmp_path}/user.py:User"))
+    check_rewards(RolloutConfig(environment=f"{tmp_path}/user.py:User"))
     assert paid_service.requests == []
     (tmp_path / "silent.py").write_text("class User:\n    pass\n")
     with pytest.raises(ConfigError, match="has no method get_reward"):
-        check_rewards(RolloutSection(environment=f"{tmp_path}/silent.py:User"))
+        check_rewards(RolloutConfig(environment=f"{tmp_path}/silent.py:User"))
 
 
 SCRIPT = """#!/bin/sh
@@ -412,7 +412,7 @@ def test_a_command_is_stopped_in_order_when_its_caller_goes(tmp_path: Path) -> N
     os.chmod(script, 0o755)
 
     async def start_and_leave() -> None:
-        with closing(Programs(RolloutSection(agent=str(script)))) as programs:
+        with closing(Programs(RolloutConfig(agent=str(script)))) as programs:
             task = asyncio.create_task(programs.run(json.dumps({"prompt": "", "columns": {}}), "", Seeds(3, 4)))
             await asyncio.to_thread(wait_until, (tmp_path / "pid").exists, "the command has started")
             task.cancel()

@@ -10,7 +10,7 @@ import pytest
 from starlette.responses import JSONResponse
 
 from raylm.config.load import load_config
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import LIMIT_REACHED, Outcome, Seeds, load_program
@@ -62,7 +62,7 @@ def test_the_name_of_the_folder_does_not_change_an_agent(
     monkeypatch.chdir(folder)
     resolved = with_absolute_inputs(config_with({"rollout.agent": agent})).rollout
     assert resolved is not None
-    section = RolloutSection.model_validate_json(resolved.model_dump_json())
+    section = RolloutConfig.model_validate_json(resolved.model_dump_json())
     assert section.is_command == bool(command)
     if command:
         assert section.command == [word.replace("FOLDER", str(folder)) for word in command]
@@ -70,7 +70,7 @@ def test_the_name_of_the_folder_does_not_change_an_agent(
 
 def test_a_command_that_does_not_exist_is_refused() -> None:
     with pytest.raises(ConfigError, match="no-such-command is not an executable file"):
-        load_program(RolloutSection(agent="no-such-command --fast"))
+        load_program(RolloutConfig(agent="no-such-command --fast"))
 
 
 @pytest.mark.parametrize("settings", [{"rollout.timeout_s": 3600}, {"cluster.stuck_timeout_s": 600}])
@@ -99,7 +99,7 @@ def test_a_conversation_that_a_limit_has_ended_is_truncated(
     class Engine(RolloutEngine):
         def __init__(self) -> None:
             self._config = config_with({})
-            self._section = RolloutSection(agent="true")
+            self._section = RolloutConfig(agent="true")
             self._tokenizer = tokenizer
             self._lock = asyncio.Lock()
             self._endpoint = endpoint

@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raylm.config.rollout import RolloutSection
+from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.environments import load_environment
 from raylm.rollouts.agents.runner import Outcome
@@ -177,7 +177,7 @@ def test_an_agent_can_be_a_command(address: str, tmp_path: Path) -> None:
 def test_functions_can_be_tools(tmp_path: Path) -> None:
     text = 'def add(first: int, second: int) -> int:\n    """Adds.\n\n    Args:\n        first: A number.\n'
     (tmp_path / "tools.py").write_text(f'{text}        second: Another.\n    """\n\ndef bad(x):\n    "Does it."\n')
-    (tool,) = load_environment(RolloutSection(environment=(f"{tmp_path}/tools.py:add",))).schemas
+    (tool,) = load_environment(RolloutConfig(environment=(f"{tmp_path}/tools.py:add",))).schemas
     assert tool["function"]["parameters"]["required"] == ["first", "second"]
     with pytest.raises(ConfigError, match="needs a type"):
-        load_environment(RolloutSection(environment=(f"{tmp_path}/tools.py:bad",)))
+        load_environment(RolloutConfig(environment=(f"{tmp_path}/tools.py:bad",)))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from ray.exceptions import RayActorError
 
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.serving.gateway import ingress as gateway_module
 from raylm.serving.gateway.forward import messages_of
 from raylm.serving.gateway.ingress import EngineRoute, GatewayApp
@@ -298,7 +298,7 @@ def test_tokens_that_were_received_are_charged(engine: Engine, tmp_path: Path, h
         await send({"type": "http.response.body", "body": b""})
 
     access_log.write_to(tmp_path / "access.log")
-    limits = LimitsSection(request_timeout_s=0.5 if how == "late" else None)
+    limits = LimitsConfig(request_timeout_s=0.5 if how == "late" else None)
     guard = Guard(gateway(("a", Metered(app, engine, "m"))), GuardSettings((KEY,), limits), clock=lambda: 0.0)
 
     async def steps() -> None:

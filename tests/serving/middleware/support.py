@@ -5,7 +5,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.serving.middleware.admission import Guard, GuardSettings
 from raylm.serving.middleware.auth import ApiKey, digest
 
@@ -137,7 +137,7 @@ def behind(
     prompts: bool = False,
     **limits: Any,
 ) -> Any:
-    settings = GuardSettings(keys, LimitsSection(**limits), log, prompts)
+    settings = GuardSettings(keys, LimitsConfig(**limits), log, prompts)
     given = {name: value for name, value in {"clock": clock, "observe": observe}.items() if value}
     return Guard(app, settings, **given)
 

@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
 from raylm.errors import ConfigError
@@ -178,9 +178,9 @@ def test_limits_without_meaning_are_refused(limits: dict[str, Any], message: str
 
 
 def test_the_queue_is_as_long_as_what_runs_unless_told_otherwise() -> None:
-    assert LimitsSection().max_waiting == 0
-    assert LimitsSection(max_concurrent=3).max_waiting == 3
-    assert LimitsSection(max_concurrent=3, max_queue=0).max_waiting == 0
+    assert LimitsConfig().max_waiting == 0
+    assert LimitsConfig(max_concurrent=3).max_waiting == 3
+    assert LimitsConfig(max_concurrent=3, max_queue=0).max_waiting == 0
 
 
 def test_the_observer_gets_every_request_except_successful_health_checks() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fastapi import FastAPI, Request
 
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.serving.middleware.admission import Guard, GuardSettings
 from raylm.serving.middleware.usage import Metered, watch
 from tests.waiting import run_in_virtual_time
@@ -138,7 +138,7 @@ def test_a_route_of_vllm_that_ends_early_ends_in_the_engine(engine: Engine, how:
         output = await engine.add(body["name"], n=2).get()
         return {"finished": output.finished}
 
-    limits = LimitsSection(request_timeout_s=0.3 if how == "late" else 60)
+    limits = LimitsConfig(request_timeout_s=0.3 if how == "late" else 60)
     app.middleware_stack = Guard(
         Metered(app.build_middleware_stack(), engine, "m"), GuardSettings(limits=limits, access_log=False)
     )

@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
-from raylm.config.limits import LimitsSection
+from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ServeArgs
 from raylm.serving.middleware.admission import Guard, GuardSettings
 from raylm.serving.middleware.auth import ApiKey, digest
@@ -33,7 +33,7 @@ def vllm_app(
     return build_app(namespace, tasks, model_config), namespace
 
 
-def ask_renderer(model: Path, test: WithClient, *, limits: LimitsSection | None = None, **engine: Any) -> None:
+def ask_renderer(model: Path, test: WithClient, *, limits: LimitsConfig | None = None, **engine: Any) -> None:
     """Calls a function with a client of vLLM's rendering app behind admission control."""
     from vllm import AsyncEngineArgs
     from vllm.config import VllmConfig
@@ -43,7 +43,7 @@ def ask_renderer(model: Path, test: WithClient, *, limits: LimitsSection | None 
         app, namespace = vllm_app(model, **engine)
         config = VllmConfig(model_config=AsyncEngineArgs.from_cli_args(namespace).create_model_config())
         await init_render_app_state(config, app.state, namespace)
-        settings = GuardSettings(KEYS, limits or LimitsSection(), access_log=False)
+        settings = GuardSettings(KEYS, limits or LimitsConfig(), access_log=False)
         app.middleware_stack = Guard(app.middleware_stack or app.build_middleware_stack(), settings)
         headers = {"authorization": "Bearer s3cret"}
         transport = httpx.ASGITransport(app=app)
@@ -136,4 +136,4 @@ def test_what_fastapi_makes_of_a_body_that_is_cut_off_is_not_heard(served_model_
         answer = await client.post("/tokenize", json={"model": "tiny", "prompt": "hello"})
         assert answer.status_code == 200
 
-    ask_renderer(served_model_dir, test, limits=LimitsSection(max_request_mib=1))
+    ask_renderer(served_model_dir, test, limits=LimitsConfig(max_request_mib=1))

@@ -6,7 +6,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
 from raylm.data.tokenization.prompts import PromptReader
@@ -78,7 +78,7 @@ def assert_rows_or_reasons(folder: Path, num_answers: int, model_dir: Path) -> N
     traffic = Traffic(folder)
     model = TokenizerSource(str(model_dir), "tiny")
     for form in ("tokens", "conversation", "preference", "kto", "auto"):
-        section = DataSection(train=(traffic.source(form),))
+        section = DataConfig(train=(traffic.source(form),))
         files = list_files(section.train)
         if form == "auto":
             convert = PromptReader(files, section, model, max_tokens=200).table

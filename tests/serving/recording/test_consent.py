@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raylm.config.data import DataSection, SourceSection
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.preview import preview_rows
 from raylm.data.tokenization.pipeline import TokenizerSource
 from tests.serving.admission_support import PRIVATE_KEY
@@ -78,9 +78,9 @@ def test_records_and_training_rows_have_the_served_tokens(server: Running, kind:
     for index in served:
         rating = {"id": events[0]["id"], "index": index, "rating": 1}
         assert server.get("/v1/feedback", "POST", json=rating).status_code == 200
-    source = SourceSection(path=str(folder_of(server)), format="tokens", since=record["time"])
+    source = SourceConfig(path=str(folder_of(server)), format="tokens", since=record["time"])
     model = TokenizerSource(str(served_model_dir), "tiny")
-    rows = list(preview_rows(DataSection(train=(source,)), model, count=100))
+    rows = list(preview_rows(DataConfig(train=(source,)), model, count=100))
     assert not [row.problem for row in rows if row.problem]
     found = [[token for token, _, _ in row.tokens] for row in rows]
     trained = [[token for token, _, has_loss in row.tokens if has_loss] for row in rows]

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
@@ -23,7 +23,7 @@ SETTINGS = (f"training.ema_decay={DECAY}", "checkpoint.interval_steps=1", "check
 
 def _averages(model_dir: Path, run_dir: Path) -> dict[str, torch.Tensor]:
     """Computes the averages from the base model and the weights after each step."""
-    module = LossModule(load_model(ModelSection(path=str(model_dir)), torch.device("cpu")))
+    module = LossModule(load_model(ModelConfig(path=str(model_dir)), torch.device("cpu")))
     average = {f"model/{name}": parameter.detach().clone() for name, parameter in module.trainable()}
     decays = [2 / 11, 3 / 12, DECAY, DECAY]
     for path, decay in zip(list_checkpoints(run_dir / "checkpoints"), decays, strict=True):
@@ -68,7 +68,7 @@ def test_evaluation_and_export_use_it(run: Any, tiny_model_dir: Path) -> None:
     for name, tensor in exported.items():
         torch.testing.assert_close(tensor, average[f"model/{name}"], rtol=1e-5, atol=1e-7)
         assert not torch.allclose(tensor, weights[f"model/{name}"], rtol=1e-4, atol=1e-6)
-    module = LossModule(load_model(ModelSection(path=str(folder / "export")), torch.device("cpu"))).eval()
+    module = LossModule(load_model(ModelConfig(path=str(folder / "export")), torch.device("cpu"))).eval()
     plan = make_plan(make_config(tiny_model_dir, folder), ROWS)
     batches = list(ROWS.stream(plan, 1))[:3]
     with torch.no_grad():

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.data import DataSection
+from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.data.batching.batch import Batch
 from raylm.errors import ConfigError, DataError
@@ -34,12 +34,12 @@ ROWS = Rows()
     ],
 )
 def test_evaluation_sets_are_named_after_their_files(sources: Any, names: tuple[str, ...]) -> None:
-    assert load_config(DataSection, {"train": "t", "eval": sources}).eval_names == names
+    assert load_config(DataConfig, {"train": "t", "eval": sources}).eval_names == names
 
 
 def test_two_evaluation_sets_of_one_name_are_refused() -> None:
     with pytest.raises(ConfigError, match="eval has two datasets with the name test"):
-        load_config(DataSection, {"train": "t", "eval": ["a/test.json", "b/test.json"]})
+        load_config(DataConfig, {"train": "t", "eval": ["a/test.json", "b/test.json"]})
 
 
 def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) -> None:

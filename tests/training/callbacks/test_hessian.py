@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import LossSection, OptimizerSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LossConfig, OptimizerConfig
 from raylm.data.batching.batch import batch_of
 from raylm.data.schema import IGNORE_INDEX
 from raylm.errors import ConfigError
@@ -54,9 +54,9 @@ def test_only_labels_are_drawn_and_the_ends_of_the_range_are_words() -> None:
     assert drawn.tolist() == [0, IGNORE_INDEX, 6, 6]
 
 
-def _strategy(model_dir: Path, extras: LossSection | None = None, **options: Any) -> SingleStrategy:
-    module = LossModule(load_model(ModelSection(path=str(model_dir)), CPU), NextToken(extras)).train()
-    section = OptimizerSection(name="sophia", options=options)
+def _strategy(model_dir: Path, extras: LossConfig | None = None, **options: Any) -> SingleStrategy:
+    module = LossModule(load_model(ModelConfig(path=str(model_dir)), CPU), NextToken(extras)).train()
+    section = OptimizerConfig(name="sophia", options=options)
     return SingleStrategy(module, lambda named: build_optimizer(named, section), CPU)
 
 
@@ -67,7 +67,7 @@ def _hessians(strategy: SingleStrategy) -> dict[str, torch.Tensor]:
 def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) -> None:
     """Compared with plain cross-entropy on the sampled labels, one sequence at a time, for two micro-batches.
     Optional loss terms are not included."""
-    strategy = _strategy(tiny_model_dir, LossSection(label_smoothing=0.3), betas=(0.9, 0.75))
+    strategy = _strategy(tiny_model_dir, LossConfig(label_smoothing=0.3), betas=(0.9, 0.75))
     rows = [(ROWS.ids[number], ROWS.masks[number]) for number in range(4)]
     batches = [batch_of(*map(list, zip(*rows[:3], strict=True))), batch_of([rows[3][0]], [rows[3][1]])]
     drawn: list[torch.Tensor] = []

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from raylm.config.deepspeed import deepspeed_config
-from raylm.config.shared import ModelSection
-from raylm.config.trainer import FsdpSection, LisaSection, OptimizerSection
+from raylm.config.shared import ModelConfig
+from raylm.config.trainer import FsdpConfig, LisaConfig, OptimizerConfig
 from raylm.data.batching.batch import batch_of
 from raylm.errors import ConfigError
 from raylm.models.load import load_config, load_model
@@ -41,8 +41,8 @@ def small_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def _lisa(folder: Path, **settings: Any) -> Lisa:
-    module = LossModule(load_model(ModelSection(path=str(folder)), torch.device("cpu")))
-    return Lisa(LisaSection(**settings), module.model, module.trainable(), seed=3)
+    module = LossModule(load_model(ModelConfig(path=str(folder)), torch.device("cpu")))
+    return Lisa(LisaConfig(**settings), module.model, module.trainable(), seed=3)
 
 
 def test_blocks_are_drawn_alike_by_all_and_evenly(deep_model: Path) -> None:
@@ -57,9 +57,9 @@ def test_blocks_are_drawn_alike_by_all_and_evenly(deep_model: Path) -> None:
 
 
 def test_settings_that_do_not_fit_the_model_are_refused(deep_model: Path) -> None:
-    config = load_config(ModelSection(path=str(deep_model)))
+    config = load_config(ModelConfig(path=str(deep_model)))
     with pytest.raises(ConfigError, match="6 is more than the model's 5 layers"):
-        check_lisa(LisaSection(num_active_layers=6), config)
+        check_lisa(LisaConfig(num_active_layers=6), config)
 
 
 def _section(folder: str, strategy: str, world_size: int) -> Any:
@@ -70,7 +70,7 @@ def _section(folder: str, strategy: str, world_size: int) -> Any:
             "training.global_batch_size=4",
         ]
         return deepspeed_config(make_config(Path(folder), Path("unused"), *settings), hidden_size=32)
-    return FsdpSection() if strategy == "fsdp" else None
+    return FsdpConfig() if strategy == "fsdp" else None
 
 
 def _walk(
@@ -79,14 +79,14 @@ def _walk(
     """Runs six intervals of two steps. Returns for each interval the selected parameters, the parameters that
     changed, and the size of the optimizer state by parameter."""
     device = torch.device("cpu")
-    model = load_model(ModelSection(path=folder), device)
+    model = load_model(ModelConfig(path=folder), device)
     if options.get("gradient_checkpointing"):
         model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
     module = LossModule(model)
     section = _section(folder, strategy_name, world_size)
-    optimizer = OptimizerSection(learning_rate=1e-2, weight_decay=0.1)
+    optimizer = OptimizerConfig(learning_rate=1e-2, weight_decay=0.1)
     strategy = strategy_class(strategy_name)(module, lambda named: build_optimizer(named, optimizer), device, section)
-    lisa = Lisa(LisaSection(num_active_layers=1, interval_steps=2), module.model, module.trainable(), seed=3)
+    lisa = Lisa(LisaConfig(num_active_layers=1, interval_steps=2), module.model, module.trainable(), seed=3)
     found = []
     before = whole_state(strategy)
     for interval in range(6):
@@ -121,7 +121,7 @@ def test_only_the_drawn_blocks_learn_and_hold_state(
         found = _walk(0, 1, str(small_model), strategy, options)
     else:
         found = pool.run(2, _walk, str(small_model), strategy, options)[0]
-    module = LossModule(load_model(ModelSection(path=str(small_model)), torch.device("cpu")))
+    module = LossModule(load_model(ModelConfig(path=str(small_model)), torch.device("cpu")))
     elements = {name: parameter.numel() for name, parameter in module.trainable()}
     seen: set[str] = set()
     for names, changed, sizes in found:

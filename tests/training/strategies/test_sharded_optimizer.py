@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.trainer import OptimizerSection
+from raylm.config.trainer import OptimizerConfig
 from raylm.runs.checkpoints.layout import newest_checkpoint
 from tests.ranks import Ranks, train_rank
 from tests.training.strategies.cells import LISA, STRATEGIES, config_of, losses, strategy_of
@@ -48,7 +48,7 @@ def _step_cut(rank: int, world_size: int, optimizer_name: str, bucket_elements: 
     from raylm.training.strategies import sharded_optimizer
 
     sharded_optimizer.BUCKET_ELEMENTS = bucket_elements
-    section = OptimizerSection(name=optimizer_name, learning_rate=0.1, weight_decay=0.1)
+    section = OptimizerConfig(name=optimizer_name, learning_rate=0.1, weight_decay=0.1)
     device = torch.device("cpu")
     shapes = {name: torch.Size(shape) for name, shape in SHAPES.items()}
     optimizer = sharded_optimizer.OwnedOptimizer(
@@ -76,7 +76,7 @@ def test_cut_weights_are_stepped_as_whole_ones(pool: Ranks, optimizer_name: str,
     on one rank, and all ranks have about the same amount."""
     from raylm.optim.build import build_optimizer
 
-    section = OptimizerSection(name=optimizer_name, learning_rate=0.1, weight_decay=0.1)
+    section = OptimizerConfig(name=optimizer_name, learning_rate=0.1, weight_decay=0.1)
     named = [(name, torch.nn.Parameter(value)) for name, value in _tensors(0).items()]
     single = build_optimizer(named, section)
     for step in range(1, 5):

@@ -298,10 +298,10 @@ def test_a_rank_holds_its_part_only(pool: Ranks, tiny_model_dir: Path) -> None:
 
 def _held(rank: int, world_size: int, model_dir: str) -> tuple[int, int, int]:
     """Returns the number of elements of weights and optimizer state on this rank, and of the full model."""
-    from raylm.config.trainer import FsdpSection
+    from raylm.config.trainer import FsdpConfig
     from raylm.training.strategies.fsdp import FsdpStrategy
 
-    strategy = _stepped(model_dir, FsdpStrategy, FsdpSection())
+    strategy = _stepped(model_dir, FsdpStrategy, FsdpConfig())
     local = sum(parameter.to_local().numel() for _, parameter in strategy.module.trainable())
     states = [v for slots in strategy.optimizer.state.values() for v in slots.values() if v.ndim]
     whole = sum(parameter.numel() for _, parameter in strategy.module.trainable())
@@ -309,8 +309,8 @@ def _held(rank: int, world_size: int, model_dir: str) -> tuple[int, int, int]:
 
 
 def _stepped(model_dir: str, kind: Any, section: Any) -> Any:
-    from raylm.config.shared import ModelSection
-    from raylm.config.trainer import OptimizerSection
+    from raylm.config.shared import ModelConfig
+    from raylm.config.trainer import OptimizerConfig
     from raylm.data.batching.batch import batch_of
     from raylm.models.load import load_model
     from raylm.objectives.module import LossModule
@@ -318,8 +318,8 @@ def _stepped(model_dir: str, kind: Any, section: Any) -> Any:
     from raylm.training.step import train_step
 
     device = torch.device("cpu")
-    module = LossModule(load_model(ModelSection(path=model_dir), device))
-    strategy = kind(module, lambda named: build_optimizer(named, OptimizerSection()), device, section)
+    module = LossModule(load_model(ModelConfig(path=model_dir), device))
+    strategy = kind(module, lambda named: build_optimizer(named, OptimizerConfig()), device, section)
     batch = batch_of([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
     train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=1)
     return strategy

@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM
 import raylm
 from examples.vision.tiny import build_model
 from raylm.config.serving import ServeConfig
-from raylm.config.shared import ModelSection
+from raylm.config.shared import ModelConfig
 from raylm.engines.vllm_engine import load_engine
 from raylm.errors import ConfigError, ModelError
 from raylm.models.export.log_probs import log_probs_of
@@ -126,7 +126,7 @@ def test_vllm_answers_with_each_type_that_a_server_accepts(
     check_fewer_bits(kind, str(folder), use_gpu=False)
     lines = vllm.run(ASK, tmp_path, str(folder), VLLM_CPU_KVCACHE_SPACE="1").splitlines()
     found = json.loads(next(line for line in lines if line.startswith("[-")))
-    read_back = load_for_sharding(ModelSection(path=str(folder)), torch.device("cpu"), precision="fp32")
+    read_back = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
     gaps = (torch.tensor(found) - torch.tensor(log_probs_of(read_back, [list(range(20, 50))]))).abs()
     assert gaps.mean() < 0.05  # both round the inputs too
 
@@ -160,7 +160,7 @@ if __name__ == "__main__":
 
 def test_calibration_leaves_the_weights_in_their_file(tmp_path: Path) -> None:
     """So memory does not grow with the number of blocks."""
-    section = ModelSection(path=str(build_tiny_model(tmp_path / "model", hidden_size=64)))
+    section = ModelConfig(path=str(build_tiny_model(tmp_path / "model", hidden_size=64)))
     causal = load_for_sharding(section, torch.device("cpu"), precision="fp32")
     layout = plan_layout(causal, tmp_path / "model", "int4")
     layers = layout.layers

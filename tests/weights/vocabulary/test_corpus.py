@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.config.data import SourceSection
+from raylm.config.data import SourceConfig
 from raylm.errors import DataError
 from raylm.weights.vocabulary.corpus import iterate_texts
 
@@ -22,7 +22,7 @@ ROWS = [
 def test_every_text_of_a_row_is_found(row: dict[str, object], texts: list[str], tmp_path: Path) -> None:
     path = tmp_path / "rows.jsonl"
     path.write_text(json.dumps(row) + "\n")
-    assert list(iterate_texts([SourceSection(path=str(path))])) == texts
+    assert list(iterate_texts([SourceConfig(path=str(path))])) == texts
 
 
 @pytest.mark.parametrize(
@@ -32,11 +32,11 @@ def test_texts_of_ranked_rows(kind: str, outputs: list[object], tmp_path: Path) 
     path = tmp_path / "rows.json"
     path.write_text(json.dumps({"type": kind, "instances": [{"input": "n", "output": outputs}]}))
     texts = [output["text"] if isinstance(output, dict) else output for output in outputs]
-    assert list(iterate_texts([SourceSection(path=str(path))])) == ["n", *texts]
+    assert list(iterate_texts([SourceConfig(path=str(path))])) == ["n", *texts]
 
 
 def test_a_faulty_row_is_named(tmp_path: Path) -> None:
     path = tmp_path / "rows.jsonl"
     path.write_text('{"text": "fine"}\n{"text": 3}\n')
     with pytest.raises(DataError, match=r"rows\.jsonl.*line 2"):
-        list(iterate_texts([SourceSection(path=str(path))]))
+        list(iterate_texts([SourceConfig(path=str(path))]))
