@@ -43,7 +43,7 @@ ObjectiveName = Literal[
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ObjectiveRow:
+class ObjectiveSpec:
     """Properties of an objective.
 
     rows: the kind of training rows, a key of ROW_KINDS.
@@ -58,7 +58,7 @@ class ObjectiveRow:
     scores: bool = False
 
 
-def _policy(**settings: Any) -> ObjectiveRow:
+def _policy(**settings: Any) -> ObjectiveSpec:
     """Returns an objective that trains on rewarded answers of the model itself. settings: other defaults than GRPO."""
     defaults = {
         "advantages": "standardized",
@@ -73,23 +73,23 @@ def _policy(**settings: Any) -> ObjectiveRow:
         "refill": False,
         "teacher": None,
     }
-    return ObjectiveRow(rows=PROMPTS, settings=defaults | settings)
+    return ObjectiveSpec(rows=PROMPTS, settings=defaults | settings)
 
 
 _DPO = {"beta": 0.1, "label_smoothing": 0.0, "robust": False, "length_normalized": False, "nll_weight": 0.0}
 
 OBJECTIVES = {
-    "sft": ObjectiveRow(rows=ANSWERS, settings={"function": None}),
-    "dpo": ObjectiveRow(rows=PAIRS, needs_reference=True, settings=_DPO),
-    "ipo": ObjectiveRow(rows=PAIRS, needs_reference=True, settings={"beta": 0.1, "nll_weight": 0.0}),
-    "simpo": ObjectiveRow(rows=PAIRS, settings={"beta": 2.5, "margin": 1.375, "nll_weight": 0.0}),
-    "orpo": ObjectiveRow(rows=PAIRS, settings={"beta": 0.1}),
-    "kto": ObjectiveRow(
+    "sft": ObjectiveSpec(rows=ANSWERS, settings={"function": None}),
+    "dpo": ObjectiveSpec(rows=PAIRS, needs_reference=True, settings=_DPO),
+    "ipo": ObjectiveSpec(rows=PAIRS, needs_reference=True, settings={"beta": 0.1, "nll_weight": 0.0}),
+    "simpo": ObjectiveSpec(rows=PAIRS, settings={"beta": 2.5, "margin": 1.375, "nll_weight": 0.0}),
+    "orpo": ObjectiveSpec(rows=PAIRS, settings={"beta": 0.1}),
+    "kto": ObjectiveSpec(
         rows=LABELED,
         needs_reference=True,
         settings={"beta": 0.1, "desirable_weight": 1.0, "undesirable_weight": 1.0},
     ),
-    "reward": ObjectiveRow(rows=PAIRS, settings={"centering": 0.0}, scores=True),
+    "reward": ObjectiveSpec(rows=PAIRS, settings={"centering": 0.0}, scores=True),
     "grpo": _policy(),
     "dr_grpo": _policy(advantages="centered", average="constant"),
     "rloo": _policy(advantages="leave_one_out", average="constant"),
@@ -97,9 +97,9 @@ OBJECTIVES = {
     "gspo": _policy(ratio="answer", clip_low=3e-4, clip_high=4e-4),
     "cispo": _policy(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True),
     "raft": _policy(advantages="best", average="tokens", ratio="none"),
-    "online_dpo": ObjectiveRow(rows=PROMPTS, settings=_DPO),
-    "distill": ObjectiveRow(rows=ANSWERS, settings={"teacher": None, "divergence": "forward"}),
-    "online_distill": ObjectiveRow(rows=PROMPTS, settings={"teacher": None, "divergence": "reverse"}),
+    "online_dpo": ObjectiveSpec(rows=PROMPTS, settings=_DPO),
+    "distill": ObjectiveSpec(rows=ANSWERS, settings={"teacher": None, "divergence": "forward"}),
+    "online_distill": ObjectiveSpec(rows=PROMPTS, settings={"teacher": None, "divergence": "reverse"}),
 }
 
 
@@ -183,7 +183,7 @@ class ObjectiveConfig(BaseConfig):
     attempts. Such prompts have no gradient."""
 
     @property
-    def row(self) -> ObjectiveRow:
+    def row(self) -> ObjectiveSpec:
         """Properties of the objective."""
         return OBJECTIVES[self.name]
 

@@ -13,7 +13,7 @@ MAX_SPECULATIVE_TOKENS = 128
 OFF_ABOVE_ON_CPU = 8
 
 
-class SpeculationRow(NamedTuple):
+class SpeculationSpec(NamedTuple):
     """Properties of one of vLLM's methods. Its other methods can be set in `engine.speculative_config`."""
 
     num_speculative_tokens: int
@@ -22,17 +22,17 @@ class SpeculationRow(NamedTuple):
     """Whether `speculation.model` must be set."""
 
 
-SPECULATION_METHODS: Mapping[str, SpeculationRow] = {
+SPECULATION_METHODS: Mapping[str, SpeculationSpec] = {
     # Copies what followed the same words earlier in the request. arXiv:2304.04487; vLLM's prompt lookup.
-    "ngram": SpeculationRow(6),
+    "ngram": SpeculationSpec(6),
     # A small model with the target's vocabulary proposes (raylm distill-draft makes one). arXiv:2211.17192.
-    "draft_model": SpeculationRow(4, needs_model=True),
+    "draft_model": SpeculationSpec(4, needs_model=True),
     # A head over the target's last hidden states proposes. arXiv:2401.15077.
-    "eagle": SpeculationRow(3, needs_model=True),
+    "eagle": SpeculationSpec(3, needs_model=True),
     # A head over the hidden states of three of the target's layers proposes. arXiv:2503.01840.
-    "eagle3": SpeculationRow(3, needs_model=True),
+    "eagle3": SpeculationSpec(3, needs_model=True),
     # The layers for multi-token prediction that the target was trained with propose. arXiv:2412.19437.
-    "mtp": SpeculationRow(1),
+    "mtp": SpeculationSpec(1),
 }
 
 
@@ -82,7 +82,7 @@ class SpeculationConfig(BaseConfig):
         return self
 
     @property
-    def row(self) -> SpeculationRow:
+    def row(self) -> SpeculationSpec:
         """Properties of the method."""
         return SPECULATION_METHODS[self.method]
 

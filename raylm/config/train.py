@@ -22,7 +22,7 @@ from raylm.config.trainer import (
     LisaConfig,
     LoraConfig,
     LossConfig,
-    MethodRow,
+    MethodSpec,
     OptimizerConfig,
     ScheduleConfig,
     TrainerConfig,
@@ -260,7 +260,7 @@ class TrainConfig(BaseConfig):
         return str(found).lower() == value if value else bool(found)
 
     @property
-    def method(self) -> MethodRow:
+    def method(self) -> MethodSpec:
         """Properties of `training.method`."""
         return METHODS[self.training.method]
 

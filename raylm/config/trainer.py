@@ -15,7 +15,7 @@ ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MethodRow:
+class MethodSpec:
     """Properties of a training method.
 
     adapter: trains low-rank adapters, which are saved in a folder of their own.
@@ -31,11 +31,11 @@ class MethodRow:
 
 
 METHODS = {
-    "full": MethodRow(freezes=True),
-    "lora": MethodRow(adapter=True, merges=True),
-    "qlora": MethodRow(adapter=True, merges=True, quantized=True),
-    "lisa": MethodRow(freezes=True),
-    "new_rows": MethodRow(merges=True),
+    "full": MethodSpec(freezes=True),
+    "lora": MethodSpec(adapter=True, merges=True),
+    "qlora": MethodSpec(adapter=True, merges=True, quantized=True),
+    "lisa": MethodSpec(freezes=True),
+    "new_rows": MethodSpec(merges=True),
 }
 STRATEGIES = ("single", "ddp", "fsdp", "deepspeed")
 

@@ -19,7 +19,7 @@ format."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ToolParserRow:
+class ToolParserSpec:
     """marks: texts that must all be in the template. tokens: control tokens that the parser requires."""
 
     parser: str
@@ -29,20 +29,20 @@ class ToolParserRow:
 
 # The first matching row is used, so rows with more marks come first.
 TOOL_PARSERS = (
-    ToolParserRow(parser="glm45", marks=("<tool_call>", "<arg_key>"), tokens=("<tool_call>", "</tool_call>")),
-    ToolParserRow(parser="qwen3_coder", marks=("<tool_call>", "<function="), tokens=("<tool_call>", "</tool_call>")),
-    ToolParserRow(parser="hermes", marks=("<tool_call>", '"name"', '"arguments"')),
-    ToolParserRow(parser="hermes", marks=("<tool_call>", r"\"name\"", r"\"arguments\"")),
-    ToolParserRow(parser="llama3_json", marks=("<|start_header_id|>", '"parameters"'), tokens=("<|python_tag|>",)),
-    ToolParserRow(parser="mistral", marks=("[TOOL_CALLS]",), tokens=("[TOOL_CALLS]",)),
-    ToolParserRow(
+    ToolParserSpec(parser="glm45", marks=("<tool_call>", "<arg_key>"), tokens=("<tool_call>", "</tool_call>")),
+    ToolParserSpec(parser="qwen3_coder", marks=("<tool_call>", "<function="), tokens=("<tool_call>", "</tool_call>")),
+    ToolParserSpec(parser="hermes", marks=("<tool_call>", '"name"', '"arguments"')),
+    ToolParserSpec(parser="hermes", marks=("<tool_call>", r"\"name\"", r"\"arguments\"")),
+    ToolParserSpec(parser="llama3_json", marks=("<|start_header_id|>", '"parameters"'), tokens=("<|python_tag|>",)),
+    ToolParserSpec(parser="mistral", marks=("[TOOL_CALLS]",), tokens=("[TOOL_CALLS]",)),
+    ToolParserSpec(
         parser="deepseek_v3",
         marks=("<｜tool▁calls▁begin｜>", "```json"),
         tokens=("<｜tool▁calls▁begin｜>", "<｜tool▁call▁begin｜>"),
     ),
-    ToolParserRow(parser="kimi_k2", marks=("<|tool_calls_section_begin|>",), tokens=("<|tool_calls_section_begin|>",)),
-    ToolParserRow(parser="openai", marks=("<|channel|>", "<|message|>", "functions."), tokens=("<|channel|>",)),
-    ToolParserRow(parser="internlm", marks=("<|action_start|>", "<|plugin|>"), tokens=("<|plugin|>",)),
+    ToolParserSpec(parser="kimi_k2", marks=("<|tool_calls_section_begin|>",), tokens=("<|tool_calls_section_begin|>",)),
+    ToolParserSpec(parser="openai", marks=("<|channel|>", "<|message|>", "functions."), tokens=("<|channel|>",)),
+    ToolParserSpec(parser="internlm", marks=("<|action_start|>", "<|plugin|>"), tokens=("<|plugin|>",)),
 )
 
 

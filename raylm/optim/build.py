@@ -9,7 +9,7 @@ from typing import Any
 
 from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError, nearest
-from raylm.optim.registry import optimizer_row
+from raylm.optim.registry import get_optimizer_spec
 from raylm.optim.step_counts import count_per_parameter
 
 
@@ -36,7 +36,7 @@ def option_names(name: str) -> set[str]:
     kinds = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     arguments = inspect.signature(_factory(name)).parameters.values()
     named = {argument.name for argument in arguments if argument.kind not in kinds}
-    return (named | optimizer_row(name).options.keys()) - {"params", "lr", "weight_decay"}
+    return (named | get_optimizer_spec(name).options.keys()) - {"params", "lr", "weight_decay"}
 
 
 def build_optimizer(
@@ -49,7 +49,7 @@ def build_optimizer(
     attention head, which some optimizers treat as a block. Raises ConfigError if a pattern of `learning_rates` matches
     no parameter.
     """
-    row = optimizer_row(section.name)
+    row = get_optimizer_spec(section.name)
     unused = set(section.learning_rates)
     groups: dict[tuple[tuple[str, Any], ...], list[Any]] = {}
     for name, parameter in named_parameters:
@@ -87,7 +87,7 @@ def has_parts(name: str, pattern: str) -> bool:
 
 def averaging_beta(section: OptimizerConfig) -> float | None:
     """Returns the fraction of the averaged weights in the trained weights; None if the optimizer does not average."""
-    row = optimizer_row(section.name)
+    row = get_optimizer_spec(section.name)
     if not row.averages:
         return None
     options = {**row.options, **section.options}
@@ -120,7 +120,7 @@ def _has_heads(name: str, shape: Sequence[int], head_dim: int) -> bool:
 
 
 def _factory(name: str) -> Any:
-    module, _, attribute = optimizer_row(name).factory.partition(":")
+    module, _, attribute = get_optimizer_spec(name).factory.partition(":")
     try:
         return getattr(importlib.import_module(module), attribute)
     except ModuleNotFoundError as error:

@@ -2,7 +2,7 @@
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.optim.registry import OPTIMIZERS, optimizer_row, works_with
+from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec, works_with
 
 
 def check_optimizer_use(config: TrainConfig) -> None:
@@ -10,7 +10,7 @@ def check_optimizer_use(config: TrainConfig) -> None:
     averaging."""
     name = config.optimizer.name
     schedule = config.schedule.name
-    row = optimizer_row(name)
+    row = get_optimizer_spec(name)
     is_lisa = config.training.method == "lisa"
     usable = ", ".join(other for other in OPTIMIZERS if works_with(other, config.strategy))
     excluded = (

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raylm.config.trainer import STRATEGIES
-from raylm.optim.registry import OPTIMIZERS, OptimizerRow, works_with
+from raylm.optim.registry import OPTIMIZERS, OptimizerSpec, works_with
 from raylm.utils.formatting import align_columns
 
 HEADER = ("name", "state", "decay", "learning rates", "strategies", "LISA", "source")
@@ -20,7 +20,7 @@ def table_lines() -> list[str]:
     return align_columns([HEADER, *(cells_of(facts) for facts in optimizer_facts())])
 
 
-def _facts(name: str, row: OptimizerRow) -> dict[str, Any]:
+def _facts(name: str, row: OptimizerSpec) -> dict[str, Any]:
     return {
         "name": name,
         **{key: getattr(row, key) for key in ("state", "decay", "learning_rates", "source", "factory", "options")},

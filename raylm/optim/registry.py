@@ -7,7 +7,7 @@ from raylm.errors import ConfigError, nearest
 
 
 @dataclass(frozen=True, slots=True)
-class OptimizerRow:
+class OptimizerSpec:
     """An optimizer and its properties.
 
     factory: "package.module:attribute", imported on use.
@@ -50,27 +50,27 @@ class OptimizerRow:
 _COUNT = ("step",)
 
 OPTIMIZERS = {
-    "adabelief": OptimizerRow(
+    "adabelief": OptimizerSpec(
         "pytorch_optimizer:AdaBelief",
         "arXiv:2010.07468, Algorithm 2",
         {"betas": (0.9, 0.999), "eps": 1e-16},
         counters=_COUNT,
     ),
-    "adabound": OptimizerRow(
+    "adabound": OptimizerSpec(
         "pytorch_optimizer:AdaBound",
         "arXiv:1902.09843, Algorithm 1",
         {"betas": (0.9, 0.999), "final_lr": 1e-3, "gamma": 1e-3, "eps": 1e-8},
         counters=_COUNT,
         note="final_lr is 1e-3, not 0.1, because fine-tuning uses lower learning rates. It follows the schedule.",
     ),
-    "adadelta": OptimizerRow(
+    "adadelta": OptimizerSpec(
         "torch.optim:Adadelta",
         "arXiv:1212.5701, Algorithm 1",
         {"rho": 0.9, "eps": 1e-6},
         learning_rates=(0.01, 1.0),
         decay="L2",
     ),
-    "adafactor": OptimizerRow(
+    "adafactor": OptimizerSpec(
         "torch.optim:Adafactor",
         "arXiv:1804.04235, Algorithm 5",
         {"beta2_decay": -0.8, "eps": (None, 1e-3), "d": 1.0},
@@ -79,7 +79,7 @@ OPTIMIZERS = {
         from_full_weight="rows, columns, norms of weight and update",
         note="the size of a step is min(learning rate, 1/sqrt(t)) times the root mean square of the weight.",
     ),
-    "adagrad": OptimizerRow(
+    "adagrad": OptimizerSpec(
         "torch.optim:Adagrad",
         "Duchi, Hazan and Singer, JMLR 12 (2011)",
         {"eps": 1e-10},
@@ -87,13 +87,13 @@ OPTIMIZERS = {
         decay="L2",
         state="1",
     ),
-    "adam": OptimizerRow(
+    "adam": OptimizerSpec(
         "torch.optim:Adam",
         "arXiv:1412.6980, Algorithm 1",
         {"betas": (0.9, 0.999), "eps": 1e-8, "fused": True},
         decay="L2",
     ),
-    "adam_mini": OptimizerRow(
+    "adam_mini": OptimizerSpec(
         "raylm.optim.elementwise:AdamMini",
         "arXiv:2406.16793, Algorithms 1 and 3",
         {"betas": (0.9, 0.999), "eps": 1e-8},
@@ -102,24 +102,24 @@ OPTIMIZERS = {
         group_heads=True,
         note="one second moment per row of a matrix, per head of q_proj, k_proj, query and key, or per vector.",
     ),
-    "adamax": OptimizerRow(
+    "adamax": OptimizerSpec(
         "torch.optim:Adamax",
         "arXiv:1412.6980, Algorithm 2",
         {"betas": (0.9, 0.999), "eps": 1e-8},
         learning_rates=(2e-6, 2e-4),
         decay="L2",
     ),
-    "adamp": OptimizerRow(
+    "adamp": OptimizerSpec(
         "pytorch_optimizer:AdamP",
         "arXiv:2006.08217, Algorithm 2",
         {"betas": (0.9, 0.999), "eps": 1e-8, "delta": 0.1, "wd_ratio": 0.1},
         from_full_weight="norms and products of weight, gradient and update",
         counters=_COUNT,
     ),
-    "adamw": OptimizerRow(
+    "adamw": OptimizerSpec(
         "torch.optim:AdamW", "arXiv:1711.05101, Algorithm 2", {"betas": (0.9, 0.999), "eps": 1e-8, "fused": True}
     ),
-    "adamw_8bit": OptimizerRow(
+    "adamw_8bit": OptimizerSpec(
         "raylm.optim.bnb_8bit:AdamW",
         "arXiv:1711.05101, Algorithm 2; arXiv:2110.02861",
         {"betas": (0.9, 0.999), "eps": 1e-8, "min_8bit_size": 4096},
@@ -128,7 +128,7 @@ OPTIMIZERS = {
         from_full_weight="blocks of 256 elements with a scale each",
         note="runs on CPUs too. Parameters with fewer than min_8bit_size elements keep fp32 state.",
     ),
-    "adan": OptimizerRow(
+    "adan": OptimizerSpec(
         "pytorch_optimizer:Adan",
         "arXiv:2208.06677, Algorithm 1",
         {"betas": (0.98, 0.92, 0.99), "eps": 1e-8, "foreach": False},
@@ -137,7 +137,7 @@ OPTIMIZERS = {
         counters=_COUNT,
         note="betas are 1 minus the paper's. Decay divides the weight by 1 + learning rate x decay.",
     ),
-    "ademamix": OptimizerRow(
+    "ademamix": OptimizerSpec(
         "pytorch_optimizer:AdEMAMix",
         "arXiv:2409.03137, Algorithm 1",
         {"betas": (0.9, 0.999, 0.9999), "alpha": 5.0, "eps": 1e-8, "weight_decouple": True},
@@ -145,7 +145,7 @@ OPTIMIZERS = {
         counters=_COUNT,
         note="set t_alpha_beta3 to the number of steps for the paper's warm-up of alpha and beta3.",
     ),
-    "apollo": OptimizerRow(
+    "apollo": OptimizerSpec(
         "raylm.optim.matrix_optimizers:Apollo",
         "arXiv:2412.05270, Algorithm 1",
         {
@@ -164,14 +164,14 @@ OPTIMIZERS = {
         note="only for matrices inside decoder blocks; other parameters use AdamW. For APOLLO-Mini, set rank=1, "
         "scale_type=tensor and scale=11.3.",
     ),
-    "came": OptimizerRow(
+    "came": OptimizerSpec(
         "pytorch_optimizer:CAME",
         "arXiv:2307.02047, Algorithm 2",
         {"betas": (0.9, 0.999, 0.9999), "eps1": 1e-30, "eps2": 1e-16, "clip_threshold": 1.0},
         state="1 + 2 (rows + columns)",
         from_full_weight="rows, columns, norm of the update",
     ),
-    "galore": OptimizerRow(
+    "galore": OptimizerSpec(
         "raylm.optim.matrix_optimizers:GaLore",
         "arXiv:2403.03507, Algorithm 2",
         {"betas": (0.9, 0.999), "eps": 1e-8, "rank": 128, "interval_steps": 200, "scale": 0.25},
@@ -181,14 +181,14 @@ OPTIMIZERS = {
         group_hidden=True,
         note="only for matrices inside decoder blocks; other parameters use AdamW.",
     ),
-    "lamb": OptimizerRow(
+    "lamb": OptimizerSpec(
         "raylm.optim.elementwise:Lamb",
         "arXiv:1904.00962, Algorithm 2",
         {"betas": (0.9, 0.999), "eps": 1e-6},
         learning_rates=(1e-5, 1e-3),
         from_full_weight="norms of weight and update",
     ),
-    "lars": OptimizerRow(
+    "lars": OptimizerSpec(
         "pytorch_optimizer:LARS",
         "arXiv:1708.03888, Algorithm 1",
         {"momentum": 0.9, "trust_coefficient": 1e-3},
@@ -198,14 +198,14 @@ OPTIMIZERS = {
         from_full_weight="norms of weight and gradient",
         note="the learning rate multiplies the momentum. Vectors use plain momentum.",
     ),
-    "lion": OptimizerRow(
+    "lion": OptimizerSpec(
         "pytorch_optimizer:Lion",
         "arXiv:2302.06675, Algorithm 2",
         {"betas": (0.9, 0.99)},
         learning_rates=(1e-7, 3e-05),
         state="1",
     ),
-    "lion_8bit": OptimizerRow(
+    "lion_8bit": OptimizerSpec(
         "raylm.optim.bnb_8bit:Lion",
         "arXiv:2302.06675, Algorithm 2; arXiv:2110.02861",
         {"betas": (0.9, 0.99), "min_8bit_size": 4096},
@@ -215,7 +215,7 @@ OPTIMIZERS = {
         from_full_weight="blocks of 256 elements with a scale each",
         note="runs on CPUs too. Parameters with fewer than min_8bit_size elements keep fp32 state.",
     ),
-    "muon": OptimizerRow(
+    "muon": OptimizerSpec(
         "raylm.optim.matrix_optimizers:Muon",
         "arXiv:2502.16982, Algorithm 1",
         {"momentum": 0.95, "nesterov": True, "ns_steps": 5, "betas": (0.9, 0.999), "eps": 1e-8},
@@ -224,12 +224,12 @@ OPTIMIZERS = {
         group_hidden=True,
         note="only for matrices inside decoder blocks; other parameters use AdamW with the same learning rate.",
     ),
-    "nadam": OptimizerRow(
+    "nadam": OptimizerSpec(
         "torch.optim:NAdam",
         "Dozat, ICLR workshop 2016, Algorithm 8",
         {"betas": (0.9, 0.999), "eps": 1e-8, "momentum_decay": 0.004, "decoupled_weight_decay": True},
     ),
-    "novograd": OptimizerRow(
+    "novograd": OptimizerSpec(
         "pytorch_optimizer:NovoGrad",
         "arXiv:1905.11286, Algorithm 1",
         {"betas": (0.95, 0.98), "eps": 1e-8},
@@ -239,19 +239,19 @@ OPTIMIZERS = {
         from_full_weight="the gradient's norm",
         note="decay is added to the normalized gradient, as in the paper.",
     ),
-    "radam": OptimizerRow(
+    "radam": OptimizerSpec(
         "torch.optim:RAdam",
         "arXiv:1908.03265, Algorithm 2",
         {"betas": (0.9, 0.999), "eps": 1e-8, "decoupled_weight_decay": True},
     ),
-    "rmsprop": OptimizerRow(
+    "rmsprop": OptimizerSpec(
         "torch.optim:RMSprop",
         "Tieleman and Hinton, lecture 6e, 2012",
         {"alpha": 0.99, "eps": 1e-8},
         decay="L2",
         state="1",
     ),
-    "schedulefree_adamw": OptimizerRow(
+    "schedulefree_adamw": OptimizerSpec(
         "pytorch_optimizer:ScheduleFreeAdamW",
         "arXiv:2405.15682, Algorithm 1",
         {"betas": (0.9, 0.999), "eps": 1e-8},
@@ -259,7 +259,7 @@ OPTIMIZERS = {
         counters=("step", "weight_sum", "lr_max"),
         averages=True,
     ),
-    "schedulefree_sgd": OptimizerRow(
+    "schedulefree_sgd": OptimizerSpec(
         "pytorch_optimizer:ScheduleFreeSGD",
         "arXiv:2405.15682, equations 1 to 3",
         {"momentum": 0.9},
@@ -269,7 +269,7 @@ OPTIMIZERS = {
         counters=("step", "weight_sum", "lr_max"),
         averages=True,
     ),
-    "sgd": OptimizerRow(
+    "sgd": OptimizerSpec(
         "torch.optim:SGD",
         "Sutskever and others, ICML 2013",
         {"momentum": 0.9},
@@ -278,7 +278,7 @@ OPTIMIZERS = {
         state="1",
         note="the learning rate multiplies the momentum.",
     ),
-    "sgdp": OptimizerRow(
+    "sgdp": OptimizerSpec(
         "pytorch_optimizer:SGDP",
         "arXiv:2006.08217, Algorithm 1",
         {"momentum": 0.9, "delta": 0.1, "wd_ratio": 0.1},
@@ -287,7 +287,7 @@ OPTIMIZERS = {
         from_full_weight="norms and products of weight, gradient and update",
         note="decay is divided by 1 - momentum, as in the authors' code.",
     ),
-    "soap": OptimizerRow(
+    "soap": OptimizerSpec(
         "raylm.optim.soap:Soap",
         "arXiv:2409.11321, Algorithm 3",
         {"betas": (0.95, 0.95), "eps": 1e-8, "precondition_frequency": 10, "max_precondition_dim": 10000},
@@ -296,7 +296,7 @@ OPTIMIZERS = {
         counters=_COUNT,
         note="sides longer than max_precondition_dim have no basis. The first step only computes the bases.",
     ),
-    "sophia": OptimizerRow(
+    "sophia": OptimizerSpec(
         "raylm.optim.elementwise:Sophia",
         "arXiv:2305.14342, Algorithms 2 and 3",
         {"betas": (0.96, 0.99), "gamma": 0.05, "eps": 1e-12, "hessian_interval_steps": 10},
@@ -304,7 +304,7 @@ OPTIMIZERS = {
         estimates_curvature=True,
         note="Sophia-G: an extra pass over every hessian_interval_steps-th global batch estimates the curvature.",
     ),
-    "yogi": OptimizerRow(
+    "yogi": OptimizerSpec(
         "pytorch_optimizer:Yogi",
         "Zaheer and others, NeurIPS 2018, Algorithm 2",
         {"betas": (0.9, 0.999), "initial_accumulator": 1e-6, "eps": 1e-3},
@@ -319,7 +319,7 @@ for _name in ("adamw_8bit", "lion_8bit"):
     OPTIMIZERS[f"paged_{_name}"] = replace(_row, options={**_row.options, "is_paged": True}, note=_note)
 
 
-def optimizer_row(name: str) -> OptimizerRow:
+def get_optimizer_spec(name: str) -> OptimizerSpec:
     """Returns the row of an optimizer. Raises ConfigError for an unknown name."""
     if name not in OPTIMIZERS:
         raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", nearest(name, OPTIMIZERS))
@@ -329,4 +329,4 @@ def optimizer_row(name: str) -> OptimizerRow:
 def works_with(name: str, strategy: str) -> bool:
     """Returns whether an optimizer supports a strategy. With ZeRO, averaged weights are not available during
     updates."""
-    return strategy != "deepspeed" or not optimizer_row(name).averages
+    return strategy != "deepspeed" or not get_optimizer_spec(name).averages

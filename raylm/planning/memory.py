@@ -23,7 +23,7 @@ from raylm.models.load import structure_of
 from raylm.models.structure import decoder_blocks, vocabulary_layers
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import teacher_of
-from raylm.optim.registry import optimizer_row, works_with
+from raylm.optim.registry import get_optimizer_spec, works_with
 from raylm.planning.optimizer_state import owned_bytes, state_bytes
 from raylm.planning.trace import Traced, trace_micro_batch
 
@@ -178,7 +178,7 @@ def _memory(
     exchanged = 0
     if stage:  # DeepSpeed's buffers include the blocks that LISA freezes
         gradients = _elements(_shapes([p for _, p in module.trainable()], ranks, by_rows=False)) * FP32
-    if shards_state and optimizer_row(config.optimizer.name).from_full_weight:
+    if shards_state and get_optimizer_spec(config.optimizer.name).from_full_weight:
         optimizer, exchanged = owned_bytes(named, config, ranks)
     else:
         optimizer = state_bytes(config.optimizer, shapes, names=names)

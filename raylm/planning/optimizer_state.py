@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import OptimizerConfig
 from raylm.optim.build import build_optimizer, is_hidden
-from raylm.optim.registry import optimizer_row
+from raylm.optim.registry import get_optimizer_spec
 from raylm.runs.checkpoints.state import assign_owners
 from raylm.training.strategies.sharded_optimizer import BUCKET_ELEMENTS
 
@@ -40,7 +40,7 @@ def state_bytes(
 @lru_cache(maxsize=4096)
 def _bytes_of(section_json: str, shape: tuple[int, ...], hidden: bool) -> int:
     section = OptimizerConfig.model_validate_json(section_json)
-    row = optimizer_row(section.name)
+    row = get_optimizer_spec(section.name)
     if row.eight_bit:  # the kernels of bitsandbytes do not support fake tensors
         elements = math.prod(shape)
         smallest = {**row.options, **section.options}["min_8bit_size"]

@@ -35,7 +35,7 @@ from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ConfigError, DataError, TrainingError
-from raylm.optim.registry import optimizer_row
+from raylm.optim.registry import get_optimizer_spec
 from raylm.runs.checkpoints.layout import checkpoint_name, newest_checkpoint
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END
@@ -393,7 +393,7 @@ def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[Trai
     optimizer = config.optimizer
     unsupported = {
         f"objective.name={objective.name}": objective.row.rows not in (ANSWERS, PAIRS) or objective.distills,
-        f"optimizer.name={optimizer.name}": optimizer_row(optimizer.name).estimates_curvature,
+        f"optimizer.name={optimizer.name}": get_optimizer_spec(optimizer.name).estimates_curvature,
         "training.strategy=deepspeed": config.strategy == "deepspeed",
         "training.precision=fp16": training.precision == "fp16",
         "training.sequence_parallel_size": training.sequence_parallel_size > 1,

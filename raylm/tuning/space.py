@@ -6,7 +6,7 @@ from typing import Any
 
 from raylm.config.search_space import DimensionConfig
 from raylm.errors import ConfigError
-from raylm.optim.registry import optimizer_row
+from raylm.optim.registry import get_optimizer_spec
 from raylm.utils.formatting import format_value
 
 Settings = dict[str, Any]
@@ -53,7 +53,7 @@ def active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[st
             for key, wanted in dimension.when.items()
         ):
             if dimension.suggested:
-                rates = optimizer_row(str(values.get(OPTIMIZER_KEY))).learning_rates
+                rates = get_optimizer_spec(str(values.get(OPTIMIZER_KEY))).learning_rates
                 return DimensionConfig(loguniform=rates, points=dimension.points)
             return dimension
     return None

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AttentionRow:
+class AttentionSpec:
     """Requirements of an implementation.
 
     not_on_cpu: why it does not train on CPUs; empty if it does. is_flash: whether its kernels are those of
@@ -58,18 +58,18 @@ class Traits:
 
 CUDA_KERNELS = "its kernels are for CUDA"
 ATTENTIONS = {
-    "segments": AttentionRow(),
-    "sdpa": AttentionRow(),
-    "eager": AttentionRow(),
-    "flex_attention": AttentionRow(not_on_cpu="PyTorch's FlexAttention has no backward pass on CPUs", capability=8),
-    "varlen": AttentionRow(not_on_cpu=CUDA_KERNELS, is_flash=True, capability=8),
-    "flash_attention_2": AttentionRow(
+    "segments": AttentionSpec(),
+    "sdpa": AttentionSpec(),
+    "eager": AttentionSpec(),
+    "flex_attention": AttentionSpec(not_on_cpu="PyTorch's FlexAttention has no backward pass on CPUs", capability=8),
+    "varlen": AttentionSpec(not_on_cpu=CUDA_KERNELS, is_flash=True, capability=8),
+    "flash_attention_2": AttentionSpec(
         not_on_cpu=CUDA_KERNELS, is_flash=True, package="flash-attn", module="flash_attn", capability=8
     ),
-    "flash_attention_3": AttentionRow(
+    "flash_attention_3": AttentionSpec(
         not_on_cpu=CUDA_KERNELS, is_flash=True, package="flash-attn-3", module="flash_attn_interface", capability=9
     ),
-    "flash_attention_4": AttentionRow(
+    "flash_attention_4": AttentionSpec(
         not_on_cpu=CUDA_KERNELS, is_flash=True, package="flash-attn-4", module="flash_attn.cute", capability=9
     ),
 }

@@ -21,7 +21,7 @@ from raylm.objectives.module import LossModule
 from raylm.objectives.roles import policy_of
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
-from raylm.optim.registry import optimizer_row
+from raylm.optim.registry import get_optimizer_spec
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.control import REQUESTED
@@ -81,7 +81,7 @@ def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool])
     yield TrainedRows()
     yield Heartbeat()
     yield StopRequests(node_goes_away)
-    if optimizer_row(config.optimizer.name).estimates_curvature:
+    if get_optimizer_spec(config.optimizer.name).estimates_curvature:
         from raylm.training.callbacks.hessian import Curvature
 
         yield Curvature()
