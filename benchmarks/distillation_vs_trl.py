@@ -59,7 +59,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.models.folder import as_folder
-    from raylm.rollouts.collector import ROUND_SCHEMA, RoundMaker
+    from raylm.rollouts.collector import ROUND_SCHEMA, RolloutCollector
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.callbacks import Callback
@@ -100,7 +100,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings)
-    maker = RoundMaker(config, run.rounds, None, None, ())
+    maker = RolloutCollector(config, run.rounds, None, None, ())
     job = WorkerJob(config, run, steps, (steps,), {}, None, callbacks=pickle_callbacks([Clock()]))
     run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]

@@ -118,7 +118,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
 
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.rollouts.collector import RoundMaker
+    from raylm.rollouts.collector import RolloutCollector
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.job import WorkerData, WorkerJob
@@ -145,7 +145,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings)
-    maker = RoundMaker(config, run.rounds, None, None, ())
+    maker = RolloutCollector(config, run.rounds, None, None, ())
     job = WorkerJob(config, run, NUM_STEPS, (NUM_STEPS,), {}, None)
     run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]

@@ -31,7 +31,7 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import Batch, batch_of
+from raylm.data.batching.batch import PackedBatch, batch_of
 from raylm.models.attention.packed import resolve_attention
 from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
@@ -73,7 +73,7 @@ def build(size: str, attention: str, *settings: str) -> Strategy:
     return strategy
 
 
-def packed_rows(rng: np.random.Generator, count: int) -> list[Batch]:
+def packed_rows(rng: np.random.Generator, count: int) -> list[PackedBatch]:
     """Returns rows of 8 to 15 random sequences whose lengths vary, with loss on the second half of each."""
     rows = []
     for _ in range(count):

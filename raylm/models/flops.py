@@ -15,7 +15,7 @@ from typing import Any
 from torch import nn
 
 from raylm.models.nf4 import num_elements
-from raylm.models.structure import base_of, head_of
+from raylm.models.structure import head_of, unwrap_model
 
 _EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
 """Names for the number of experts per token in configurations of transformers."""
@@ -33,7 +33,7 @@ class Matrix:
 def matrices(model: Any) -> dict[str, Matrix]:
     """Returns the matrices of a transformers or PEFT model by parameter name. Must be called before weights are
     sharded."""
-    causal = base_of(model)
+    causal = unwrap_model(model)
     head = {id(parameter) for parameter in head_of(causal).parameters()}
     tables = [causal.get_input_embeddings(), *(part for part in model.modules() if isinstance(part, nn.Embedding))]
     looked_up = {id(parameter) for table in tables for parameter in table.parameters()} - head

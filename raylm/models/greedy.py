@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from raylm.models.structure import base_of
+from raylm.models.structure import unwrap_model
 
 MAX_TOKENS = 48
 """Maximum length of a sample answer."""
@@ -52,7 +52,7 @@ def sample_answers(
     settings = GenerationConfig(
         do_sample=False, max_new_tokens=MAX_TOKENS, use_cache=True, eos_token_id=sorted(ends) or None, pad_token_id=0
     )
-    with _ready_to_answer(base_of(model)):
+    with _ready_to_answer(unwrap_model(model)):
         output = model.generate(
             input_ids=torch.from_numpy(ids).to(device),
             attention_mask=torch.from_numpy(mask).to(device),

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from raylm.models.structure import base_of
+from raylm.models.structure import unwrap_model
 
 
 def pad(sequences: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
@@ -19,7 +19,7 @@ def pad(sequences: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
 @contextmanager
 def running_in_fp32(model: Any) -> Iterator[None]:
     """Within the block, a model runs with `weights_in_fp32`, eager attention and no dropout."""
-    settings = base_of(model).config.get_text_config()
+    settings = unwrap_model(model).config.get_text_config()
     was_training = model.training
     attention = settings._attn_implementation
     settings._attn_implementation = "eager"

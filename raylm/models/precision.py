@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from raylm.models.quantized_layers import decompress_layers
-from raylm.models.structure import base_of
+from raylm.models.structure import unwrap_model
 
 
 def weights_as_stored(model: Any, precision: str) -> set[nn.Parameter]:
@@ -18,7 +18,7 @@ def weights_as_stored(model: Any, precision: str) -> set[nn.Parameter]:
     """
     if precision == "fp32":
         return set()
-    causal = base_of(model)
+    causal = unwrap_model(model)
     embedding = causal.get_input_embeddings()
     others = set() if causal.get_output_embeddings() else {*causal.score.parameters()}
     for module in causal.modules():

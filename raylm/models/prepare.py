@@ -10,7 +10,7 @@ from raylm.config.objective import ANSWERS
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.lora.apply import add_lora, add_new_rows
-from raylm.models.structure import base_of, decoder_blocks
+from raylm.models.structure import decoder_blocks, unwrap_model
 from raylm.models.vision import vision_parts
 from raylm.optim.build import has_parts
 
@@ -39,7 +39,7 @@ def prepare_model(model: Any, config: TrainConfig) -> Any:
     if config.training.gradient_checkpointing:
         every = int(config.training.gradient_checkpointing)
         try:
-            base_of(model).gradient_checkpointing_enable({"use_reentrant": False}, every_n_layers=every)
+            unwrap_model(model).gradient_checkpointing_enable({"use_reentrant": False}, every_n_layers=every)
         except ValueError as error:
             raise ModelError(config.model.path, str(error), "Set training.gradient_checkpointing=false.") from None
     if config.training.compile:

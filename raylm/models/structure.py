@@ -14,7 +14,7 @@ def decoder_blocks(model: Any) -> nn.ModuleList:
     They are the largest list of modules of one class with as many entries as the configuration has layers. Raises
     ModelError if there is no such list.
     """
-    causal = base_of(model)
+    causal = unwrap_model(model)
     number = getattr(causal.config.get_text_config(), "num_hidden_layers", None)
     lists = [
         module
@@ -31,7 +31,7 @@ def decoder_blocks(model: Any) -> nn.ModuleList:
 def vocabulary_layers(model: Any) -> tuple[Any, Any]:
     """Returns the embedding and the output layer if they are plain layers with separate weights, otherwise (None,
     None)."""
-    causal = base_of(model)
+    causal = unwrap_model(model)
     embedding = causal.get_input_embeddings()
     head = causal.get_output_embeddings()
     are_plain = isinstance(embedding, nn.Embedding) and type(head) is nn.Linear
@@ -73,6 +73,6 @@ def head_of(causal: Any) -> Any:
     return causal.get_output_embeddings() or causal.score
 
 
-def base_of(model: Any) -> Any:
+def unwrap_model(model: Any) -> Any:
     """Returns the transformers model inside a PEFT model, or the model itself."""
     return model.get_base_model() if hasattr(model, "get_base_model") else model

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import output_layer
 from raylm.objectives.cross_entropy import labeled_positions, token_log_probs
 
@@ -24,17 +24,17 @@ class Objective(Protocol):
     losses: Tensor
     """The loss of each unit of the last batch, (units,) fp32 without gradient."""
 
-    def count(self, batch: Batch) -> int:
+    def count(self, batch: PackedBatch) -> int:
         """Returns the number of units (labels or pairs) in a batch. Loss and metrics are averaged over units."""
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the sums of the loss and of each metric over the units of a batch, (1 + metrics,) fp32.
 
         causal: the transformers model. hidden: (tokens, hidden_size), the last hidden states of its decoder.
         """
 
 
-def sequence_log_probs(causal: Any, hidden: Tensor, batch: Batch) -> tuple[Tensor, Tensor]:
+def sequence_log_probs(causal: Any, hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
     """Returns the summed log-probability of the labels in nats, and the number of labels (at least 1), for each
     sequence. Both are (sequences,) fp32."""
     labeled = labeled_positions(batch.labels, batch.loss_tokens)
@@ -43,13 +43,13 @@ def sequence_log_probs(causal: Any, hidden: Tensor, batch: Batch) -> tuple[Tenso
     return sums, counts.clamp(min=1)
 
 
-def sum_by_sequence(values: Tensor, batch: Batch) -> Tensor:
+def sum_by_sequence(values: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the sum and the number of the values in each sequence, (sequences, 2) fp32. values: (labels,) fp32."""
     columns = torch.stack([values, torch.ones_like(values)], dim=1)
     return values.new_zeros(len(batch.seq_lengths), 2).index_add(0, sequence_of_labels(batch), columns)
 
 
-def sequence_of_labels(batch: Batch) -> Tensor:
+def sequence_of_labels(batch: PackedBatch) -> Tensor:
     """Returns the number of the sequence of each label, (labels,) int64."""
     tokens = len(batch.labels)
     group = batch.group
@@ -60,7 +60,7 @@ def sequence_of_labels(batch: Batch) -> Tensor:
     return numbers[part * tokens :][labeled_positions(batch.labels, batch.loss_tokens)]
 
 
-def row_losses(objective: Objective, batch: Batch) -> Tensor:
+def row_losses(objective: Objective, batch: PackedBatch) -> Tensor:
     """Returns the loss of each row of the last batch, (rows,) fp32: the mean over its labels, or that of the pair."""
     if len(batch.values):
         return objective.losses[: len(batch.rows)]

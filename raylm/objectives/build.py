@@ -16,7 +16,7 @@ from raylm.objectives.distillation import DistillObjective
 from raylm.objectives.module import LossModule
 from raylm.objectives.policy_gradient import PolicyObjective
 from raylm.objectives.preference import KtoObjective, PairObjective
-from raylm.objectives.sft import NextToken, OwnLoss
+from raylm.objectives.sft import CustomLoss, SftObjective
 from raylm.utils.dtypes import DTYPES
 
 
@@ -25,9 +25,9 @@ def make_objective(config: TrainConfig) -> Objective:
     section = config.objective
     rollout = config.rollout if section.is_online else None
     if section.function:
-        return OwnLoss(section.function)
+        return CustomLoss(section.function)
     if section.name == "sft":
-        return NextToken(config.loss)
+        return SftObjective(config.loss)
     if section.distills:
         return DistillObjective(section, rollout.temperature if rollout else 1.0)
     if rollout and section.name != "online_dpo":

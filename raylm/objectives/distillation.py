@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, output_layer
 from raylm.objectives.cross_entropy import OutputGradients, compute_logits, labeled_positions, product_dtype, slope_of
 
@@ -29,11 +29,11 @@ class DistillObjective:
         self.teacher: Any = None
         """See training/callbacks/teacher.py. This class is no module, so the teacher is not part of checkpoints."""
 
-    def count(self, batch: Batch) -> int:
+    def count(self, batch: PackedBatch) -> int:
         """See Objective."""
         return batch.loss_tokens
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """See Objective."""
         labeled = labeled_positions(batch.labels, batch.loss_tokens)
         self.losses = torch.empty(len(labeled), device=hidden.device)

@@ -15,22 +15,22 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from raylm.data.batching.batch import Batch, batch_of
+from raylm.data.batching.batch import PackedBatch, batch_of
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, packed_arguments, register_segments
 from raylm.models.attention.state_space import set_lengths, split_mixers
 from raylm.models.flops import matrices, step_flops
-from raylm.models.structure import base_of, logit_scale, output_layer
+from raylm.models.structure import logit_scale, output_layer, unwrap_model
 from raylm.models.vision import image_arguments, vision_parts, zero_of
 from raylm.objectives.base import Objective
 from raylm.objectives.cross_entropy import compute_logits
-from raylm.objectives.sft import NextToken
+from raylm.objectives.sft import SftObjective
 from raylm.objectives.shared_prefix import share_prompts
 from raylm.utils.device import autocast
 
 logger = logging.getLogger(__name__)
 
-Compute = Callable[[Any, Tensor, Batch], Tensor]
+Compute = Callable[[Any, Tensor, PackedBatch], Tensor]
 """Function of the transformers model, the last hidden states (tokens, hidden_size) and the batch."""
 
 PROBE_LENGTHS = (5, 30, 17)
@@ -48,26 +48,26 @@ class LossModule(nn.Module):
         """objective: by default the next-token loss. neftune_alpha: strength of the noise on the embeddings."""
         super().__init__()
         self.model = model
-        self.objective = objective or NextToken()
+        self.objective = objective or SftObjective()
         self._compute: Compute = self.objective
         self.compute_output: Callable[..., Tensor] = lambda function, *arguments: function(*arguments)
         """Calls a function that uses the output layer. FSDP replaces it, and gathers the layer for the call."""
         self.shares_prompts = False
         """Whether the common beginning of several sequences is computed once (shared_prefix.py)."""
         self._neftune_alpha = neftune_alpha
-        embedding = base_of(model).get_input_embeddings()
+        embedding = unwrap_model(model).get_input_embeddings()
         embedding.register_forward_hook(lambda *call: call[-1].float())  # frozen ones may be stored in bf16
         if neftune_alpha:
             embedding.register_forward_hook(self._with_noise)
         self._trainable = frozenset(name for name, p in model.named_parameters() if p.requires_grad)
         self._matrices = matrices(model)
-        self._vision = vision_parts(base_of(model))
-        self._mixers = split_mixers(base_of(model))
+        self._vision = vision_parts(unwrap_model(model))
+        self._mixers = split_mixers(unwrap_model(model))
 
-    def forward(self, batch: Batch) -> Tensor:
+    def forward(self, batch: PackedBatch) -> Tensor:
         """Returns the sums of the objective over the batch (Objective), or the result of the function that `computing`
         has set."""
-        causal = base_of(self.model)
+        causal = unwrap_model(self.model)
         return self.compute_output(self._compute, causal, self.hidden(causal, batch), batch)
 
     def call(self, function: Callable[[], None]) -> None:
@@ -104,14 +104,14 @@ class LossModule(nn.Module):
         """Returns the floating-point operations of a step, for the parameters that currently require gradients."""
         return step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
 
-    def hidden(self, causal: Any, batch: Batch) -> Tensor:
+    def hidden(self, causal: Any, batch: PackedBatch) -> Tensor:
         """Returns the last hidden states, (tokens, hidden_size), multiplied by the scale of the logits."""
         if not (self.shares_prompts and batch.group_sizes and not batch.images):
             return self._run_decoder(causal, batch)
         shared = share_prompts(batch)
         return self._run_decoder(causal, shared.batch, shared.continues)[shared.copies]
 
-    def _run_decoder(self, causal: Any, batch: Batch, continues: Tensor | None = None) -> Tensor:
+    def _run_decoder(self, causal: Any, batch: PackedBatch, continues: Tensor | None = None) -> Tensor:
         """See hidden. continues: see segments_attention."""
         ids = batch.input_ids
         lengths = batch.seq_lengths
@@ -138,7 +138,7 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
     Only the attention implementation `segments` supports this. Layers with a recurrent state, such as those of Mamba,
     do not. precision: precision of a step.
     """
-    causal = base_of(module.model)
+    causal = unwrap_model(module.model)
     device = next(module.parameters()).device
     if _attention_of(causal) != SEGMENTS:
         return
@@ -170,7 +170,7 @@ def check_model(
     wrong, use another implementation of attention instead of raising an error (`model.attention=auto`). remedy: advice
     if no implementation is right. Raises ModelError if the outputs or the logits differ.
     """
-    causal = base_of(module.model)
+    causal = unwrap_model(module.model)
     device = next(module.parameters()).device
     rng = np.random.default_rng(0)
     text = causal.config.get_text_config()
@@ -214,7 +214,7 @@ def _fallbacks(causal: Any) -> list[str]:
 
 def _is_right(module: LossModule, attention: str, rows: Sequence[Any], expected: Tensor, tolerance: float) -> bool:
     """Returns whether the hidden states of some rows are as expected with an implementation of attention."""
-    causal = base_of(module.model)
+    causal = unwrap_model(module.model)
     causal.config.get_text_config()._attn_implementation = attention
     try:
         found = torch.cat([_states(module, row, expected.device) for row in rows])
@@ -242,7 +242,7 @@ def _decoder(causal: Any) -> Any:
 
 def _states(module: LossModule, sequences: list[np.ndarray], device: torch.device) -> Tensor:
     batch = batch_of(sequences, [np.ones(len(ids), bool) for ids in sequences])
-    return module.hidden(base_of(module.model), batch.to(device))
+    return module.hidden(unwrap_model(module.model), batch.to(device))
 
 
 def _close(one: Tensor, other: Tensor, tolerance: float) -> bool:

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, output_layer
 from raylm.objectives.base import sequence_of_labels, sum_by_sequence
 from raylm.objectives.cross_entropy import labeled_positions, token_log_probs
@@ -39,11 +39,11 @@ class PolicyObjective:
         self._settings = section.settings
         self._temperature = temperature
 
-    def count(self, batch: Batch) -> int:
+    def count(self, batch: PackedBatch) -> int:
         """See Objective."""
         return batch.loss_tokens
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """See Objective."""
         settings = self._settings
         samples = batch.samples
@@ -77,7 +77,7 @@ class PolicyObjective:
         self.losses = losses.detach()
         return torch.stack([losses.sum(), *(one.detach().float().sum() for one in metrics)])
 
-    def log_probs(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+    def log_probs(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the log-probability of each label with loss, (loss_tokens,) fp32, at the temperature of the
         answers."""
         labeled = labeled_positions(batch.labels, batch.loss_tokens)
@@ -88,7 +88,7 @@ class PolicyObjective:
         return token_log_probs(states, OutputLayer(head.weight, bias, cap), batch.labels[labeled])
 
 
-def _mean_of_answers(values: Tensor, batch: Batch) -> Tensor:
+def _mean_of_answers(values: Tensor, batch: PackedBatch) -> Tensor:
     """Replaces the value of each label by the mean over its sequence."""
     sums, counts = sum_by_sequence(values, batch).unbind(1)
     return (sums / counts.clamp(min=1))[sequence_of_labels(batch)]

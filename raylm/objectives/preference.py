@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.nn.functional import logsigmoid, softplus
 
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.base import sequence_log_probs
 
 
@@ -32,14 +32,14 @@ class PairObjective:
     def __init__(self, section: ObjectiveConfig) -> None:
         self._name = section.name
         self._settings = section.settings
-        self.reference: Callable[[Batch], Tensor] | None = None
+        self.reference: Callable[[PackedBatch], Tensor] | None = None
         """Function that returns the log-probabilities before training, (sequences,) fp32 on the device of the batch."""
 
-    def count(self, batch: Batch) -> int:
+    def count(self, batch: PackedBatch) -> int:
         """See Objective."""
         return len(batch.values)
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """See Objective."""
         rewards, mean_log_probs = self._rewards_and_log_probs(causal, hidden, batch)
         chosen, rejected = rewards.unbind(1)
@@ -52,7 +52,7 @@ class PairObjective:
         metrics = (chosen > rejected, chosen - rejected, chosen, rejected)
         return torch.stack([losses.sum(), *(metric.detach().float().sum() for metric in metrics)])
 
-    def _rewards_and_log_probs(self, causal: Any, hidden: Tensor, batch: Batch) -> tuple[Tensor, Tensor]:
+    def _rewards_and_log_probs(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
         """Returns the rewards and the log-probabilities per token, both (pairs, 2). For reward models, both are the
         scores."""
         if self._name == "reward":
@@ -61,7 +61,7 @@ class PairObjective:
         log_probs, tokens = (_as_pairs(values, batch) for values in sequence_log_probs(causal, hidden, batch))
         return self._rewards(log_probs, tokens, batch), log_probs / tokens
 
-    def _rewards(self, log_probs: Tensor, tokens: Tensor, batch: Batch) -> Tensor:
+    def _rewards(self, log_probs: Tensor, tokens: Tensor, batch: PackedBatch) -> Tensor:
         beta = self._settings["beta"]
         if self._name == "orpo":
             mean = log_probs / tokens
@@ -100,16 +100,16 @@ class KtoObjective:
 
     def __init__(self, section: ObjectiveConfig) -> None:
         self._settings = section.settings
-        self.reference: Callable[[Batch], Tensor] | None = None
+        self.reference: Callable[[PackedBatch], Tensor] | None = None
         """See PairObjective."""
         self.baseline = 0.0
         """Baseline of the current step, in nats. An evaluation uses the baseline of the last step."""
 
-    def count(self, batch: Batch) -> int:
+    def count(self, batch: PackedBatch) -> int:
         """See Objective."""
         return len(batch.values)
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """See Objective."""
         settings = self._settings
         labels = batch.values
@@ -120,7 +120,7 @@ class KtoObjective:
         self.losses = losses.detach()
         return torch.stack([losses.sum(), *(metric.detach().float().sum() for metric in metrics)])
 
-    def log_ratios(self, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+    def log_ratios(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the log-probabilities minus those before training, (rows, sequences per row) fp32."""
         assert self.reference is not None, "the reference log-probabilities are missing"
         per_row = len(batch.seq_lengths) // max(1, len(batch.values))
@@ -128,7 +128,7 @@ class KtoObjective:
         return log_probs - self.reference(batch).view(-1, 2)[:, :per_row]
 
 
-def sequence_scores(causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+def sequence_scores(causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the output of the score head at the last token of each sequence, (sequences,) fp32."""
     last = batch.seq_lengths.cumsum(0).to(hidden.device) - 1
     with torch.autocast(hidden.device.type, enabled=False):  # bf16 would round scores to 8 bits
@@ -136,7 +136,7 @@ def sequence_scores(causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
     return scores.squeeze(1)
 
 
-def _as_pairs(values: Tensor, batch: Batch) -> Tensor:
+def _as_pairs(values: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the values of the chosen and the rejected sequences, (pairs, 2). Micro-batches without labels have no
     pairs, and DeepSpeed adds a sequence with a blank image."""
     return values[: 2 * len(batch.values)].view(-1, 2)

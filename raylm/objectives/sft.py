@@ -6,14 +6,14 @@ import torch
 from torch import Tensor
 
 from raylm.config.trainer import LossConfig
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError
 from raylm.models.structure import output_layer
 from raylm.objectives.cross_entropy import labeled_positions, next_token_loss, token_log_probs
 from raylm.utils.imports import load_function
 
 
-class NextToken:
+class SftObjective:
     """The next-token loss. Terms of section `loss` are added in training mode only."""
 
     metrics: tuple[str, ...] = ()
@@ -21,11 +21,11 @@ class NextToken:
     def __init__(self, extras: LossConfig | None = None) -> None:
         self._extras = extras or LossConfig()
 
-    def count(self, batch: Batch) -> int:
+    def count(self, batch: PackedBatch) -> int:
         """See Objective."""
         return batch.loss_tokens
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: Batch, dtype: torch.dtype | None = None) -> Tensor:
+    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None) -> Tensor:
         """See Objective. dtype: see next_token_loss."""
         smoothing = self._extras.label_smoothing if causal.training else 0.0
         self.losses = torch.empty(batch.loss_tokens, device=hidden.device)
@@ -34,7 +34,7 @@ class NextToken:
         return torch.stack([loss])  # FSDP warns of views
 
 
-class OwnLoss(NextToken):
+class CustomLoss(SftObjective):
     """The function in `objective.function` while training, and the next-token loss in evaluations."""
 
     def __init__(self, path: str) -> None:
@@ -42,7 +42,7 @@ class OwnLoss(NextToken):
         self._path = path
         self._function = load_function(path, "objective.function")
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: Batch, dtype: torch.dtype | None = None) -> Tensor:
+    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None) -> Tensor:
         """See Objective."""
         labeled = labeled_positions(batch.labels, batch.loss_tokens)
         if not causal.training or not len(labeled):

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +23,12 @@ class SharedRow:
     (tokens,) for each token of the original batch, its position in this one.
     """
 
-    batch: Batch
+    batch: PackedBatch
     continues: Tensor
     copies: Tensor
 
 
-def share_prompts(batch: Batch) -> SharedRow:
+def share_prompts(batch: PackedBatch) -> SharedRow:
     """Removes repeated beginnings from the groups of a batch (`Batch.group_sizes`)."""
     ids = batch.input_ids[0].cpu().numpy()
     ends = batch.seq_lengths.cumsum(0).tolist()

@@ -16,10 +16,10 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from raylm.data.batching.batch import Batch
-from raylm.models.structure import base_of
+from raylm.data.batching.batch import PackedBatch
+from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
-from raylm.objectives.sft import NextToken
+from raylm.objectives.sft import SftObjective
 
 META = torch.device("meta")
 _PRODUCTS = {
@@ -75,7 +75,7 @@ def trace_micro_batch(
         if parameter.grad is not None:
             live.count(parameter.grad)
     hooks = [p.register_post_accumulate_grad_hook(_drop_gradient) for p in trainable if id(p) in scattered_ids]
-    causal = base_of(module.model)
+    causal = unwrap_model(module.model)
     module.train()
     batch = _batch(tokens, sequences, loss_tokens)
     try:
@@ -85,7 +85,7 @@ def trace_micro_batch(
             in_forward = live.peak
             live.peak = live.now
             is_scorer = causal.get_output_embeddings() is None
-            loss = causal.score(hidden[:sequences]).sum() if is_scorer else NextToken()(causal, hidden, batch, dtype)
+            loss = causal.score(hidden[:sequences]).sum() if is_scorer else SftObjective()(causal, hidden, batch, dtype)
             in_loss = live.peak
             live.peak = max(live.peak, in_forward)
             del hidden
@@ -188,8 +188,8 @@ def _drop_gradient(parameter: nn.Parameter) -> None:
     parameter.grad = None
 
 
-def _batch(tokens: int, sequences: int, loss_tokens: int) -> Batch:
+def _batch(tokens: int, sequences: int, loss_tokens: int) -> PackedBatch:
     lengths = torch.full((sequences,), tokens // sequences)
     lengths[-1] += tokens - int(lengths.sum())
     row = torch.empty(1, tokens, dtype=torch.int64, device=META)
-    return Batch(row, row, row[0], lengths, loss_tokens)
+    return PackedBatch(row, row, row[0], lengths, loss_tokens)

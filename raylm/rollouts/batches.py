@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 import torch
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import Batch, Samples, batch_of, empty_batch
+from raylm.data.batching.batch import PackedBatch, Samples, batch_of, empty_batch
 from raylm.data.batching.packing import best_fit
 from raylm.data.tokenization.table import ROW
 from raylm.objectives.shared_prefix import common_length
@@ -19,7 +19,7 @@ from raylm.rollouts.advantages import advantages_of, best_and_worst, has_signal
 
 def batches_of_step(
     table: pa.Table, step: int, config: TrainConfig, *, rank: int, world_size: int, shares_prompts: bool = False
-) -> list[Batch]:
+) -> list[PackedBatch]:
     """Returns a rank's micro-batches of a step. All ranks get the same number.
 
     table: the round of the step (ROUND_SCHEMA). Answers without an advantage are only computed for a KL term.

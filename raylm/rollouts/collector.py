@@ -2,8 +2,8 @@
 
 The steps of a round:
 
-1. `Rollouts.before_step` (callbacks/rollouts.py) writes the weights, and calls `RoundMaker.make` in a thread of rank 0.
-2. `Engines.answer` (engine.py) samples answers to the prompts. With an agent or an environment, a program
+1. `Rollouts.before_step` (callbacks/rollouts.py) writes the weights, and calls `RolloutCollector.make` in a thread of
+rank 0. 2. `Engines.answer` (engine.py) samples answers to the prompts. With an agent or an environment, a program
 (rollouts/agents/runner.py) talks to the model at an endpoint that records the tokens (rollouts/agents/server.py). 3.
 `Rewards.score` (rewards.py) rates the answers. 4. `make` writes them to `rounds/` in the run directory. 5.
 `batches_of_step` (batches.py) converts them to the micro-batches of each step, on all ranks.
@@ -31,7 +31,7 @@ import torch
 from pyarrow import feather
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.sampler import RunPlan
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.prompts import markers_of_prompts
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import CheckpointError
@@ -94,7 +94,7 @@ def read_prompts_at(table: TokenTable, indices: Sequence[int]) -> list[Prompt]:
     return [Prompt(*(row[name][0].as_py() for name in ("place", "input_ids", "row"))) for row in rows]
 
 
-class RoundMaker:
+class RolloutCollector:
     """Makes the rounds of a run. Used by rank 0."""
 
     def __init__(
@@ -102,7 +102,7 @@ class RoundMaker:
         config: TrainConfig,
         folder: Path,
         prompts: TokenTable,
-        plan: RunPlan,
+        plan: BatchOrder,
         engines: Sequence[Any],
         evaluation: TokenTable | None = None,
         *,

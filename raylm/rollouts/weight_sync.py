@@ -19,7 +19,7 @@ from raylm.config.train import TrainConfig
 from raylm.models.export.shards import merged_tensors, stored_tensors, unique_tensors
 from raylm.models.load import load_for_sharding
 from raylm.models.prepare import prepare_model
-from raylm.models.structure import base_of
+from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import SavedState, read_meta
 from raylm.runs.checkpoints.state import restore_weights
@@ -94,6 +94,6 @@ class MergedWeights:
             restore_weights(self._trainable, state)
             weights = merged_tensors(self._model)
         else:
-            tensors = unique_tensors(base_of(self._model))
+            tensors = unique_tensors(unwrap_model(self._model))
             weights = ((name, state.get(f"model/{name}", tensor)) for name, tensor in tensors)
         return stored_tensors(self._model, weights, torch.float32)

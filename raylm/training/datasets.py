@@ -14,7 +14,7 @@ from raylm.config.data import SourceConfig
 from raylm.config.objective import ANSWERS
 from raylm.config.train import TrainConfig
 from raylm.data.batching.packing import EpochPlan, plan_epoch
-from raylm.data.batching.sampler import RunPlan, plan_run
+from raylm.data.batching.sampler import BatchOrder, plan_run
 from raylm.data.batching.split import evaluation_sequences, write_held_out
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.cache import Cache, cache_root
@@ -54,7 +54,7 @@ class PreparedData:
 
     store: "TokenTable"
     report: DataReport
-    evaluation: "tuple[TokenTable, RunPlan] | None" = None
+    evaluation: "tuple[TokenTable, BatchOrder] | None" = None
     windows: "WindowedData | None" = None
     prompts: "TokenTable | None" = None
 
@@ -203,7 +203,7 @@ def _with_evaluation(config: TrainConfig, data: PreparedData, table: "TokenTable
     return replace(data, evaluation=(table, evaluation_plan(config, table.lengths, sets)))
 
 
-def evaluation_plan(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) -> RunPlan:
+def evaluation_plan(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) -> BatchOrder:
     """Plans one pass over each evaluation set: epoch k of the plan is set k.
 
     lengths, sets: (n,) number of tokens and number of the set for each sequence. Raises DataError if a set has no
@@ -226,10 +226,10 @@ def evaluation_plan(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
             epoch=0,
         )
         epochs.append(EpochPlan(sequences[epoch.sequences], epoch.offsets))
-    return RunPlan(tuple(epochs), micro, sum(-(-epoch.num_rows // micro) for epoch in epochs))
+    return BatchOrder(tuple(epochs), micro, sum(-(-epoch.num_rows // micro) for epoch in epochs))
 
 
-def plan_order(config: TrainConfig, lengths: np.ndarray, weights: Weights) -> RunPlan:
+def plan_order(config: TrainConfig, lengths: np.ndarray, weights: Weights) -> BatchOrder:
     """Plans the order of the training sequences. lengths: number of tokens of each. weights: how often an epoch uses
     each."""
     return plan_run(
@@ -245,7 +245,7 @@ def plan_order(config: TrainConfig, lengths: np.ndarray, weights: Weights) -> Ru
     )
 
 
-def describe_steps(plan: RunPlan) -> str:
+def describe_steps(plan: BatchOrder) -> str:
     """Returns the number of steps of an epoch and of the run, and of examples (sequences or pairs) in a step."""
     steps = plan.steps_in_epoch(0)
     examples = counted(round(len(plan.epochs[0].sequences) / max(1, steps)), "example")

@@ -24,7 +24,7 @@ from raylm.models.generation_config import GENERATION_FILE
 from raylm.models.load import structure_of
 from raylm.models.output_embeddings import read_output_rows
 from raylm.models.prepare import prepare_model
-from raylm.models.structure import base_of
+from raylm.models.structure import unwrap_model
 from raylm.utils.filesystem import scheme_of
 
 logger = logging.getLogger(__name__)
@@ -125,7 +125,7 @@ def _has_copy(rows: Tensor, place: int) -> bool:
 
 def _frozen_rows(config: TrainConfig, model_config: Any, token_ids: list[int]) -> list[int]:
     """Returns the tokens whose rows in the output layer the run does not train."""
-    head = base_of(prepare_model(structure_of(config.model, model_config), config)).get_output_embeddings()
+    head = unwrap_model(prepare_model(structure_of(config.model, model_config), config)).get_output_embeddings()
     layer = getattr(head, "token_adapter", head)
     if hasattr(layer, "token_indices"):  # PEFT's trainable tokens
         return [token for token in token_ids if token not in layer.token_indices["default"]]

@@ -31,7 +31,7 @@ from raylm.models.folder import as_folder, complete_folder
 from raylm.models.load import load_for_sharding, stored_dtype
 from raylm.models.nf4 import use_4bit
 from raylm.models.prepare import prepare_model
-from raylm.models.structure import base_of
+from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, newest_checkpoint, open_state, read_meta
@@ -153,7 +153,7 @@ def export(
 ) -> ExportResult:
     """Writes a model, and its adapter if the method has one. meta: describes its weights. state: checkpoint with
     weights that replace those of the model."""
-    is_quantized = bool(getattr(base_of(model).config, "quantization_config", None))
+    is_quantized = bool(getattr(unwrap_model(model).config, "quantization_config", None))
     tokenizer, end_tokens = tokenizer_and_end(config)
     base = None
     with warn_if_unreadable("the exported model"):
@@ -215,7 +215,7 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
     Adapters run as in training. Other weights, from the checkpoint or from any device, run in the memory-mapped base.
     base: None if it cannot be loaded. Nothing is measured then.
     """
-    causal = base_of(model)
+    causal = unwrap_model(model)
     in_memory = dict(unique_tensors(causal))
 
     def read_weight(name: str) -> Tensor:

@@ -13,9 +13,9 @@ from raylm.runs.run_dir import RunDir
 if TYPE_CHECKING:
     import numpy as np
 
-    from raylm.data.batching.batch import Batch
+    from raylm.data.batching.batch import PackedBatch
     from raylm.data.tokenization.cache import Cache
-    from raylm.rollouts.collector import RoundMaker
+    from raylm.rollouts.collector import RolloutCollector
     from raylm.utils.imports import Pickled
 
 
@@ -85,10 +85,10 @@ class WorkerData:
     evaluation set. reference: each row of both once, except those with the given digests.
     """
 
-    train: Callable[[], Iterable["Batch"]] = lambda: ()
-    evaluation: Callable[[], Iterable["Batch"]] | None = None
-    reference: Callable[["np.ndarray"], Iterable["Batch"]] = lambda known: ()
-    rollouts: "Callable[[], RoundMaker] | None" = None
+    train: Callable[[], Iterable["PackedBatch"]] = lambda: ()
+    evaluation: Callable[[], Iterable["PackedBatch"]] | None = None
+    reference: Callable[["np.ndarray"], Iterable["PackedBatch"]] = lambda known: ()
+    rollouts: "Callable[[], RolloutCollector] | None" = None
     """Starts the engines that answer during the training. None except on rank 0."""
     send: Callable[[Path], None] | None = None
     """Moves a file to the run directory of rank 0. None if this rank sees that directory."""

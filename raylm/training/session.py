@@ -26,7 +26,7 @@ from raylm.config.rollout import RolloutConfig
 from raylm.config.search_space import flat_overrides
 from raylm.config.train import TrainConfig
 from raylm.data.batching.packing import best_fit
-from raylm.data.batching.reader import MicroBatch
+from raylm.data.batching.reader import BatchIndices
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
@@ -321,7 +321,7 @@ class Session:
         for sequences in members:
             numbers, counts = np.unique(table.rows[sequences], return_counts=True)
             rows_of_loss = [rows[number] for number in numbers] if loss else []
-            packs.append(Pack(MicroBatch(table, sequences), rows_of_loss, counts.tolist()))
+            packs.append(Pack(BatchIndices(table, sequences), rows_of_loss, counts.tolist()))
         remedy = "Create such values within the function."
         function = loss and pickle_for_workers(loss, "the loss function", remedy=remedy)
         parts = self._call("compute", packs=packs, function=function, trains=trains)

@@ -51,7 +51,7 @@ from raylm.utils.files import write_whole
 from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
-    from raylm.data.batching.sampler import RunPlan
+    from raylm.data.batching.sampler import BatchOrder
     from raylm.data.batching.streaming import WindowedData
 
 logger = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ class PlannedData:
     """The tokenized rows of a run, and their order."""
 
     prepared: PreparedData
-    order: "RunPlan | WindowedData"
+    order: "BatchOrder | WindowedData"
 
     def write_summary(self, run: RunDir, summary: Mapping[str, Any]) -> None:
         """Writes data.json: the counts of the training rows, and the number of steps."""
@@ -132,7 +132,7 @@ def _check_identity(resolved: ResolvedRun, run: RunDir, point: ResumePoint, iden
 
 
 def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
-    order: RunPlan | WindowedData
+    order: BatchOrder | WindowedData
     if prepared.windows:
         order = prepared.windows
     else:

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.errors import TrainingError
 from raylm.objectives.base import row_losses
 from raylm.optim.grad_scaler import LossScaler
@@ -21,7 +21,7 @@ _LOWER_RATE = "Lower optimizer.learning_rate and continue with training.resume=a
 
 def train_step(
     strategy: Strategy,
-    micro_batches: Sequence[Batch],
+    micro_batches: Sequence[PackedBatch],
     *,
     max_grad_norm: float,
     precision: str,
@@ -75,7 +75,7 @@ def train_step(
 
 def add_gradients(
     strategy: Strategy,
-    micro_batches: Sequence[Batch],
+    micro_batches: Sequence[PackedBatch],
     *,
     units: int | Tensor,
     precision: str,

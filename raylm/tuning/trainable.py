@@ -19,7 +19,7 @@ from typing import Any
 
 from ray.tune import Trainable
 
-from raylm.data.batching.sampler import RunPlan
+from raylm.data.batching.sampler import BatchOrder
 from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
 from raylm.runs.checkpoints.layout import checkpoint_name, find_checkpoint, read_meta
 from raylm.runs.control import STOP_FILE, hold
@@ -52,7 +52,7 @@ class RunningTrial:
         self._num_steps = self._started.job.num_steps
         planned = self._started.data
         assert planned is not None
-        assert isinstance(planned.order, RunPlan), "trials are not read in windows"
+        assert isinstance(planned.order, BatchOrder), "trials are not read in windows"
         self._step_tokens = planned.order.tokens_per_step(planned.prepared.store.lengths)
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)

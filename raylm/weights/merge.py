@@ -20,7 +20,7 @@ from raylm.models.export.shards import unique_tensors
 from raylm.models.folder import as_folder
 from raylm.models.load import load_config
 from raylm.models.lora.load import load_adapted, merge_checked, read_peft_config, sample_logits
-from raylm.models.structure import base_of
+from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 
 logger = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     check_files(str(adapter), tokenizer.save_pretrained)
     ends = end_tokens(tokenizer, str(adapter))
     adapted = load_adapted(section, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)
-    is_scorer = not base_of(adapted).can_generate()
+    is_scorer = not unwrap_model(adapted).can_generate()
     probe = Probe([], [], [])
     peaks = [0.0]
     if not is_scorer:
@@ -106,5 +106,5 @@ def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[flo
         probe = Probe(prompts, trained, log_probs_of(adapted, prompts))
     if saved:  # trained on the quantized version of this base
         probe = replace(probe, run=saved.run, started=saved.started, step=saved.step)
-    num_rows = base_of(adapted).config.get_text_config().vocab_size
+    num_rows = unwrap_model(adapted).config.get_text_config().vocab_size
     return with_tokenizer(probe, tokenizer, prompt_renderer(tokenizer), num_rows)

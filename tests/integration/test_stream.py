@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raylm.data.batching.reader import MicroBatch, missing_batches, planned_batches
+from raylm.data.batching.reader import BatchIndices, missing_batches, planned_batches
 from raylm.data.tokenization import pipeline as store_module
 from raylm.data.tokenization.table import gather
 from raylm.runs.run_dir import RunDir
@@ -21,7 +21,7 @@ from tests.tiny import build_tiny_model
 from tests.training.support import make_config
 
 
-def _rows(batches: Iterable[MicroBatch]) -> list[tuple[int, int, list[tuple[int, ...]]]]:
+def _rows(batches: Iterable[BatchIndices]) -> list[tuple[int, int, list[tuple[int, ...]]]]:
     """Returns step, epoch and sequences of each micro-batch."""
     return [
         (batch.step, batch.epoch, [tuple(ids.tolist()) for ids in gather(batch.table, batch.rows).input_ids])

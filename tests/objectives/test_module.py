@@ -10,12 +10,12 @@ from raylm.config.trainer import LossConfig
 from raylm.data.batching.batch import batch_of
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
-from raylm.objectives.sft import NextToken
+from raylm.objectives.sft import SftObjective
 
 
 def _module(folder: Path, neftune_alpha: float = 0.0, **extras: float) -> LossModule:
     model = load_model(ModelConfig(path=str(folder)), torch.device("cpu"))
-    return LossModule(model, NextToken(LossConfig(**extras)), neftune_alpha=neftune_alpha)
+    return LossModule(model, SftObjective(LossConfig(**extras)), neftune_alpha=neftune_alpha)
 
 
 def test_noise_is_uniform_within_what_the_paper_says_for_each_packed_sequence(tiny_model_dir: Path) -> None:

@@ -16,7 +16,7 @@ from transformers import PreTrainedConfig
 from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, ObjectiveConfig
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import Batch, Samples
+from raylm.data.batching.batch import PackedBatch, Samples
 from raylm.data.schema import IGNORE_INDEX
 from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyObjective
@@ -59,10 +59,10 @@ class TinyPolicy(nn.Module):
         return log_softmax(self.logits() / temperature, -1).gather(1, ANSWERS.view(-1, 1)).view(-1, 2)
 
 
-def batch_of_all(samples: Samples) -> Batch:
+def batch_of_all(samples: Samples) -> PackedBatch:
     labels = ANSWERS.flatten()
     lengths = torch.full((len(ANSWERS),), 2)
-    return Batch(
+    return PackedBatch(
         torch.zeros(1, len(labels), dtype=torch.int64), labels[None], labels, lengths, len(labels), samples=samples
     )
 
@@ -126,7 +126,7 @@ def test_ratios_are_limited_as_in_the_papers(
     causal = SimpleNamespace(config=PreTrainedConfig(), get_output_embeddings=lambda: head)
     samples = Samples(*(torch.tensor([value]) for value in (math.log(0.9 / ratio), advantage, 1.0)))
     labels = torch.tensor([0, IGNORE_INDEX])
-    batch = Batch(
+    batch = PackedBatch(
         torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, samples=samples
     )
     objective = PolicyObjective(ObjectiveConfig(**settings), temperature=1.0)

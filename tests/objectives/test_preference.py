@@ -12,7 +12,7 @@ from torch.nn.functional import log_softmax
 
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.batch import Batch, empty_batch
+from raylm.data.batching.batch import PackedBatch, empty_batch
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.models.structure import OutputLayer
@@ -199,7 +199,7 @@ def test_a_resumed_run_is_bit_equal_and_computes_no_reference_again(
 
     config = make_config(tiny_model_dir, tmp_path / "killed", *settings)
     run_in_process(config, ROWS, stop_after=1)
-    computed: list[Batch] = []
+    computed: list[PackedBatch] = []
     monkeypatch.setattr(reference, "sequence_log_probs", lambda *states: computed.append(states[-1]))
     first = list_checkpoints(tmp_path / "killed/checkpoints")[0]
     run_in_process(config, ROWS, start_from=first, start=1)

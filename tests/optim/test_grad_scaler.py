@@ -10,7 +10,7 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import FsdpConfig, OptimizerConfig
-from raylm.data.batching.batch import Batch, batch_of
+from raylm.data.batching.batch import PackedBatch, batch_of
 from raylm.errors import ConfigError, TrainingError
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
@@ -30,7 +30,7 @@ INTERVAL = 4
 INITIAL = 2.0**24
 
 
-def _batch(step: int) -> Batch:
+def _batch(step: int) -> PackedBatch:
     ids = np.random.default_rng(step).integers(3, 200, 20).astype(np.int32)
     return batch_of([ids], [np.ones(20, bool)])
 

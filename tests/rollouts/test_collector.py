@@ -21,7 +21,7 @@ from raylm.data.tokenization.prompts import read_prompts
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import Outcome
 from raylm.rollouts.agents.server import Endpoint, Tokens
-from raylm.rollouts.collector import RoundMaker
+from raylm.rollouts.collector import RolloutCollector
 from raylm.rollouts.engine import (
     Answer,
     Engines,
@@ -202,7 +202,7 @@ def online_config(model: Path, folder: Path, functions: Path, *overrides: str) -
     return make_config(model, folder / "run", "objective.name=grpo", *rollout, *data, *overrides)
 
 
-def make_rounds(config: TrainConfig) -> tuple[RoundMaker, Any]:
+def make_rounds(config: TrainConfig) -> tuple[RolloutCollector, Any]:
     """Returns a maker of rounds, and its engine."""
     import ray
 
@@ -224,7 +224,7 @@ def make_rounds(config: TrainConfig) -> tuple[RoundMaker, Any]:
     table, _ = read_prompts(config.data.train, config.data, source, max_tokens=100, seed=0)
     engine = Engine()
     plan = plan_order(config, table.lengths, None)  # type: ignore[arg-type]
-    return RoundMaker(config, RunDir(Path(config.run.dir)).rounds, table, plan, [engine], table), engine
+    return RolloutCollector(config, RunDir(Path(config.run.dir)).rounds, table, plan, [engine], table), engine
 
 
 def test_a_round_has_the_answers_and_their_rewards(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
@@ -282,7 +282,7 @@ def test_complete_answers_are_kept_if_the_engine_fails(tiny_model_dir: Path, fun
     assert (table.num_rows, len(engine.asked)) == (4, 2)
 
 
-def train(config: TrainConfig, maker: RoundMaker) -> list[dict[str, Any]]:
+def train(config: TrainConfig, maker: RolloutCollector) -> list[dict[str, Any]]:
     """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(exist_ok=True)
@@ -295,7 +295,7 @@ def values_of(lines: list[dict[str, Any]], name: str) -> list[float]:
     return [line[name] for line in lines if name in line]
 
 
-def make_conversations(config: TrainConfig, end: Callable[[str], Outcome]) -> tuple[RoundMaker, list[str]]:
+def make_conversations(config: TrainConfig, end: Callable[[str], Outcome]) -> tuple[RolloutCollector, list[str]]:
     """Returns a maker of rounds with a program, and the keys of its conversations. end: key -> outcome."""
     import ray
 

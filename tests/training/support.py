@@ -10,8 +10,8 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import Batch, batch_of
-from raylm.data.batching.sampler import RunPlan
+from raylm.data.batching.batch import PackedBatch, batch_of
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.cache import Cache
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
@@ -37,7 +37,9 @@ class Rows:
         self.masks = [np.arange(len(ids)) >= rng.integers(1, len(ids)) for ids in self.ids]
         self.lengths = np.array([len(ids) for ids in self.ids], np.int32)
 
-    def stream(self, plan: RunPlan, micro: int, *, start: int = 0, rank: int = 0, world: int = 1) -> Iterable[Batch]:
+    def stream(
+        self, plan: BatchOrder, micro: int, *, start: int = 0, rank: int = 0, world: int = 1
+    ) -> Iterable[PackedBatch]:
         """Yields the micro-batches of one rank, from step `start` on."""
         per_step = plan.global_batch_size // micro
         for step in range(start, plan.num_steps):
@@ -46,12 +48,12 @@ class Rows:
                     epoch, sequences = plan.rows(step, number * micro, micro)
                     yield replace(self.batch(sequences), step=step, epoch=epoch)
 
-    def batch(self, rows: Iterable[int]) -> Batch:
+    def batch(self, rows: Iterable[int]) -> PackedBatch:
         """Returns some rows as one micro-batch."""
         chosen = list(rows)
         return batch_of([self.ids[row] for row in chosen], [self.masks[row] for row in chosen])
 
-    def missing(self, known: np.ndarray, *, rank: int = 0, world: int = 1) -> Iterable[Batch]:
+    def missing(self, known: np.ndarray, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
         """Nothing: these rows need no reference log-probabilities."""
         return ()
 
@@ -69,7 +71,7 @@ class PairRows(Rows):
         self.margins = rng.random(count).astype(np.float32)
         self.lengths = np.array([sum(len(ids) for ids, _ in sides) for sides in self.sides], np.int32)
 
-    def batch(self, rows: Iterable[int]) -> Batch:
+    def batch(self, rows: Iterable[int]) -> PackedBatch:
         """See Rows."""
         chosen = list(rows)
         sequences = [side for row in chosen for side in self.sides[row]]
@@ -77,7 +79,7 @@ class PairRows(Rows):
         margins = torch.from_numpy(self.margins[np.array(chosen, int)])
         return replace(batch, digests=np.array(chosen, np.uint64), values=margins, group_sizes=(2,) * len(chosen))
 
-    def missing(self, known: np.ndarray, *, rank: int = 0, world: int = 1) -> Iterable[Batch]:
+    def missing(self, known: np.ndarray, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
         """The rows of a rank whose digests are not known, three at a time."""
         rows = sorted(set(range(len(self.sides))) - set(known.tolist()))
         groups = [rows[start : start + 3] for start in range(0, len(rows), 3)]
@@ -102,7 +104,7 @@ def load_module(config: TrainConfig, device: torch.device, precision: str) -> Lo
     return make_module(load_weights(policy_of(config), device, precision), config, device, precision)
 
 
-def make_plan(config: TrainConfig, rows: Rows) -> RunPlan:
+def make_plan(config: TrainConfig, rows: Rows) -> BatchOrder:
     """Returns the plan of a run on `rows`."""
     return plan_order(config, rows.lengths, None)
 
@@ -114,7 +116,7 @@ def run_in_process(
     start_from: Path | None = None,
     start: int = 0,
     stop_after: int | None = None,
-    evaluation: Callable[[], Iterable[Batch]] | None = None,
+    evaluation: Callable[[], Iterable[PackedBatch]] | None = None,
     rollouts: Any = None,
     node_goes_away: Callable[[], bool] = lambda: False,
     device: torch.device = CPU,
@@ -128,7 +130,7 @@ def run_in_process(
     run.path.mkdir(parents=True, exist_ok=True)
     (run.path / MARKER).touch()
 
-    def train() -> Iterable[Batch]:
+    def train() -> Iterable[PackedBatch]:
         for micro_batch in rows.stream(plan, config.training.micro_batch_size, start=start):
             if stop_after is not None and micro_batch.step == stop_after:
                 raise Killed

@@ -13,7 +13,7 @@ import raylm
 from examples.vision.tiny import write_data
 from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.batch import Batch, append_sequences, batch_of
+from raylm.data.batching.batch import PackedBatch, append_sequences, batch_of
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
@@ -42,7 +42,7 @@ class PictureRows(Rows):
         self.lengths = np.array([len(ids) for ids in self.ids], np.int32)
         self._reader = BatchReader(ModelConfig(path=str(model)))
 
-    def batch(self, rows: Iterable[int]) -> Batch:
+    def batch(self, rows: Iterable[int]) -> PackedBatch:
         """See Rows."""
         chosen = list(rows)
         images = [image for row in chosen for image in self.images[row]]

@@ -28,7 +28,7 @@ class Samples:
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class PackedBatch:
     """Packed sequences without padding. The next-token loss uses the first five fields."""
 
     input_ids: Tensor
@@ -68,15 +68,15 @@ class Batch:
         """Number of tokens in all sequences."""
         return self.input_ids.shape[1]
 
-    def to(self, device: torch.device) -> "Batch":
+    def to(self, device: torch.device) -> "PackedBatch":
         """Copies the batch to a device, except seq_lengths."""
         return self._copy(lambda tensor: tensor.to(device, non_blocking=True))
 
-    def pinned(self) -> "Batch":
+    def pinned(self) -> "PackedBatch":
         """Copies the batch to page-locked memory. The host does not wait for copies from there to a GPU."""
         return self._copy(Tensor.pin_memory)
 
-    def _copy(self, copy: Callable[[Tensor], Tensor]) -> "Batch":
+    def _copy(self, copy: Callable[[Tensor], Tensor]) -> "PackedBatch":
         copied = {name: copy(getattr(self, name)) for name in ("input_ids", "position_ids", "labels", "values")}
         images = {name: copy(values) for name, values in self.images.items()}
         samples = self.samples and Samples(
@@ -89,20 +89,20 @@ def _values(samples: Samples) -> list[Tensor | None]:
     return [getattr(samples, one.name) for one in fields(samples)]
 
 
-def batch_of(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> Batch:
+def batch_of(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> PackedBatch:
     """Creates a batch from sequences, each (n,), and their masks, which are True for tokens with loss."""
     columns = join_sequences(input_ids, loss_masks).values()
     ids, targets, lengths = (torch.tensor(column, dtype=torch.int64) for column in columns)
     positions = torch.arange(len(ids)) - (lengths.cumsum(0) - lengths).repeat_interleave(lengths)
-    return Batch(ids[None], positions[None], targets, lengths, int((targets != IGNORE_INDEX).sum()))
+    return PackedBatch(ids[None], positions[None], targets, lengths, int((targets != IGNORE_INDEX).sum()))
 
 
-def empty_batch() -> Batch:
+def empty_batch() -> PackedBatch:
     """Returns a batch with one token and no label."""
     return batch_of([], [])
 
 
-def append_sequences(batch: Batch, others: Batch) -> Batch:
+def append_sequences(batch: PackedBatch, others: PackedBatch) -> PackedBatch:
     """Adds the sequences and the images of another batch to a batch without images, for a forward pass."""
     pairs = {name: (getattr(batch, name), getattr(others, name)) for name in ("input_ids", "position_ids", "labels")}
     joined = {name: torch.cat(pair, dim=-1) for name, pair in pairs.items()}
@@ -110,7 +110,7 @@ def append_sequences(batch: Batch, others: Batch) -> Batch:
     return replace(batch, **joined, seq_lengths=lengths, group_sizes=(), images=others.images)
 
 
-def keep_first_sequences(batch: Batch) -> Batch:
+def keep_first_sequences(batch: PackedBatch) -> PackedBatch:
     """Removes the second sequence of each row from a batch with two sequences per row."""
     if not len(batch.values):
         return batch

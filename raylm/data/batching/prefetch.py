@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.batch import Batch, batch_of
-from raylm.data.batching.reader import MicroBatch
+from raylm.data.batching.batch import PackedBatch, batch_of
+from raylm.data.batching.reader import BatchIndices
 from raylm.data.tokenization.table import gather
 from raylm.errors import DataError
 from raylm.models.folder import as_folder
@@ -34,9 +34,9 @@ class BatchReader:
         """section: the model, whose processor is loaded for the first image."""
         self._section = section
 
-    def read(self, batches: Iterable[MicroBatch]) -> Iterator[Batch]:
+    def read(self, batches: Iterable[BatchIndices]) -> Iterator[PackedBatch]:
         """Yields the batches, in order."""
-        waiting: deque[Future[Batch]] = deque()
+        waiting: deque[Future[PackedBatch]] = deque()
         for batch in batches:
             waiting.append(self._threads.submit(self._read, batch))
             if len(waiting) > THREADS:
@@ -44,7 +44,7 @@ class BatchReader:
         while waiting:
             yield waiting.popleft().result()
 
-    def _read(self, batch: MicroBatch) -> Batch:
+    def _read(self, batch: BatchIndices) -> PackedBatch:
         found = gather(batch.table, batch.rows)
         read = replace(
             batch_of(found.input_ids, found.loss_masks),
@@ -73,7 +73,7 @@ class BatchReader:
         inputs = self._processor.image_processor([loaded], return_tensors="pt")
         return {name: inputs[name] for name in MODEL_INPUTS if name in inputs}
 
-    def blank_image(self) -> Batch:
+    def blank_image(self) -> PackedBatch:
         """Returns a batch with the tokens and the pixels of a small image, without labels."""
         from PIL import Image
 

@@ -9,11 +9,11 @@ from typing import NamedTuple
 import numpy as np
 
 from raylm.data.batching.packing import best_fit
-from raylm.data.batching.sampler import RunPlan
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
 
 
-class MicroBatch(NamedTuple):
+class BatchIndices(NamedTuple):
     """The stored rows of a forward pass. `gather` returns their tokens.
 
     rows: (n,) indices in the table. step: from 0. epoch: number of the epoch, or of the evaluation set.
@@ -25,18 +25,20 @@ class MicroBatch(NamedTuple):
     epoch: int = 0
 
 
-def planned_batches(table: TokenTable, plan: RunPlan, size: int, *, start_step: int = 0) -> Iterator[MicroBatch]:
+def planned_batches(table: TokenTable, plan: BatchOrder, size: int, *, start_step: int = 0) -> Iterator[BatchIndices]:
     """Yields the micro-batches of a plan from `start_step` on. size: number of packed rows in each."""
     for step in range(start_step, plan.num_steps):
         for position in range(0, plan.global_batch_size, size):
             epoch, rows = plan.rows(step, position, size)
-            yield MicroBatch(table, rows, step, epoch)
+            yield BatchIndices(table, rows, step, epoch)
 
 
-def missing_batches(table: TokenTable, plan: RunPlan, known: np.ndarray, *, row_tokens: int) -> Iterator[MicroBatch]:
+def missing_batches(
+    table: TokenTable, plan: BatchOrder, known: np.ndarray, *, row_tokens: int
+) -> Iterator[BatchIndices]:
     """Yields the rows that a run uses, packed and without duplicates. Rows with known digests are skipped."""
     rows = plan.used()
     rows = rows[np.unique(table.digests[rows], return_index=True)[1]]
     rows = rows[~np.isin(table.digests[rows], known)]
     for members in best_fit(table.lengths[rows], row_tokens):
-        yield MicroBatch(table, rows[members])
+        yield BatchIndices(table, rows[members])

@@ -14,7 +14,7 @@ from raylm.data.tokenization.table import Weights
 
 
 @dataclass(frozen=True, slots=True)
-class RunPlan:
+class BatchOrder:
     """The epochs of a run, divided into global batches of `global_batch_size` packed rows."""
 
     epochs: tuple[EpochPlan, ...]
@@ -67,7 +67,7 @@ def plan_run(
     global_batch_size: int,
     max_steps: int | None = None,
     weights: Weights | None = None,
-) -> RunPlan:
+) -> BatchOrder:
     """Plans a run over sequences of these lengths. Epochs after `max_steps` are not planned.
 
     weights: how often an epoch uses each sequence. Default: once.
@@ -88,4 +88,4 @@ def plan_run(
         )
         epochs.append(plan)
         num_steps += -(-plan.num_rows // global_batch_size)
-    return RunPlan(tuple(epochs), global_batch_size, num_steps if max_steps is None else min(num_steps, max_steps))
+    return BatchOrder(tuple(epochs), global_batch_size, num_steps if max_steps is None else min(num_steps, max_steps))

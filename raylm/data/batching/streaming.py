@@ -23,8 +23,8 @@ import pyarrow.compute as pc
 from raylm.config.data import DataConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.packing import plan_epoch
-from raylm.data.batching.reader import MicroBatch, planned_batches
-from raylm.data.batching.sampler import RunPlan
+from raylm.data.batching.reader import BatchIndices, planned_batches
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.pipeline import TokenizerSource, raw_tables, select_rows, tokenize_stage
@@ -92,7 +92,7 @@ class Window:
 
     start: Position
     table: TokenTable
-    plan: RunPlan
+    plan: BatchOrder
 
 
 class WindowReader:
@@ -125,7 +125,7 @@ class WindowReader:
             self._known = [*former, next(self._windows)]
 
 
-def windowed_batches(reader: Any, size: int, *, num_steps: int, start_step: int = 0) -> Iterator[MicroBatch]:
+def windowed_batches(reader: Any, size: int, *, num_steps: int, start_step: int = 0) -> Iterator[BatchIndices]:
     """Same as `planned_batches`, with the windows of a WindowReader. Raises its errors, such as DataError."""
     step = start_step
     while step < num_steps:
@@ -202,7 +202,7 @@ def _plan_window(data: WindowedData, start: Position, table: TokenTable, blocks:
     )
     num_steps = -(-epoch.num_rows // data.global_batch_size)
     table = replace(table, refs=[ray.put(block) for block in blocks])
-    return Window(start, table, RunPlan((epoch,), data.global_batch_size, num_steps))
+    return Window(start, table, BatchOrder((epoch,), data.global_batch_size, num_steps))
 
 
 def _next_position(data: WindowedData, window: Window, heads: Sequence[pa.Table], report: DataReport) -> Position:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from raylm.errors import ModelError
 from raylm.models.folder import read_json, without_progress_bars
-from raylm.models.structure import base_of, decoder_blocks
+from raylm.models.structure import decoder_blocks, unwrap_model
 
 MIN_SHARD_BYTES = 50 * 2**20
 MAX_SHARD_BYTES = 5 * 2**30
@@ -62,7 +62,7 @@ def keys_of_weights(model: Any, keys: Iterable[str]) -> dict[str, str]:
 def write_model(model: Any, weights: Iterable[tuple[str, Tensor]], folder: Path, dtype: torch.dtype) -> None:
     """Writes a model as transformers does, with other weights than its own, cast to `dtype`. weights: see
     `stored_tensors`."""
-    causal = base_of(model)
+    causal = unwrap_model(model)
     size = sum(parameter.numel() for parameter in causal.parameters()) * dtype.itemsize
     # Before the weights, because it deletes all files of weights that it does not write itself.
     with without_progress_bars():
@@ -123,7 +123,7 @@ def stored_tensors(
     """
     from transformers.core_model_loading import revert_weight_conversion
 
-    causal = base_of(model)
+    causal = unwrap_model(model)
     blocks = decoder_blocks(model)
     prefix = next(name for name, module in causal.named_modules() if module is blocks)
     part: dict[str, Tensor] = {}
@@ -148,7 +148,7 @@ def merged_tensors(adapted: Any) -> Iterator[tuple[str, Tensor]]:
     """
     from peft.tuners.tuners_utils import BaseTunerLayer
 
-    causal = base_of(adapted)
+    causal = unwrap_model(adapted)
     layers: dict[int, list[Any]] = {}
     for module in causal.modules():
         if isinstance(module, BaseTunerLayer):

@@ -15,7 +15,7 @@ import torch
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.structure import base_of, head_of
+from raylm.models.structure import head_of, unwrap_model
 from raylm.models.vision import outside_decoder
 from raylm.models.vocabulary import new_rows
 
@@ -112,7 +112,9 @@ def untie_adapted(model: Any) -> None:
     """
     from peft.tuners.lora import LoraLayer
 
-    embedding, head = (layer() for layer in (base_of(model).get_input_embeddings, base_of(model).get_output_embeddings))
+    embedding, head = (
+        layer() for layer in (unwrap_model(model).get_input_embeddings, unwrap_model(model).get_output_embeddings)
+    )
     if (
         head is not None
         and head.weight is embedding.weight

@@ -1,4 +1,4 @@
-"""Callbacks: everything that happens around a training step. `callbacks_of` in training/worker/main.py has the list.
+"""Callbacks: everything that happens around a training step. `build_callbacks` in training/worker/main.py has the list.
 
 The names in __all__ are the interface for your own callbacks (docs/training.md).
 """

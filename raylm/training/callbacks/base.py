@@ -10,7 +10,7 @@ from raylm.runs.metrics import EventsWriter, MetricsWriter
 if TYPE_CHECKING:
     import numpy as np
 
-    from raylm.data.batching.batch import Batch
+    from raylm.data.batching.batch import PackedBatch
     from raylm.optim.grad_scaler import LossScaler
     from raylm.training.job import WorkerJob
     from raylm.training.strategies.base import Strategy
@@ -50,7 +50,7 @@ class Run:
     scaler: "LossScaler | None" = None
     step: int = 0
     """Number of optimizer steps done."""
-    micro_batches: "Sequence[Batch]" = ()
+    micro_batches: "Sequence[PackedBatch]" = ()
     """This rank's part of the global batch of the current step."""
     metrics: dict[str, float] = field(default_factory=dict)
     """Metrics that were logged after the current step, such as `eval/loss`."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import numpy as np
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import reasoning_markers
@@ -30,7 +30,7 @@ class SampleAnswers(Callback):
     Only rank 0 answers, so it needs all weights.
     """
 
-    def __init__(self, batches: Callable[[], Iterable[Batch]]) -> None:
+    def __init__(self, batches: Callable[[], Iterable[PackedBatch]]) -> None:
         """batches: returns the evaluation batches of this rank."""
         self._batches = batches
 
@@ -64,7 +64,7 @@ class SampleAnswers(Callback):
             file.writelines(f"{json.dumps({'step': run.step, **answer}, ensure_ascii=False)}\n" for answer in answers)
 
 
-def _rows(batches: Iterable[Batch]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+def _rows(batches: Iterable[PackedBatch]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
     """Yields the prompt and the answer of each conversation without images."""
     for batch in batches:
         ends = batch.seq_lengths.cumsum(0).tolist()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor
 
-from raylm.data.batching.batch import Batch, empty_batch
+from raylm.data.batching.batch import PackedBatch, empty_batch
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
@@ -66,7 +66,7 @@ def _has_evaluated(run: Run) -> bool:
     return any(name.startswith("eval/") for line in lines for name in line)
 
 
-def evaluate(run: Run, batches: Iterable[Batch], names: tuple[str, ...] = ()) -> dict[str, float]:
+def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = ()) -> dict[str, float]:
     """Returns the means of the loss and of the objective's metrics over the batches of all ranks.
 
     All ranks must call it. They may have different numbers of batches. names: names of the datasets, if each should
@@ -93,7 +93,7 @@ def evaluate(run: Run, batches: Iterable[Batch], names: tuple[str, ...] = ()) ->
 
 
 @torch.no_grad()
-def forward_all(run: Run, batches: Iterable[Batch], doing: str) -> Iterator[tuple[Batch, Tensor]]:
+def forward_all(run: Run, batches: Iterable[PackedBatch], doing: str) -> Iterator[tuple[PackedBatch, Tensor]]:
     """Yields each batch with the output of a forward pass in evaluation mode.
 
     All ranks must call it. They may have different numbers of batches. doing: description for `Run.beat`.
@@ -111,7 +111,7 @@ def forward_all(run: Run, batches: Iterable[Batch], doing: str) -> Iterator[tupl
     strategy.module.train()
 
 
-def _equalize(run: Run, batches: Iterable[Batch]) -> Iterator[Batch]:
+def _equalize(run: Run, batches: Iterable[PackedBatch]) -> Iterator[PackedBatch]:
     """Yields the same number of batches on each rank. Ranks with fewer batches add some without labels."""
     iterator = iter(batches)
     while True:

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, output_layer
 from raylm.objectives.cross_entropy import compute_logits, labeled_positions, next_token_loss, product_dtype
 from raylm.training.callbacks.base import Callback, Run, step_seed
@@ -49,7 +49,7 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
         group["num_sampled_labels"] = 0
 
 
-def _loss_of_samples(seed: int, causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+def _loss_of_samples(seed: int, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the next-token loss for labels that are sampled from the model."""
     head = output_layer(causal)
     return torch.stack([next_token_loss(hidden, head, draw_labels(hidden, head, batch.labels, _uniforms(batch, seed)))])
@@ -73,7 +73,7 @@ def draw_labels(
     return drawn
 
 
-def _uniforms(batch: Batch, seed: int) -> Tensor:
+def _uniforms(batch: PackedBatch, seed: int) -> Tensor:
     """Returns random numbers between 0 and 1, (tokens,) fp32. They depend on the tokens of each sequence, and not on
     packing or ranks."""
     parts = []

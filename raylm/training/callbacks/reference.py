@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.data.tokenization.cache import Cache
 from raylm.errors import last_line
 from raylm.objectives.base import sequence_log_probs
@@ -37,7 +37,7 @@ class ReferenceLogProbs:
     digests: np.ndarray
     values: Tensor
 
-    def __call__(self, batch: Batch) -> Tensor:
+    def __call__(self, batch: PackedBatch) -> Tensor:
         """Returns the log-probabilities of the sequences in a batch, (sequences,)."""
         positions = np.searchsorted(self.digests, batch.digests)
         assert np.array_equal(self.digests[positions], batch.digests), "a row has no reference log-probabilities"
@@ -47,7 +47,7 @@ class ReferenceLogProbs:
 class Reference(Callback):
     """Computes the reference log-probabilities and passes them to the objective."""
 
-    def __init__(self, read: Callable[[np.ndarray], Iterable[Batch]], caches: Sequence[Cache]) -> None:
+    def __init__(self, read: Callable[[np.ndarray], Iterable[PackedBatch]], caches: Sequence[Cache]) -> None:
         """read: returns this rank's share of the rows of the run, except those with the given digests. caches: where
         the log-probabilities are stored."""
         self._read = read

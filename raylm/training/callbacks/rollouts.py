@@ -25,7 +25,7 @@ from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.utils.locks import work_folder
 
 if TYPE_CHECKING:
-    from raylm.rollouts.collector import RoundMaker
+    from raylm.rollouts.collector import RolloutCollector
 
 logger = logging.getLogger(__name__)
 
@@ -41,10 +41,10 @@ class RatedAnswers(Callback):
     the time limit of the process group.
     """
 
-    def __init__(self, start: "Callable[[], RoundMaker] | None", num_ahead: int = 0) -> None:
+    def __init__(self, start: "Callable[[], RolloutCollector] | None", num_ahead: int = 0) -> None:
         """start: starts the engines. None except on rank 0. num_ahead: number of rounds that are made in advance."""
         self._start_engines = start
-        self._maker: RoundMaker | None = None
+        self._maker: RolloutCollector | None = None
         self._threads = ThreadPoolExecutor(1 + num_ahead, "rollouts")
         self._num_kept = 2 + num_ahead
         self._weights: Weights | None = None
@@ -104,7 +104,7 @@ class RatedAnswers(Callback):
             self._num_published += 1
         return self._weights
 
-    def _submit(self, function: "Callable[[RoundMaker], Any]") -> "Future[Any]":
+    def _submit(self, function: "Callable[[RolloutCollector], Any]") -> "Future[Any]":
         """Calls a function in a thread of rank 0. Other ranks get an unfinished future."""
         return self._threads.submit(function, self._maker) if self._maker else Future()
 
@@ -138,7 +138,7 @@ class RatedAnswers(Callback):
 class Rollouts(RatedAnswers):
     """Gets the round of each step of online training from its record, or from the engines."""
 
-    def __init__(self, section: RolloutConfig, start: "Callable[[], RoundMaker] | None") -> None:
+    def __init__(self, section: RolloutConfig, start: "Callable[[], RolloutCollector] | None") -> None:
         """start: see RatedAnswers."""
         super().__init__(start, section.max_age)
         self._section = section

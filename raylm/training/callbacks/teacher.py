@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.batch import Batch
-from raylm.models.structure import OutputLayer, base_of, output_layer
+from raylm.data.batching.batch import PackedBatch
+from raylm.models.structure import OutputLayer, output_layer, unwrap_model
 from raylm.objectives.distillation import DistillObjective
 from raylm.objectives.load import load_checked, tokenizer_source
 from raylm.objectives.roles import teacher_of
@@ -52,14 +52,14 @@ class Teacher(Callback):
         self._teacher.release()
 
     @contextmanager
-    def states(self, batch: Batch) -> Iterator[tuple[Tensor, OutputLayer]]:
+    def states(self, batch: PackedBatch) -> Iterator[tuple[Tensor, OutputLayer]]:
         """Yields the last hidden states of the teacher, (tokens, hidden_size), and its output layer without the tokens
         that the model lacks."""
         module = self._teacher.module
         with torch.no_grad(), module.computing(lambda causal, hidden, batch: hidden):
             hidden = module(batch)
         try:
-            head = output_layer(base_of(module.model))
+            head = output_layer(unwrap_model(module.model))
             bias = None if head.bias is None else head.bias[: self._num_rows]
             yield hidden, OutputLayer(head.weight[: self._num_rows], bias, head.cap)
         finally:

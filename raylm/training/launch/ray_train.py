@@ -36,7 +36,7 @@ from raylm.utils.formatting import counted
 from raylm.utils.locks import lock_file
 
 if TYPE_CHECKING:
-    from raylm.data.batching.reader import MicroBatch
+    from raylm.data.batching.reader import BatchIndices
 
 _FETCH_TIMEOUT_S = 3600.0
 _IDLE_S = 20.0
@@ -48,7 +48,7 @@ _SHORT_WAIT_S = 10.0
 class TrainData:
     """The data of all workers.
 
-    rows: reference to the training rows and their order, a RunPlan or WindowedData. evaluation: reference to
+    rows: reference to the training rows and their order, a BatchOrder or WindowedData. evaluation: reference to
     `PreparedData.evaluation` and `PreparedData.prompts`.
     """
 
@@ -310,7 +310,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
 
     def make_rounds() -> Any:
         """Starts the engines. Called when the model is on its device, because vLLM measures the free memory."""
-        from raylm.rollouts.collector import RoundMaker
+        from raylm.rollouts.collector import RolloutCollector
         from raylm.rollouts.engine import start_engines
 
         assert config.rollout is not None
@@ -319,7 +319,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
         use_gpu = data.resources.use_gpu
         share = data.resources.engine_gpu_share
         engines = start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=job.run.path) if needs_engines else ()
-        return RoundMaker(config, job.run.rounds, table, plan, engines, prompts, attempt=job.attempt_number)
+        return RolloutCollector(config, job.run.rounds, table, plan, engines, prompts, attempt=job.attempt_number)
 
     rollouts = make_rounds if config.rollout and rank == 0 else None
     if config.objective.is_online:
@@ -328,7 +328,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
     size = config.training.micro_batch_size
     start_step = job.count_planned_steps(job.start_from)
 
-    def read(batches: "Iterable[MicroBatch]") -> Iterator[Any]:
+    def read(batches: "Iterable[BatchIndices]") -> Iterator[Any]:
         return reader.read(itertools.islice(batches, rank, None, world_size))
 
     def train() -> Iterator[Any]:

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.load import FrozenModel, freeze_model
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import Piece, collect_state, restore_state, share_of
@@ -47,7 +47,7 @@ class Strategy:
         """Places a second model that is not trained: `place` of `load_checked`. All ranks must call it."""
         return freeze_model(model, precision)
 
-    def loss(self, batch: Batch) -> Tensor:
+    def loss(self, batch: PackedBatch) -> Tensor:
         """Returns the summed loss of a micro-batch."""
         loss: Tensor = self.module(batch)
         return loss

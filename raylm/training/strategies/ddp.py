@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.training.strategies.base import Strategy
 
 
@@ -38,7 +38,7 @@ class DdpStrategy(Strategy):
         self._wrapped = None
         super().train_only(names)
 
-    def loss(self, batch: Batch) -> Tensor:
+    def loss(self, batch: PackedBatch) -> Tensor:
         """See Strategy."""
         loss: Tensor = self._ddp()(batch)
         return loss

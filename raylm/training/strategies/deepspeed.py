@@ -25,14 +25,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from raylm.data.batching.batch import Batch, append_sequences
+from raylm.data.batching.batch import PackedBatch, append_sequences
 from raylm.models.precision import weights_as_stored
-from raylm.models.structure import base_of, decoder_blocks
+from raylm.models.structure import decoder_blocks, unwrap_model
 from raylm.models.vision import vision_parts
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import Piece, check_weights, read_range, restore_weights, share_of
 from raylm.training.strategies.base import BuildOptimizer, Strategy
-from raylm.training.strategies.sharded_optimizer import OwnedOptimizer, Part, RangeOptimizer
+from raylm.training.strategies.sharded_optimizer import Part, RangeOptimizer, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
 
@@ -48,7 +48,7 @@ class DeepspeedStrategy(Strategy):
         device: torch.device,
         section: Mapping[str, Any],
         precision: str = "fp32",
-        blank_image: Callable[[], Batch] | None = None,
+        blank_image: Callable[[], PackedBatch] | None = None,
     ) -> None:
         """section: DeepSpeed's configuration (config/deepspeed.py). precision: precision of a step. blank_image:
         returns a sequence with an image, for a vision-language model."""
@@ -58,13 +58,13 @@ class DeepspeedStrategy(Strategy):
         self._stage = section["zero_optimization"]["stage"]
         self.has_full_weights = self._stage < 3
         state_device = torch.device("cpu") if "offload_optimizer" in section["zero_optimization"] else device
-        kind = OwnedOptimizer if self.optimizer.needs_full_weights else RangeOptimizer
+        kind = ShardedOptimizer if self.optimizer.needs_full_weights else RangeOptimizer
         shapes = {name: parameter.shape for name, parameter in module.trainable()}
         self._sharded = kind(shapes, build_optimizer, state_device=state_device, device=device)
         self._running: Any = None
         self._ranges: dict[str, tuple[int, int]] = {}
         self._parts: dict[Tensor, list[tuple[str, slice]]] = {}
-        vision = [parameter for part in vision_parts(base_of(module.model)) for parameter in part.parameters()]
+        vision = [parameter for part in vision_parts(unwrap_model(module.model)) for parameter in part.parameters()]
         self._joins_images = bool(vision) and (self._stage == 3 or any(one.requires_grad for one in vision))
         self._load_blank = blank_image
         if self._stage == 3:
@@ -90,7 +90,7 @@ class DeepspeedStrategy(Strategy):
         for buffer in self.module.buffers():
             buffer.data = buffer.data.to(self.device)
 
-    def loss(self, batch: Batch) -> Tensor:
+    def loss(self, batch: PackedBatch) -> Tensor:
         """See Strategy."""
         if self._running is None and not torch.is_grad_enabled():  # an evaluation before the first step
             return super().loss(batch)
@@ -100,7 +100,7 @@ class DeepspeedStrategy(Strategy):
         loss: Tensor = self._run(lambda: self.module(batch))
         return loss
 
-    def _any_has_images(self, batch: Batch) -> bool:
+    def _any_has_images(self, batch: PackedBatch) -> bool:
         """Returns whether a rank has an image in this micro-batch.
 
         Then the others need one too: in stage 3, all ranks gather the weights of a layer together, and in each stage,
@@ -109,7 +109,7 @@ class DeepspeedStrategy(Strategy):
         return bool(self.sum_over_ranks(torch.tensor(len(batch.images), device=self.device)))
 
     @cached_property
-    def _blank_image(self) -> Batch:
+    def _blank_image(self) -> PackedBatch:
         assert self._load_blank
         return self._load_blank().to(self.device)
 

@@ -31,7 +31,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tenso
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
 from raylm.config.trainer import FsdpConfig
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError
 from raylm.models.nf4 import quantize_weights, scales_as_parameters
 from raylm.models.precision import convert_weights
@@ -40,7 +40,7 @@ from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, read_range, restore_state, shape_of
 from raylm.training.strategies.base import BuildOptimizer, Strategy
-from raylm.training.strategies.sharded_optimizer import OwnedOptimizer, Part
+from raylm.training.strategies.sharded_optimizer import Part, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
 
@@ -69,11 +69,11 @@ class FsdpStrategy(Strategy):
         self._section = section
         self._kept_gathered = self._shard(module, device, precision)
         super().__init__(module, build_optimizer, device)
-        self._owned: OwnedOptimizer | None = None
+        self._owned: ShardedOptimizer | None = None
         if self.optimizer.needs_full_weights:  # `optimizer` then has only learning rates and averages
             shapes = {name: parameter.shape for name, parameter in module.trainable()}
             state_device = torch.device("cpu") if section.cpu_offload else device
-            self._owned = OwnedOptimizer(shapes, build_optimizer, state_device=state_device, device=device)
+            self._owned = ShardedOptimizer(shapes, build_optimizer, state_device=state_device, device=device)
             self._owned.set_ranges({name: (self._start(p), p.to_local().numel()) for name, p in module.trainable()})
 
     def _shard(self, module: LossModule, device: torch.device, precision: str) -> list[Any]:
@@ -132,7 +132,7 @@ class FsdpStrategy(Strategy):
         kept = self._shard(module, self.device, precision)
         return FrozenModel(module, lambda: _reshard(kept))
 
-    def loss(self, batch: Batch) -> Tensor:
+    def loss(self, batch: PackedBatch) -> Tensor:
         """See Strategy."""
         loss: Tensor = self.module(batch)
         if not torch.is_grad_enabled():

@@ -12,11 +12,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.data.schema import IGNORE_INDEX
 
 
-def split_rows(micro_batches: Sequence[Batch], group: Any) -> list[Batch]:
+def split_rows(micro_batches: Sequence[PackedBatch], group: Any) -> list[PackedBatch]:
     """Returns this rank's part of each micro-batch of the group. group: process group, or None for full rows.
 
     Micro-batches without labels are skipped, as far as all groups get the same number. So a step can have fewer rows
@@ -34,7 +34,7 @@ def split_rows(micro_batches: Sequence[Batch], group: Any) -> list[Batch]:
     return [_part(batch, rank, ranks, group) for batch in batches[: max(1, *counts)]]
 
 
-def _part(batch: Batch, rank: int, ranks: int, group: Any) -> Batch:
+def _part(batch: PackedBatch, rank: int, ranks: int, group: Any) -> PackedBatch:
     """Returns an equal part of a row. Tokens without a label are added to its end if necessary, as a sequence."""
     size = -(-batch.num_tokens // ranks)
     added = size * ranks - batch.num_tokens

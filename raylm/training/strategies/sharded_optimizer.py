@@ -1,6 +1,6 @@
 """Optimizers for sharded weights. The shards of FSDP2 and ZeRO are both ranges of consecutive elements.
 
-RangeOptimizer is for elementwise optimizers: each rank updates its ranges. OwnedOptimizer is for optimizers that need
+RangeOptimizer is for elementwise optimizers: each rank updates its ranges. ShardedOptimizer is for optimizers that need
 full weights: one rank owns the optimizer state of a parameter. A step gathers the weight and the gradient on this rank,
 updates the weight, and sends the new values back. If the owner kept a copy of the full weight, the traffic would be a
 third less, but every restore and every average would have to update both copies.
@@ -122,7 +122,7 @@ class RangeOptimizer:
             parameter.data = self._empty.expand(self._shapes[name])
 
 
-class OwnedOptimizer(RangeOptimizer):
+class ShardedOptimizer(RangeOptimizer):
     """An optimizer that needs full weights. It updates the parameters that this rank owns."""
 
     def __init__(self, shapes: Mapping[str, torch.Size], build_optimizer: BuildOptimizer, **devices: Any) -> None:

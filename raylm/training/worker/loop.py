@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.errors import UnscoredError
 from raylm.optim.schedules import learning_rate_factor
 from raylm.training.callbacks.base import Callback, Run, StepResult, step_seed
@@ -16,7 +16,7 @@ from raylm.training.step import _LOWER_RATE, train_step
 
 def run_loop(
     run: Run,
-    steps: Iterable[Sequence[Batch]],
+    steps: Iterable[Sequence[PackedBatch]],
     callbacks: Sequence[Callback],
     take_step: Callable[..., tuple[list[float], float, int, int]] | None = None,
 ) -> None:
@@ -27,7 +27,7 @@ def run_loop(
     """
     strategy = run.strategy
     config = run.config
-    iterator: Iterator[Sequence[Batch]] = iter(steps)
+    iterator: Iterator[Sequence[PackedBatch]] = iter(steps)
     with ExitStack() as started_callbacks:
         for callback in callbacks:
             _call(callback.start, run)

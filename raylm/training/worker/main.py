@@ -11,7 +11,7 @@ import torch
 
 from raylm.config.deepspeed import deepspeed_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import Batch, empty_batch
+from raylm.data.batching.batch import PackedBatch, empty_batch
 from raylm.data.batching.prefetch import BatchReader
 from raylm.errors import UnscoredError
 from raylm.models.load import head_dim
@@ -47,7 +47,7 @@ from raylm.utils.filesystem import join_address
 logger = logging.getLogger(__name__)
 
 
-def callbacks_of(run: Run, data: WorkerData, node_goes_away: Callable[[], bool]) -> Iterator[Callback]:
+def build_callbacks(run: Run, data: WorkerData, node_goes_away: Callable[[], bool]) -> Iterator[Callback]:
     """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
     config = run.config
     training = run.config.training
@@ -149,7 +149,7 @@ def run_worker(
     start_step = read_meta(job.start_from).step if job.start_from else 0
     run = Run(job, strategy, precision, LossScaler() if precision == "fp16" else None, start_step)
     run.events_file = events
-    steps: Iterable[Sequence[Batch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
+    steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
     if not config.objective.is_online:
         steps = steps_of(
             data.train(),
@@ -158,7 +158,7 @@ def run_worker(
             rank=rank,
             world_size=world_size,
         )
-    callbacks = list(callbacks_of(run, data, node_goes_away))
+    callbacks = list(build_callbacks(run, data, node_goes_away))
     if data.session:
         from raylm.training.worker.session import run_session
 
@@ -193,8 +193,8 @@ def _report_parameters(module: LossModule, events: EventsWriter) -> None:
 
 
 def steps_of(
-    stream: Iterable[Batch], *, micro_batches_per_step: int, start_step: int, rank: int = 0, world_size: int = 1
-) -> Iterator[Sequence[Batch]]:
+    stream: Iterable[PackedBatch], *, micro_batches_per_step: int, start_step: int, rank: int = 0, world_size: int = 1
+) -> Iterator[Sequence[PackedBatch]]:
     """Groups the micro-batches of a rank into steps.
 
     Micro-batches are distributed to the ranks in turn, from the start step on. If a rank gets fewer than others in a

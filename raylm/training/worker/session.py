@@ -15,14 +15,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from raylm.data.batching.batch import Batch, empty_batch
+from raylm.data.batching.batch import PackedBatch, empty_batch
 from raylm.data.batching.prefetch import BatchReader
-from raylm.data.batching.reader import MicroBatch
+from raylm.data.batching.reader import BatchIndices
 from raylm.errors import ConfigError, TrainingError
 from raylm.models.structure import output_layer
 from raylm.objectives.base import sequence_of_labels
 from raylm.objectives.cross_entropy import labeled_positions, token_log_probs
-from raylm.objectives.sft import NextToken
+from raylm.objectives.sft import SftObjective
 from raylm.training.callbacks.base import Callback, Run, step_seed
 from raylm.training.callbacks.checkpoints import Checkpoints
 from raylm.training.callbacks.evaluation import forward_all
@@ -47,7 +47,7 @@ class Pack:
     """Sequences that are computed together. rows: their rows in order, for a Loss. num_stored: the number of stored
     sequences of each row; a pair is stored as one."""
 
-    batch: MicroBatch
+    batch: BatchIndices
     rows: Sequence[Mapping[str, Any]] = ()
     num_stored: Sequence[int] = ()
 
@@ -164,7 +164,7 @@ class SessionSteps:
         remaining = iter(own)
         results: list[PackResult] = []
 
-        def compute(causal: Any, hidden: Tensor, batch: Batch) -> Tensor:
+        def compute(causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
             if loss is None:
                 sums, units, log_probs = self._objective(causal, hidden, batch)
             else:
@@ -182,12 +182,12 @@ class SessionSteps:
                     pass
         return results[: len(own)]
 
-    def _objective(self, causal: Any, hidden: Tensor, batch: Batch) -> tuple[Tensor, int, Sequence[Tensor]]:
+    def _objective(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, int, Sequence[Tensor]]:
         """Returns the sums and the units of the objective of the configuration. The next-token loss has the
         log-probabilities too."""
         objective = self._run.strategy.module.objective
         sums = objective(causal, hidden, batch)
-        is_plain = type(objective) is NextToken and not self._run.config.loss.label_smoothing
+        is_plain = type(objective) is SftObjective and not self._run.config.loss.label_smoothing
         log_probs = (-objective.losses).split(_labels_of_sequences(batch)) if is_plain else ()
         return sums, objective.count(batch), log_probs
 
@@ -214,12 +214,12 @@ class SessionSteps:
         return means, float(norm), results.tokens, results.loss_tokens
 
 
-def _labels_of_sequences(batch: Batch) -> list[int]:
+def _labels_of_sequences(batch: PackedBatch) -> list[int]:
     return torch.bincount(sequence_of_labels(batch), minlength=len(batch.seq_lengths)).tolist()
 
 
 def _own_loss(
-    function: Loss, causal: Any, hidden: Tensor, batch: Batch, pack: Pack | None
+    function: Loss, causal: Any, hidden: Tensor, batch: PackedBatch, pack: Pack | None
 ) -> tuple[Tensor, int, Sequence[Tensor]]:
     """Returns the summed loss of a user's function, the number of rows, and the log-probabilities. pack: None for a
     batch without rows."""

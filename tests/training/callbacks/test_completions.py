@@ -38,7 +38,7 @@ def test_the_report_has_answers_before_and_after_the_training(
 
 
 class Rater:
-    """In place of a RoundMaker: rates weights without an engine."""
+    """In place of a RolloutCollector: rates weights without an engine."""
 
     progress = ""
 

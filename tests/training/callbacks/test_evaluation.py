@@ -12,7 +12,7 @@ import torch
 
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
-from raylm.data.batching.batch import Batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError, DataError
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.reports.run_report import write_report
@@ -50,7 +50,7 @@ def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) ->
     def losses(name: str, data: str, *sets: Rows) -> dict[str, Any]:
         config = make_config(tiny_model_dir, tmp_path / name, f"data.eval={data}", "training.max_steps=1")
 
-        def evaluation() -> Iterator[Batch]:
+        def evaluation() -> Iterator[PackedBatch]:
             for number, rows in enumerate(sets):
                 yield from (replace(part, epoch=number) for part in rows.stream(make_plan(config, rows), 1))
 

@@ -14,9 +14,9 @@ from raylm.data.batching.batch import batch_of
 from raylm.data.schema import IGNORE_INDEX
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
-from raylm.models.structure import OutputLayer, base_of, output_layer
+from raylm.models.structure import OutputLayer, output_layer, unwrap_model
 from raylm.objectives.module import LossModule
-from raylm.objectives.sft import NextToken
+from raylm.objectives.sft import SftObjective
 from raylm.optim.build import build_optimizer
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.grad_scaler import LossScaler
@@ -55,7 +55,7 @@ def test_only_labels_are_drawn_and_the_ends_of_the_range_are_words() -> None:
 
 
 def _strategy(model_dir: Path, extras: LossConfig | None = None, **options: Any) -> SingleStrategy:
-    module = LossModule(load_model(ModelConfig(path=str(model_dir)), CPU), NextToken(extras)).train()
+    module = LossModule(load_model(ModelConfig(path=str(model_dir)), CPU), SftObjective(extras)).train()
     section = OptimizerConfig(name="sophia", options=options)
     return SingleStrategy(module, lambda named: build_optimizer(named, section), CPU)
 
@@ -74,7 +74,7 @@ def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) 
     for ids, mask in rows:
         single = batch_of([ids], [mask])
         with torch.no_grad():
-            causal = base_of(strategy.module.model)
+            causal = unwrap_model(strategy.module.model)
             hidden = strategy.module.hidden(causal, single)
             drawn.append(draw_labels(hidden, output_layer(causal), single.labels, _uniforms(single, 5)))
     number = sum(int((labels != IGNORE_INDEX).sum()) for labels in drawn)

@@ -12,7 +12,7 @@ from pyarrow import feather
 
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, UnscoredError
-from raylm.rollouts.collector import ROUND_SCHEMA, RoundMaker
+from raylm.rollouts.collector import ROUND_SCHEMA, RolloutCollector
 from raylm.runs.checkpoints.layout import newest_checkpoint
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import metrics_of, read_metrics
@@ -80,7 +80,7 @@ def train_online(
     """A worker without Ray and without engines."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
-    start = (lambda: RoundMaker(config, run.rounds, None, None, ())) if rank == 0 else None  # type: ignore[arg-type]
+    start = (lambda: RolloutCollector(config, run.rounds, None, None, ())) if rank == 0 else None  # type: ignore[arg-type]
     job = WorkerJob(
         config,
         run,

@@ -51,7 +51,7 @@ def _step_cut(rank: int, world_size: int, optimizer_name: str, bucket_elements: 
     section = OptimizerConfig(name=optimizer_name, learning_rate=0.1, weight_decay=0.1)
     device = torch.device("cpu")
     shapes = {name: torch.Size(shape) for name, shape in SHAPES.items()}
-    optimizer = sharded_optimizer.OwnedOptimizer(
+    optimizer = sharded_optimizer.ShardedOptimizer(
         shapes, lambda named: build_optimizer(named, section), state_device=device, device=device
     )
     mine = {name: ranges[rank] for name, ranges in _cuts(world_size).items()}
