@@ -119,12 +119,12 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
 
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.data.sources.readers import RawRow
     from raylm.data.sources.resolve import SourceFile
-    from raylm.data.tokenization.pipeline import TokenizerSource, raw_table, row_tokenizer
+    from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
     from raylm.models.load import load_model
-    from raylm.objectives.base import sequence_log_probs
+    from raylm.objectives.base import compute_sequence_log_probs
     from raylm.objectives.build import make_objective
     from raylm.objectives.module import LossModule, try_shared_prompts
     from raylm.optim.build import build_optimizer
@@ -146,23 +146,25 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
             "optimizer": {"learning_rate": RATE},
         },
     )
-    rows = row_tokenizer([SourceFile("pairs.jsonl")], config.data, TokenizerSource(folder, folder))
+    rows = build_row_tokenizer([SourceFile("pairs.jsonl")], config.data, TokenizerSource(folder, folder))
     texts = [json.dumps(row) for row in preferences(steps * pairs)]
-    table = rows.table(raw_table(0, [RawRow(place, place + 1, text) for place, text in enumerate(texts)])).to_pylist()
+    table = rows.table(
+        build_raw_table(0, [RawRow(place, place + 1, text) for place, text in enumerate(texts)])
+    ).to_pylist()
 
     def batch(step: int) -> Any:
         chosen = table[step * pairs : (step + 1) * pairs]
         ids = [np.array(part, np.int32) for row in chosen for part in _halves(row, "input_ids")]
         masks = [np.array(part, bool) for row in chosen for part in _halves(row, "loss_mask")]
         numbers = np.arange(step * pairs, (step + 1) * pairs, dtype=np.uint64)
-        return replace(batch_of(ids, masks), digests=numbers, values=torch.zeros(pairs))
+        return replace(collate(ids, masks), digests=numbers, values=torch.zeros(pairs))
 
-    model = load_model(config.model, cpu, scores=config.objective.row.scores)
+    model = load_model(config.model, cpu, scores=config.objective.spec.scores)
     module = LossModule(model, make_objective(config))
     try_shared_prompts(module)
     batches = [batch(step) for step in range(steps)]
-    if config.objective.row.needs_reference:
-        with torch.no_grad(), module.computing(lambda *states: sequence_log_probs(*states)[0]):
+    if config.objective.spec.needs_reference:
+        with torch.no_grad(), module.computing(lambda *states: compute_sequence_log_probs(*states)[0]):
             before = torch.cat([module(each).view(-1, 2) for each in batches])
         reference = ReferenceLogProbs(np.arange(len(before), dtype=np.uint64), before)
         module.objective.reference = reference  # type: ignore[attr-defined]
@@ -171,7 +173,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
     found: dict[str, Any] = {"seconds": [], "loss": [], "margin": [], "grad_norm": []}
     for step, each in enumerate(batches):
         if objective == "ipo":  # TRL's metric is that of DPO: sums, not means over tokens
-            with torch.no_grad(), module.computing(lambda *states: sequence_log_probs(*states)[0]):
+            with torch.no_grad(), module.computing(lambda *states: compute_sequence_log_probs(*states)[0]):
                 moved = (module(each).view(-1, 2) - module.objective.reference(each).view(-1, 2)).mean(0)  # type: ignore[attr-defined]
                 margin = float(moved[0] - moved[1])
         started = time.perf_counter()

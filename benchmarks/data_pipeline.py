@@ -138,7 +138,7 @@ def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
     from raylm.config.data import DataConfig
     from raylm.config.shared import ModelConfig
     from raylm.data.batching.prefetch import BatchReader
-    from raylm.data.batching.reader import planned_batches
+    from raylm.data.batching.reader import iter_planned_batches
     from raylm.data.batching.sampler import plan_run
     from raylm.data.tokenization import pipeline
     from raylm.utils.cluster import ray_session
@@ -166,7 +166,7 @@ def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
         reader = BatchReader(ModelConfig(path=folder))
 
         def batches(start: int) -> Iterator[Any]:
-            return reader.read(planned_batches(tokens, plan, 8, start_step=start))
+            return reader.read(iter_planned_batches(tokens, plan, 8, start_step=start))
 
         for name, start in (("warm", 0), ("first_batch_0", 0), ("first_batch_90", int(plan.num_steps * 0.9))) * 3:
             started = time.perf_counter()

@@ -103,10 +103,10 @@ def load_module(config: Any) -> Any:
 
     from raylm.objectives.build import make_module
     from raylm.objectives.load import load_weights
-    from raylm.objectives.roles import policy_of
+    from raylm.objectives.roles import make_policy_use
 
     cpu = torch.device("cpu")
-    return make_module(load_weights(policy_of(config), cpu, "fp32"), config, cpu, "fp32")
+    return make_module(load_weights(make_policy_use(config), cpu, "fp32"), config, cpu, "fp32")
 
 
 def join(rank: int, ranks: int, store: Path) -> None:
@@ -155,7 +155,7 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     import torch
     import torch.distributed as dist
 
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.optim.build import build_optimizer
     from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, open_state, read_meta
     from raylm.runs.checkpoints.writer import CheckpointWriter
@@ -173,7 +173,7 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
         return FsdpStrategy(module, lambda named: build_optimizer(named, config.optimizer), cpu, config.fsdp_or_default)
 
     def step(strategy: FsdpStrategy) -> None:
-        batch = batch_of([np.arange(16, dtype=np.int32)], [np.ones(16, bool)])
+        batch = collate([np.arange(16, dtype=np.int32)], [np.ones(16, bool)])
         train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=1)
 
     def save(strategy: FsdpStrategy, name: str) -> Path:

@@ -30,7 +30,7 @@ HELD_OUT = 32
 def _batches(folder: str, tokens: int) -> Iterator[Any]:
     """Conversations of about `tokens` tokens together, the loss on answers; the first ones are for evaluation."""
     from benchmarks.sft_throughput import conversations
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.data.templates.resolve import chat_template
     from raylm.data.tokenization.encoder import Encoder
     from raylm.models.tokenizer import load_tokenizer
@@ -44,7 +44,7 @@ def _batches(folder: str, tokens: int) -> Iterator[Any]:
         turns = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
         row: Any = encoder.encode(template.render({"messages": turns}).sequences)[0]
         if ids and sum(map(len, ids)) + len(row.input_ids) > tokens:
-            yield batch_of(ids, masks)
+            yield collate(ids, masks)
             ids = []
             masks = []
         ids.append(row.input_ids)

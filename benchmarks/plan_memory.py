@@ -97,7 +97,7 @@ def _work(options: argparse.Namespace) -> None:
 
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.models.load import load_model
     from raylm.models.prepare import prepare_model
     from raylm.objectives.module import LossModule
@@ -171,7 +171,7 @@ def _work(options: argparse.Namespace) -> None:
         batches = []
         for _ in range(config.gradient_accumulation_steps()):
             ids = [rng.integers(0, vocabulary, options.tokens // 4).astype(np.int32) for _ in range(4)]
-            batches.append(batch_of(ids, [np.ones(len(part), bool) for part in ids]))
+            batches.append(collate(ids, [np.ones(len(part), bool) for part in ids]))
         train_step(strategy, batches, max_grad_norm=1.0, precision="fp32", step=step)
     figures = {"held": held, "peak": _rss_anon() - before, "loaded": loaded}
     if options.allocations:

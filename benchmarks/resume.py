@@ -128,7 +128,7 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
 
     from raylm.config.shared import ModelConfig
     from raylm.config.trainer import OptimizerConfig
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.models.load import load_model
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
@@ -144,7 +144,7 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, OptimizerConfig()), device)
     rng = np.random.default_rng(0)
     rows = [rng.integers(0, 40_000, ROW).astype(np.int32) for _ in range(tokens // ROW)]
-    batches = [batch_of([row], [np.arange(ROW) % 2 == 0]) for row in rows]
+    batches = [collate([row], [np.arange(ROW) % 2 == 0]) for row in rows]
     writers = {
         "none": None,
         "async": CheckpointWriter(folder / "async", keep_last=1),

@@ -28,7 +28,7 @@ def _measure(rank: int, ranks: int, tokens: int, store: str) -> tuple[int, float
     import torch.distributed as dist
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.models.attention.packed import resolve_attention
     from raylm.objectives.module import LossModule
     from raylm.training.strategies.sequence_parallel import split_rows
@@ -41,7 +41,7 @@ def _measure(rank: int, ranks: int, tokens: int, store: str) -> tuple[int, float
     module = LossModule(LlamaForCausalLM(config)).train()
     ids = np.random.default_rng(0).integers(0, SIZES["vocab_size"], tokens).astype(np.int32)
     sequences = np.split(ids, [tokens // 2, tokens * 3 // 4])
-    batch = batch_of(sequences, [np.ones(len(part), bool) for part in sequences])
+    batch = collate(sequences, [np.ones(len(part), bool) for part in sequences])
     batch = split_rows([batch], dist.group.WORLD if ranks > 1 else None)[0]
     weights = {parameter.untyped_storage().data_ptr() for parameter in module.parameters()}
     stored: dict[int, int] = {}

@@ -81,7 +81,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
 
     from raylm.config.shared import ModelConfig
     from raylm.config.trainer import OptimizerConfig
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.data.batching.sampler import plan_run
     from raylm.data.templates.resolve import chat_template
     from raylm.data.tokenization.encoder import Encoder
@@ -135,7 +135,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
         batches = []
         for place in range(rank, rows, ranks):
             members = plan.rows(step, place)[1]
-            batches.append(batch_of([tokens[m].input_ids for m in members], [tokens[m].loss_mask for m in members]))
+            batches.append(collate([tokens[m].input_ids for m in members], [tokens[m].loss_mask for m in members]))
         started = time.perf_counter()
         (loss,), _, count, labels = train_step(strategy, batches, max_grad_norm=1.0, precision=precision, step=step)
         rates.append(count / (time.perf_counter() - started))

@@ -31,7 +31,7 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import PackedBatch, batch_of
+from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.attention.packed import resolve_attention
 from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
@@ -79,7 +79,7 @@ def packed_rows(rng: np.random.Generator, count: int) -> list[PackedBatch]:
     for _ in range(count):
         borders = np.sort(rng.choice(np.arange(1, ROW), rng.integers(7, 15), replace=False))
         ids = np.split(rng.integers(3, VOCABULARY, ROW).astype(np.int32), borders)
-        rows.append(batch_of(ids, [np.arange(len(one)) >= len(one) // 2 for one in ids]))
+        rows.append(collate(ids, [np.arange(len(one)) >= len(one) // 2 for one in ids]))
     return rows
 
 

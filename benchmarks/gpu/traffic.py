@@ -28,7 +28,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import raylm.models.attention.packed as attention
 import raylm.objectives.module as module_file
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.training.step import add_gradients
 from raylm.training.strategies.base import Strategy
 
@@ -60,7 +60,7 @@ def main() -> None:
     options = parser.parse_args()
     shape = {"hidden_size": 4096, "intermediate_size": 14336, "num_attention_heads": 32, "num_key_value_heads": 8}
     config = LlamaConfig(vocab_size=128256, num_hidden_layers=32, **shape)
-    batch = batch_of([np.zeros(4096, np.int32)], [np.ones(4096, bool)])
+    batch = collate([np.zeros(4096, np.int32)], [np.ones(4096, bool)])
     name = attention.register_segments()
     with (
         pretended_gpu(tensors=False),

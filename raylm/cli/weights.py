@@ -56,9 +56,9 @@ def _extend(options: Any) -> None:
 
 
 def _optimizers(options: Any) -> None:
-    from raylm.optim.listing import optimizer_facts, table_lines
+    from raylm.optim.listing import format_optimizer_table, list_optimizers
 
-    print(json.dumps(optimizer_facts()) if options.json else "\n".join(table_lines()))
+    print(json.dumps(list_optimizers()) if options.json else "\n".join(format_optimizer_table()))
 
 
 def _merge(options: Any) -> None:

@@ -8,12 +8,12 @@ from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
 
-ANSWERS = "answers"
+SUPERVISED = "answers"
 PAIRS = "pairs"
 LABELED = "labeled answers"
 PROMPTS = "prompts"
 ROW_KINDS = {
-    ANSWERS: "conversations or texts",
+    SUPERVISED: "conversations or texts",
     PAIRS: "preference pairs (a chosen and a rejected answer)",
     LABELED: "answers with a label (true or false)",
     PROMPTS: "prompts",
@@ -79,7 +79,7 @@ def _policy(**settings: Any) -> ObjectiveSpec:
 _DPO = {"beta": 0.1, "label_smoothing": 0.0, "robust": False, "length_normalized": False, "nll_weight": 0.0}
 
 OBJECTIVES = {
-    "sft": ObjectiveSpec(rows=ANSWERS, settings={"function": None}),
+    "sft": ObjectiveSpec(rows=SUPERVISED, settings={"function": None}),
     "dpo": ObjectiveSpec(rows=PAIRS, needs_reference=True, settings=_DPO),
     "ipo": ObjectiveSpec(rows=PAIRS, needs_reference=True, settings={"beta": 0.1, "nll_weight": 0.0}),
     "simpo": ObjectiveSpec(rows=PAIRS, settings={"beta": 2.5, "margin": 1.375, "nll_weight": 0.0}),
@@ -98,7 +98,7 @@ OBJECTIVES = {
     "cispo": _policy(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True),
     "raft": _policy(advantages="best", average="tokens", ratio="none"),
     "online_dpo": ObjectiveSpec(rows=PROMPTS, settings=_DPO),
-    "distill": ObjectiveSpec(rows=ANSWERS, settings={"teacher": None, "divergence": "forward"}),
+    "distill": ObjectiveSpec(rows=SUPERVISED, settings={"teacher": None, "divergence": "forward"}),
     "online_distill": ObjectiveSpec(rows=PROMPTS, settings={"teacher": None, "divergence": "reverse"}),
 }
 
@@ -215,7 +215,7 @@ class ObjectiveConfig(BaseConfig):
             for key, default in self.row.settings.items()
         }
 
-    def problem_with(self, kind: str) -> tuple[str, str] | None:
+    def describe_kind_mismatch(self, kind: str) -> tuple[str, str] | None:
         """Returns the problem and the remedy if the objective cannot train on rows of this kind, else None."""
         if kind == self.row.rows:
             return None

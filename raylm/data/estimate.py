@@ -14,11 +14,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.data.batching.split import evaluation_sequences
+from raylm.data.batching.split import select_eval_sequences
 from raylm.data.sources.files import num_bytes
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
 from raylm.data.tokenization.cache import Cache
-from raylm.data.tokenization.pipeline import SMALL_BYTES, TokenizerSource, find_cache, read_files, row_tokenizer
+from raylm.data.tokenization.pipeline import SMALL_BYTES, TokenizerSource, build_row_tokenizer, find_cache, read_files
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RowTokenizer
 from raylm.data.tokenization.table import TokenTable
@@ -82,10 +82,10 @@ def survey(
         heads = cached
         origin = "cache"
     elif is_small:
-        rows = row_tokenizer(files, section, source, tokenizer)
+        rows = build_row_tokenizer(files, section, source, tokenizer)
         heads = [_head(rows, raw) for raw in read_files(range(len(files)), files, section, seed)]
     else:
-        heads, times, origin = _sample_files(files, section, row_tokenizer(files, section, source, tokenizer))
+        heads, times, origin = _sample_files(files, section, build_row_tokenizer(files, section, source, tokenizer))
     is_exact = origin in ("cache", "tokenized")
     table, report = make_table(heads, files, sources)
     # The share of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
@@ -104,7 +104,7 @@ def survey(
             parts = [chosen[table.weights.sources[chosen] == number] for number in range(len(sources))]
             chosen = np.concatenate([part[: ceil(section.max_rows / scale)] for part in parts])
     if section.eval_share:
-        is_evaluated = evaluation_sequences(table, section.eval_share, seed=seed)
+        is_evaluated = select_eval_sequences(table, section.eval_share, seed=seed)
         chosen = chosen[~is_evaluated[chosen]]
     return Survey(table.take(chosen), report, origin, scale)
 

@@ -10,7 +10,7 @@ from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.sources.readers import place_in_file
 from raylm.data.sources.resolve import count_unused_records, list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 
 _MAX_PENDING = 32
 """Number of tokens after which a replacement character is regarded as a character of the text."""
@@ -38,7 +38,7 @@ def preview_rows(section: DataConfig, source: TokenizerSource, *, count: int) ->
     limits = {"max_seq_len": 2**31 - 1, "max_rows": min(count, section.max_rows or count)}
     section, files, tokenizer = section.model_copy(update=limits), list_files(section.train), source.load()
     count_unused_records(files)
-    rows = row_tokenizer(files, section, source, tokenizer)
+    rows = build_row_tokenizer(files, section, source, tokenizer)
     for raw in read_files(range(len(files)), files, section, seed=0):
         for row in rows.table(raw.slice(0, count)).to_pylist():
             where = place_in_file(files[row["file"]].path, row["index"], row["line"])

@@ -13,7 +13,7 @@ from raylm.config.objective import LABELED, PAIRS
 from raylm.data.batching.packing import plan_epoch
 from raylm.data.sources.readers import place_in_file
 from raylm.data.sources.resolve import count_unused_records, list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.report import RejectedRow, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.errors import DataError
@@ -35,7 +35,7 @@ def data_stats(section: DataConfig, source: TokenizerSource, *, checks_columns: 
     Raises DataError and ModelError. checks_columns: whether unused content is an error, as in training.
     """
     files = list_files(section.train)
-    rows = row_tokenizer(files, section, source)
+    rows = build_row_tokenizer(files, section, source)
     heads = [rows.table(raw).select(HEAD_SCHEMA.names) for raw in read_files(range(len(files)), files, section, seed=0)]
     table, report = make_table(heads, files, section.train)
     if fault := next((row for row in report.rejected if row.index < 0), None):

@@ -22,7 +22,7 @@ from raylm.models.layerwise import weights_in_fp32
 from raylm.models.structure import decoder_blocks
 from raylm.objectives.load import FrozenModel, load_checked
 from raylm.objectives.module import LossModule
-from raylm.objectives.roles import command_model_of
+from raylm.objectives.roles import make_command_model_use
 
 MAX_CHARACTERS = 100_000
 """Approximate size of the rows that are scored, which limits the time."""
@@ -57,7 +57,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     precision = choose_precision(config.precision, str(folder), device)
     scorer = Scorer(config, files)
     scorer.load_tokenizer(section, needs_chat=False)
-    use = command_model_of(section, config.max_seq_len, scores=False)
+    use = make_command_model_use(section, config.max_seq_len, scores=False)
     use = replace(use, kept_rows=lambda shape: slice(None), shares_prompts=False)  # only questions have shared prompts
     with ExitStack() as stack:
         module = load_checked(use, device, precision, lambda model: _place(model, stack)).module

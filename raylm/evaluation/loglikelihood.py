@@ -14,10 +14,10 @@ import numpy as np
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.packing import best_fit
+from raylm.data.batching.packing import pack_best_fit
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
-from raylm.data.tokenization.encoder import Tokens
+from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.precision import find_probe
 from raylm.evaluation.tasks import Question, SourceRow
 from raylm.utils.formatting import format_share
@@ -31,7 +31,7 @@ SHOWN_CHARS = 300
 
 Line = dict[str, Any]
 """Result of a row, as it is written to the output."""
-Group = Sequence[Tokens]
+Group = Sequence[TokenSequence]
 """Sequences with tokens to score (`loss_mask`), such as a question with each of its choices."""
 
 
@@ -61,13 +61,13 @@ class Scorer:
         Raises ModelError, if possible before reading the weights.
         """
         from raylm.objectives.load import freeze_model, load_checked
-        from raylm.objectives.roles import command_model_of
+        from raylm.objectives.roles import make_command_model_use
 
         section = ModelConfig(path=folder)
         self.load_tokenizer(section, needs_chat)
         precision = choose_precision(self._config.precision, folder, self._device)
         self._module = None  # frees the memory of the former model
-        use = command_model_of(section, self._config.max_seq_len, scores=False)
+        use = make_command_model_use(section, self._config.max_seq_len, scores=False)
         module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
         self.use(module, module, precision, self._device)
 
@@ -75,23 +75,23 @@ class Scorer:
         """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
         from raylm.data.batching.prefetch import BatchReader
         from raylm.data.templates.resolve import chat_template, reasoning_markers
-        from raylm.data.tokenization.pipeline import row_tokenizer
-        from raylm.data.tokenization.row_tokenizer import automatic_bos
+        from raylm.data.tokenization.pipeline import build_row_tokenizer
+        from raylm.data.tokenization.row_tokenizer import detect_added_bos
         from raylm.models.rope import max_positions
-        from raylm.objectives.load import check_config, tokenizer_source
-        from raylm.objectives.roles import ROW_TOKENS, command_model_of
+        from raylm.objectives.load import check_model_use, locate_tokenizer
+        from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
 
         config = self._config
-        model_config = check_config(command_model_of(section, config.max_seq_len, scores=False))
-        source = tokenizer_source(section)
+        model_config = check_model_use(make_command_model_use(section, config.max_seq_len, scores=False))
+        source = locate_tokenizer(section)
         self._tokenizer = source.load()
-        self._bos = automatic_bos(self._tokenizer)
+        self._bos = detect_added_bos(self._tokenizer)
         self._template = (
             chat_template(config.template, self._tokenizer, source.name, config.template_kwargs) if needs_chat else None
         )
         markers = reasoning_markers([], self._tokenizer, section.path, config.template_kwargs)
         self._completions = CompletionReader(self._tokenizer, markers)
-        self._max_seq_len = config.max_seq_len or max_positions(model_config) or ROW_TOKENS
+        self._max_seq_len = config.max_seq_len or max_positions(model_config) or MAX_FORWARD_TOKENS
         data = DataConfig(
             train=config.data or "none",
             template=config.template,
@@ -100,7 +100,7 @@ class Scorer:
             system=config.system,
             max_seq_len=self._max_seq_len,
         )
-        self._rows = row_tokenizer(self._files, data, source, self._tokenizer)
+        self._rows = build_row_tokenizer(self._files, data, source, self._tokenizer)
         self._images = BatchReader(section)
 
     def use(self, module: Any, forward: Callable[[Any], Any], precision: str, device: Any) -> None:
@@ -118,11 +118,11 @@ class Scorer:
         """Scores the answers of dataset rows, with the tokens and labels of training."""
         import pyarrow as pa
 
-        from raylm.data.tokenization.pipeline import raw_table
+        from raylm.data.tokenization.pipeline import build_raw_table
         from raylm.models.greedy import sample_answers, split_answer
         from raylm.utils.device import autocast
 
-        raw = [raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
+        raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
         sequences = self._rows.table(pa.concat_tables(raw)).to_pylist()
         lines = {row.number: _new_line(row) for row in rows}
         answered = {row.number for row in rows if row.is_answered}
@@ -136,7 +136,7 @@ class Scorer:
                 continue
             ids = np.array(sequence["input_ids"], np.int32)
             mask = np.array(sequence["loss_mask"], bool)
-            tokens = Tokens(ids, mask, tuple(sequence["images"] or ()))
+            tokens = TokenSequence(ids, mask, tuple(sequence["images"] or ()))
             answer = tokens.input_ids[tokens.loss_mask]
             line["tokens"] += len(answer)
             line["bytes"] += len(self._tokenizer.decode(answer, skip_special_tokens=True).encode())
@@ -196,11 +196,11 @@ class Scorer:
 
     def _likelihoods(self, groups: Sequence[Group]) -> list[list[Likelihood]]:
         """Returns the likelihood of each sequence in each group."""
-        from raylm.objectives.roles import ROW_TOKENS
+        from raylm.objectives.roles import MAX_FORWARD_TOKENS
 
         lengths = np.array([sum(len(part.input_ids) for part in group) for group in groups], np.int64)
         results: list[list[Likelihood]] = [[] for _ in groups]
-        for members in best_fit(lengths, max(ROW_TOKENS, int(lengths.max(initial=0)))):
+        for members in pack_best_fit(lengths, max(MAX_FORWARD_TOKENS, int(lengths.max(initial=0)))):
             scored = iter(self._forward([groups[place] for place in members]))
             for place in members:
                 results[place] = [next(scored) for _ in groups[place]]
@@ -210,11 +210,11 @@ class Scorer:
         """Returns the likelihoods of all sequences, from one forward pass."""
         import torch
 
-        from raylm.data.batching.batch import batch_of
+        from raylm.data.batching.batch import collate
         from raylm.utils.device import autocast
 
         parts = [part for group in groups for part in group]
-        batch = batch_of([part.input_ids for part in parts], [part.loss_mask for part in parts])
+        batch = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
         images = [image for part in parts for image in part.images]
         pixels = self._images.pixels(images)
         batch = replace(batch, group_sizes=tuple(map(len, groups)), images=pixels).to(self._device)
@@ -247,10 +247,10 @@ def _score_tokens(causal: Any, hidden: Any, batch: Any) -> Any:
     import torch
 
     from raylm.models.structure import output_layer
-    from raylm.objectives.cross_entropy import compute_logits, labeled_positions
+    from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions
 
     head = output_layer(causal)
-    labeled = labeled_positions(batch.labels, batch.loss_tokens)
+    labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
     log_probs = []
     is_best = []
     for states, targets in zip(
@@ -286,6 +286,6 @@ def _new_line(row: SourceRow) -> Line:
     return {"id": row.number, "question": (row.raw.text or "")[:SHOWN_CHARS], "nats": 0.0, "tokens": 0, "bytes": 0}
 
 
-def _tokens(prompt: np.ndarray, answer: np.ndarray) -> Tokens:
+def _tokens(prompt: np.ndarray, answer: np.ndarray) -> TokenSequence:
     """Returns a sequence in which the tokens of the answer are scored."""
-    return Tokens(np.concatenate([prompt, answer]), np.repeat([False, True], [len(prompt), len(answer)]))
+    return TokenSequence(np.concatenate([prompt, answer]), np.repeat([False, True], [len(prompt), len(answer)]))

@@ -255,10 +255,10 @@ def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job])
     if any(job.is_written for job in jobs) and _runs_on_this_cpu(config):
         check_cpu_kernels(model, folder)
     if not all(job.is_written for job in jobs):
-        from raylm.objectives.load import check_config
-        from raylm.objectives.roles import command_model_of
+        from raylm.objectives.load import check_model_use
+        from raylm.objectives.roles import make_command_model_use
 
-        check_config(command_model_of(ModelConfig(path=folder), config.max_seq_len, scores=False))
+        check_model_use(make_command_model_use(ModelConfig(path=folder), config.max_seq_len, scores=False))
 
 
 def _runs_on_this_cpu(config: EvaluateConfig) -> bool:

@@ -20,7 +20,7 @@ from raylm.data.schema import RowProblem, as_row_problem, load_json
 from raylm.data.sources.files import suffix_of
 from raylm.data.sources.readers import READERS, RawRow, place_in_file, read_rows
 from raylm.data.sources.resolve import SourceFile, count_unused_records
-from raylm.data.tokenization.prompts import reward_arguments
+from raylm.data.tokenization.prompts import serialize_reward_arguments
 from raylm.errors import ConfigError, DataError, first_line, nearest
 from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, runs
 from raylm.utils.filesystem import scheme_of, shown
@@ -203,7 +203,7 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
         messages = [dict(message) for message in found.messages] or [{"role": "user", "content": found.text}]
         prompt: Prompt = messages if found.text is None else found.text
         options = {"tools": list(found.tools), "chat_template_kwargs": dict(found.template_kwargs)}
-        arguments = reward_arguments(loaded, messages, options)
+        arguments = serialize_reward_arguments(loaded, messages, options)
         question = Question(row.number, (prompt,), (), (found.expected,), 0, row=arguments, options=options)
         questions.append(question)
     if skipped and not questions:

@@ -24,7 +24,7 @@ from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import final_answer_of
-from raylm.data.tokenization.encoder import Tokens
+from raylm.data.tokenization.encoder import TokenSequence
 from raylm.inference.batches import READ_CPUS, from_table, read_unfinished, to_table
 from raylm.inference.fingerprint import describe
 from raylm.inference.output import check_output
@@ -73,11 +73,13 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
 def _check_model(config: ScoreConfig) -> int:
     """Returns the maximum length of a conversation in tokens. Raises ModelError if the model has no score head."""
     from raylm.models.rope import max_positions
-    from raylm.objectives.load import check_config
-    from raylm.objectives.roles import ROW_TOKENS, command_model_of
+    from raylm.objectives.load import check_model_use
+    from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
 
-    model_config = check_config(command_model_of(ModelConfig(path=config.model), config.max_seq_len, scores=True))
-    return config.max_seq_len or max_positions(model_config) or ROW_TOKENS
+    model_config = check_model_use(
+        make_command_model_use(ModelConfig(path=config.model), config.max_seq_len, scores=True)
+    )
+    return config.max_seq_len or max_positions(model_config) or MAX_FORWARD_TOKENS
 
 
 def _score_all(
@@ -117,9 +119,9 @@ class ScoreStage:
     ) -> None:
         import torch
 
-        from raylm.data.tokenization.pipeline import TokenizerSource, row_tokenizer
+        from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer
         from raylm.objectives.reward_model import BoundedEncoder, RewardModel
-        from raylm.objectives.roles import command_model_of
+        from raylm.objectives.roles import make_command_model_use
 
         if not use_gpu:
             torch.set_num_threads(config.num_cpus)
@@ -133,9 +135,9 @@ class ScoreStage:
         )
         self._files = files
         self._role_map = config.role_map
-        self._rows = row_tokenizer(files, section, source, tokenizer, text_only=True)
+        self._rows = build_row_tokenizer(files, section, source, tokenizer, text_only=True)
         self._encoder = BoundedEncoder(tokenizer, max_seq_len)
-        use = command_model_of(ModelConfig(path=folder), config.max_seq_len, scores=True)
+        use = make_command_model_use(ModelConfig(path=folder), config.max_seq_len, scores=True)
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
 
     def __call__(self, table: pa.Table) -> pa.Table:
@@ -167,7 +169,7 @@ class ScoreStage:
             "seconds": time.monotonic() - began,
         }
 
-    def _read(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[Tokens] | RowProblem]:
+    def _read(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[TokenSequence] | RowProblem]:
         """Returns the parsed row, and the tokens of each answer or the problem with the row."""
         row: Any = {}
         try:

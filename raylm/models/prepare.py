@@ -6,13 +6,13 @@ from typing import Any
 
 import torch
 
-from raylm.config.objective import ANSWERS
+from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.lora.apply import add_lora, add_new_rows
 from raylm.models.structure import decoder_blocks, unwrap_model
 from raylm.models.vision import vision_parts
-from raylm.optim.build import has_parts
+from raylm.optim.build import matches_name_parts
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ def prepare_model(model: Any, config: TrainConfig) -> Any:
         parts[0].requires_grad_(False)
     if config.training.freeze:
         freeze(model, config.training.freeze)
-    if config.objective.row.rows != ANSWERS:
+    if config.objective.spec.rows != SUPERVISED:
         disable_dropout(model)
     if config.training.gradient_checkpointing:
         every = int(config.training.gradient_checkpointing)
@@ -48,14 +48,14 @@ def prepare_model(model: Any, config: TrainConfig) -> Any:
 
 
 def freeze(model: Any, patterns: Sequence[str]) -> None:
-    """Freezes the parameters whose names match one of the patterns (`has_parts`). The model needs no weights.
+    """Freezes the parameters whose names match one of the patterns (`matches_name_parts`). The model needs no weights.
 
     Raises ModelError if a pattern matches no name, or if all parameters are frozen.
     """
     named = dict(model.named_parameters())
     frozen: set[str] = set()
     for pattern in patterns:
-        held = {name for name in named if has_parts(name, pattern)}
+        held = {name for name in named if matches_name_parts(name, pattern)}
         if not held:
             raise ModelError(
                 "training.freeze",

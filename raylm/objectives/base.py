@@ -13,7 +13,7 @@ from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import output_layer
-from raylm.objectives.cross_entropy import labeled_positions, token_log_probs
+from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
 
 
 class Objective(Protocol):
@@ -34,11 +34,11 @@ class Objective(Protocol):
         """
 
 
-def sequence_log_probs(causal: Any, hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
+def compute_sequence_log_probs(causal: Any, hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
     """Returns the summed log-probability of the labels in nats, and the number of labels (at least 1), for each
     sequence. Both are (sequences,) fp32."""
-    labeled = labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
+    labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
+    log_probs = compute_token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
     sums, counts = sum_by_sequence(log_probs, batch).unbind(1)
     return sums, counts.clamp(min=1)
 
@@ -46,10 +46,10 @@ def sequence_log_probs(causal: Any, hidden: Tensor, batch: PackedBatch) -> tuple
 def sum_by_sequence(values: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the sum and the number of the values in each sequence, (sequences, 2) fp32. values: (labels,) fp32."""
     columns = torch.stack([values, torch.ones_like(values)], dim=1)
-    return values.new_zeros(len(batch.seq_lengths), 2).index_add(0, sequence_of_labels(batch), columns)
+    return values.new_zeros(len(batch.seq_lengths), 2).index_add(0, map_labels_to_sequences(batch), columns)
 
 
-def sequence_of_labels(batch: PackedBatch) -> Tensor:
+def map_labels_to_sequences(batch: PackedBatch) -> Tensor:
     """Returns the number of the sequence of each label, (labels,) int64."""
     tokens = len(batch.labels)
     group = batch.group
@@ -57,10 +57,10 @@ def sequence_of_labels(batch: PackedBatch) -> Tensor:
     parts, part = (1, 0) if group is None else (dist.get_world_size(group), dist.get_rank(group))
     lengths = batch.seq_lengths.to(device, non_blocking=True)
     numbers = torch.arange(len(lengths), device=device).repeat_interleave(lengths, output_size=tokens * parts)
-    return numbers[part * tokens :][labeled_positions(batch.labels, batch.loss_tokens)]
+    return numbers[part * tokens :][find_labeled_positions(batch.labels, batch.loss_tokens)]
 
 
-def row_losses(objective: Objective, batch: PackedBatch) -> Tensor:
+def compute_row_losses(objective: Objective, batch: PackedBatch) -> Tensor:
     """Returns the loss of each row of the last batch, (rows,) fp32: the mean over its labels, or that of the pair."""
     if len(batch.values):
         return objective.losses[: len(batch.rows)]

@@ -14,7 +14,7 @@ from raylm.models.prepare import prepare_model
 from raylm.objectives.base import Objective
 from raylm.objectives.distillation import DistillObjective
 from raylm.objectives.module import LossModule
-from raylm.objectives.policy_gradient import PolicyObjective
+from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.preference import KtoObjective, PairObjective
 from raylm.objectives.sft import CustomLoss, SftObjective
 from raylm.utils.dtypes import DTYPES
@@ -31,7 +31,7 @@ def make_objective(config: TrainConfig) -> Objective:
     if section.distills:
         return DistillObjective(section, rollout.temperature if rollout else 1.0)
     if rollout and section.name != "online_dpo":
-        return PolicyObjective(section, rollout.temperature)
+        return PolicyGradientObjective(section, rollout.temperature)
     if section.name == "kto":
         return KtoObjective(section)
     return PairObjective(section)

@@ -32,34 +32,34 @@ def next_token_loss(
     Gradients are computed together with the loss, chunk_tokens positions at a time. So logits are not stored, and peak
     memory is chunk_tokens x vocab_size x 8 bytes. Without labels, the loss is 0 and still has a gradient.
     """
-    carries = labeled_positions(labels, count)
-    dtype = dtype or product_dtype(hidden)
+    carries = find_labeled_positions(labels, count)
+    dtype = dtype or get_matmul_dtype(hidden)
     options = (head.cap, torch.is_grad_enabled(), chunk_tokens, dtype, label_smoothing, each)
     states = hidden.index_select(0, carries)
     loss: Tensor = _FusedLoss.apply(states, head.weight, head.bias, labels[carries], *options)
     return loss
 
 
-def labeled_positions(labels: Tensor, count: int | None = None) -> Tensor:
+def find_labeled_positions(labels: Tensor, count: int | None = None) -> Tensor:
     """Returns the positions of the labels with loss, (count,) int64. count: their number, if it is known. Otherwise,
     the host waits for a GPU."""
     carries = labels != IGNORE_INDEX
     return (carries.nonzero() if count is None else carries.nonzero_static(size=count)).squeeze(1)
 
 
-def token_log_probs(hidden: Tensor, head: OutputLayer, labels: Tensor, *, chunk_tokens: int = 1024) -> Tensor:
+def compute_token_log_probs(hidden: Tensor, head: OutputLayer, labels: Tensor, *, chunk_tokens: int = 1024) -> Tensor:
     """Returns the log-probability of each label in nats, (n,) fp32.
 
     hidden: (n, hidden_size). labels: (n,) int64, without IGNORE_INDEX. For the other arguments, see next_token_loss.
     The factor of each log-probability is known only in the backward pass. If the output layer is trained, that pass
     computes the logits again, chunk_tokens positions at a time.
     """
-    options = (head.cap, torch.is_grad_enabled(), chunk_tokens, product_dtype(hidden))
+    options = (head.cap, torch.is_grad_enabled(), chunk_tokens, get_matmul_dtype(hidden))
     log_probs: Tensor = _LogProbs.apply(hidden, head.weight, head.bias, labels, *options)
     return log_probs
 
 
-def product_dtype(hidden: Tensor) -> torch.dtype:
+def get_matmul_dtype(hidden: Tensor) -> torch.dtype:
     """Returns the data type of matrix products with `hidden`: that of autocast, if it is enabled."""
     device = hidden.device.type
     return torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
@@ -93,7 +93,7 @@ class _FusedLoss(torch.autograd.Function):
             part = states[start : start + chunk]
             target = labels[start : start + chunk, None]
             logits = compute_logits(part, OutputLayer(head, bias, cap))
-            slope = slope_of(logits, cap)
+            slope = compute_softcap_slope(logits, cap)
             log_probs = torch.log_softmax(logits, dim=-1)
             of_target = log_probs.gather(1, target)
             del logits
@@ -144,7 +144,7 @@ class _LogProbs(torch.autograd.Function):
         for start in range(0, len(labels), chunk):
             part = slice(start, start + chunk)
             logits = compute_logits(states[part], head)
-            slope = slope_of(logits, cap) if is_frozen else None
+            slope = compute_softcap_slope(logits, cap) if is_frozen else None
             of_label = logits.gather(1, labels[part, None]).squeeze(1)
             largest = logits.amax(-1, keepdim=True)  # torch.logsumexp would make a second copy of the logits
             sums = logits.sub_(largest).exp_().sum(-1, keepdim=True)
@@ -176,7 +176,7 @@ class _LogProbs(torch.autograd.Function):
             part = slice(start, start + ctx.chunk)
             factor = factors[part, None]
             logits = compute_logits(states[part], OutputLayer(head, bias, ctx.cap))
-            slope = slope_of(logits, ctx.cap)
+            slope = compute_softcap_slope(logits, ctx.cap)
             delta = logits.sub_(normalizers[part, None]).exp_().mul_(-factor)
             delta.scatter_add_(1, labels[part, None], factor)
             gradients.add(start, delta if slope is None else delta.mul_(slope))
@@ -223,6 +223,6 @@ def compute_logits(states: Tensor, head: OutputLayer) -> Tensor:
     return logits if head.cap is None else logits.div_(head.cap).tanh_().mul_(head.cap)
 
 
-def slope_of(capped: Tensor, cap: float | None) -> Tensor | None:
+def compute_softcap_slope(capped: Tensor, cap: float | None) -> Tensor | None:
     """Returns the derivative of capped logits with respect to the logits before capping."""
     return None if cap is None else 1 - (capped / cap).square_()

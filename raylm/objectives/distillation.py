@@ -8,7 +8,13 @@ from torch import Tensor
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, output_layer
-from raylm.objectives.cross_entropy import OutputGradients, compute_logits, labeled_positions, product_dtype, slope_of
+from raylm.objectives.cross_entropy import (
+    OutputGradients,
+    compute_logits,
+    compute_softcap_slope,
+    find_labeled_positions,
+    get_matmul_dtype,
+)
 
 
 class DistillObjective:
@@ -35,7 +41,7 @@ class DistillObjective:
 
     def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """See Objective."""
-        labeled = labeled_positions(batch.labels, batch.loss_tokens)
+        labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
         self.losses = torch.empty(len(labeled), device=hidden.device)
         with self.teacher.states(batch) as (known, head):
             own = hidden.index_select(0, labeled)
@@ -44,14 +50,14 @@ class DistillObjective:
             theirs = self._at_temperature(head)
             own = own / self._temperature
             other = other / self._temperature
-            return divergence(own, mine, other, theirs, reverse=self._is_reverse, each=self.losses)
+            return compute_kl_divergence(own, mine, other, theirs, reverse=self._is_reverse, each=self.losses)
 
     def _at_temperature(self, head: OutputLayer) -> OutputLayer:
         bias, cap = (None if value is None else value / self._temperature for value in (head.bias, head.cap))
         return OutputLayer(head.weight, bias, cap)
 
 
-def divergence(
+def compute_kl_divergence(
     hidden: Tensor,
     head: OutputLayer,
     known: Tensor,
@@ -88,7 +94,7 @@ class _Divergence(torch.autograd.Function):
         chunk: int,
         each: Tensor | None,
     ) -> Tensor:
-        dtype = product_dtype(hidden)
+        dtype = get_matmul_dtype(hidden)
         states = hidden.to(dtype)
         head = OutputLayer(weight.to(dtype), bias, cap)
         known = known.to(dtype)
@@ -101,7 +107,7 @@ class _Divergence(torch.autograd.Function):
             part = slice(start, start + chunk)
             logits = compute_logits(states[part], head)
             wanted = compute_logits(known[part], teacher)[:, :size]
-            slope = slope_of(logits, cap)
+            slope = compute_softcap_slope(logits, cap)
             own = logits[:, :size].log_softmax(-1)
             other = wanted.log_softmax(-1)
             sums[1] += (own.argmax(-1) == other.argmax(-1)).sum()

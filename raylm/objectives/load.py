@@ -1,8 +1,8 @@
 """Checks and loads every model that raylm runs in packed rows: the policy, a teacher, a reward model, and the models of
 `raylm score` and `raylm evaluate`. The reference model is the policy with its initial weights.
 
-`check_config` makes the checks that need no weights. `load_checked` loads the weights, and checks the outputs after a
-strategy has placed them. The roles differ only in their `ModelUse`, so no role can miss a check.
+`check_model_use` makes the checks that need no weights. `load_checked` loads the weights, and checks the outputs after
+a strategy has placed them. The roles differ only in their `ModelUse`, so no role can miss a check.
 """
 
 from collections.abc import Callable
@@ -29,7 +29,7 @@ from raylm.models.load import (
 )
 from raylm.models.precision import convert_weights
 from raylm.models.quantized_layers import exact_inputs
-from raylm.objectives.module import LossModule, check_model, try_shared_prompts
+from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
 from raylm.objectives.roles import POLICY, ModelUse
 
 
@@ -58,7 +58,7 @@ class FrozenModel:
         self.release()
 
 
-def check_config(use: ModelUse) -> Any:
+def check_model_use(use: ModelUse) -> Any:
     """Returns the transformers configuration of a model. Reads no weights.
 
     Raises ModelError if the model cannot be loaded or does not fit its use: its head, its context or its attention.
@@ -104,7 +104,7 @@ def freeze_model(model: Any, precision: str) -> FrozenModel:
     return FrozenModel(LossModule(model).eval())
 
 
-def tokenizer_source(section: ModelConfig) -> TokenizerSource:
+def locate_tokenizer(section: ModelConfig) -> TokenizerSource:
     """Returns the location of a model's tokenizer, with the revision of the model and its permission to run code."""
     folder = as_folder(section.path, section.revision)
     return TokenizerSource(folder, section.path, section.revision, section.trust_remote_code)
@@ -135,7 +135,7 @@ def _check_head(use: ModelUse, model_config: Any) -> None:
 
 def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
     with exact_inputs(module.model):
-        check_model(
+        verify_model_outputs(
             module,
             use.section.path,
             packing=use.packs_sequences,

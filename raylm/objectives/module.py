@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from raylm.data.batching.batch import PackedBatch, batch_of
+from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, packed_arguments, register_segments
 from raylm.models.attention.state_space import set_lengths, split_mixers
@@ -144,7 +144,7 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
         return
     ids = np.random.default_rng(0).integers(0, causal.config.get_text_config().vocab_size, 60).astype(np.int32)
     sides = [np.append(ids[:40], ids[40:47]), np.append(ids[:40], ids[47:])]
-    batch = replace(batch_of(sides, [np.ones(len(side), bool) for side in sides]), group_sizes=(2,)).to(device)
+    batch = replace(collate(sides, [np.ones(len(side), bool) for side in sides]), group_sizes=(2,)).to(device)
     was_training = module.training
     module.eval()
     with autocast(precision, device):
@@ -155,7 +155,7 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
 
 
 @torch.no_grad()
-def check_model(
+def verify_model_outputs(
     module: LossModule,
     name: str,
     *,
@@ -241,7 +241,7 @@ def _decoder(causal: Any) -> Any:
 
 
 def _states(module: LossModule, sequences: list[np.ndarray], device: torch.device) -> Tensor:
-    batch = batch_of(sequences, [np.ones(len(ids), bool) for ids in sequences])
+    batch = collate(sequences, [np.ones(len(ids), bool) for ids in sequences])
     return module.hidden(unwrap_model(module.model), batch.to(device))
 
 

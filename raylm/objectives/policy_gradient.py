@@ -8,11 +8,11 @@ from torch import Tensor
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, output_layer
-from raylm.objectives.base import sequence_of_labels, sum_by_sequence
-from raylm.objectives.cross_entropy import labeled_positions, token_log_probs
+from raylm.objectives.base import map_labels_to_sequences, sum_by_sequence
+from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
 
 
-class PolicyObjective:
+class PolicyGradientObjective:
     """The clipped policy gradient.
 
     For each token, the loss is -min(r A, clip(r, 1 - clip_low, 1 + clip_high) A). A is the advantage of its answer. r
@@ -80,15 +80,15 @@ class PolicyObjective:
     def log_probs(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the log-probability of each label with loss, (loss_tokens,) fp32, at the temperature of the
         answers."""
-        labeled = labeled_positions(batch.labels, batch.loss_tokens)
+        labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
         head = output_layer(causal)
         temperature = self._temperature
         bias, cap = (None if value is None else value / temperature for value in (head.bias, head.cap))
         states = hidden.index_select(0, labeled) / temperature
-        return token_log_probs(states, OutputLayer(head.weight, bias, cap), batch.labels[labeled])
+        return compute_token_log_probs(states, OutputLayer(head.weight, bias, cap), batch.labels[labeled])
 
 
 def _mean_of_answers(values: Tensor, batch: PackedBatch) -> Tensor:
     """Replaces the value of each label by the mean over its sequence."""
     sums, counts = sum_by_sequence(values, batch).unbind(1)
-    return (sums / counts.clamp(min=1))[sequence_of_labels(batch)]
+    return (sums / counts.clamp(min=1))[map_labels_to_sequences(batch)]

@@ -9,7 +9,7 @@ from torch.nn.functional import logsigmoid, softplus
 
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.batch import PackedBatch
-from raylm.objectives.base import sequence_log_probs
+from raylm.objectives.base import compute_sequence_log_probs
 
 
 class PairObjective:
@@ -56,9 +56,9 @@ class PairObjective:
         """Returns the rewards and the log-probabilities per token, both (pairs, 2). For reward models, both are the
         scores."""
         if self._name == "reward":
-            scores = _as_pairs(sequence_scores(causal, hidden, batch), batch)
+            scores = _as_pairs(compute_sequence_scores(causal, hidden, batch), batch)
             return scores, scores
-        log_probs, tokens = (_as_pairs(values, batch) for values in sequence_log_probs(causal, hidden, batch))
+        log_probs, tokens = (_as_pairs(values, batch) for values in compute_sequence_log_probs(causal, hidden, batch))
         return self._rewards(log_probs, tokens, batch), log_probs / tokens
 
     def _rewards(self, log_probs: Tensor, tokens: Tensor, batch: PackedBatch) -> Tensor:
@@ -124,11 +124,13 @@ class KtoObjective:
         """Returns the log-probabilities minus those before training, (rows, sequences per row) fp32."""
         assert self.reference is not None, "the reference log-probabilities are missing"
         per_row = len(batch.seq_lengths) // max(1, len(batch.values))
-        log_probs = sequence_log_probs(causal, hidden, batch)[0][: per_row * len(batch.values)].view(-1, per_row)
+        log_probs = compute_sequence_log_probs(causal, hidden, batch)[0][: per_row * len(batch.values)].view(
+            -1, per_row
+        )
         return log_probs - self.reference(batch).view(-1, 2)[:, :per_row]
 
 
-def sequence_scores(causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
+def compute_sequence_scores(causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the output of the score head at the last token of each sequence, (sequences,) fp32."""
     last = batch.seq_lengths.cumsum(0).to(hidden.device) - 1
     with torch.autocast(hidden.device.type, enabled=False):  # bf16 would round scores to 8 bits

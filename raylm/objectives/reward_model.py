@@ -6,15 +6,15 @@ from typing import Any
 import numpy as np
 import torch
 
-from raylm.data.batching.batch import batch_of
-from raylm.data.batching.packing import best_fit
+from raylm.data.batching.batch import collate
+from raylm.data.batching.packing import pack_best_fit
 from raylm.data.schema import RowProblem
 from raylm.data.templates.segments import Segment
-from raylm.data.tokenization.encoder import Encoder, Tokens
+from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.models.rope import max_positions
 from raylm.objectives.load import freeze_model, load_checked
-from raylm.objectives.preference import sequence_scores
-from raylm.objectives.roles import ROW_TOKENS, ModelUse
+from raylm.objectives.preference import compute_sequence_scores
+from raylm.objectives.roles import MAX_FORWARD_TOKENS, ModelUse
 from raylm.utils.device import autocast, resolve_precision
 
 
@@ -26,12 +26,12 @@ class BoundedEncoder(Encoder):
         super().__init__(tokenizer)
         self._max_seq_len = max_seq_len
 
-    def encode(self, rows: Sequence[Sequence[Segment]]) -> list[Tokens | RowProblem]:
+    def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         """See Encoder."""
         return [self._check_length(tokens) for tokens in super().encode(rows)]
 
-    def _check_length(self, tokens: Tokens | RowProblem) -> Tokens | RowProblem:
-        if isinstance(tokens, Tokens) and self._max_seq_len and len(tokens.input_ids) > self._max_seq_len:
+    def _check_length(self, tokens: TokenSequence | RowProblem) -> TokenSequence | RowProblem:
+        if isinstance(tokens, TokenSequence) and self._max_seq_len and len(tokens.input_ids) > self._max_seq_len:
             return RowProblem(f"has {len(tokens.input_ids)} tokens, more than max_seq_len={self._max_seq_len}.")
         return tokens
 
@@ -47,15 +47,19 @@ class RewardModel:
         self._module = frozen.module
         self.max_seq_len = max_positions(self._module.model.config)
 
-    def scores(self, sequences: Sequence[Tokens]) -> list[float]:
+    def scores(self, sequences: Sequence[TokenSequence]) -> list[float]:
         """Returns the score of each sequence. Sequences of similar length are packed into one forward pass."""
         scores = [0.0] * len(sequences)
         lengths = np.array([len(tokens.input_ids) for tokens in sequences], np.int64)
-        capacity = max(ROW_TOKENS, int(lengths.max(initial=0)))
-        for members in best_fit(lengths, capacity):
+        capacity = max(MAX_FORWARD_TOKENS, int(lengths.max(initial=0)))
+        for members in pack_best_fit(lengths, capacity):
             parts = [sequences[place] for place in members]
-            packed = batch_of([part.input_ids for part in parts], [part.loss_mask for part in parts])
-            with torch.no_grad(), autocast(self._precision, self._device), self._module.computing(sequence_scores):
+            packed = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
+            with (
+                torch.no_grad(),
+                autocast(self._precision, self._device),
+                self._module.computing(compute_sequence_scores),
+            ):
                 values = self._module(packed.to(self._device)).tolist()
             for place, score in zip(members, values, strict=True):
                 scores[place] = score

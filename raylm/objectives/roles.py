@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from raylm.config.objective import ANSWERS
+from raylm.config.objective import SUPERVISED
 from raylm.config.rollout import RewardConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.folder import exported_model
 
-ROW_TOKENS = 4096
+MAX_FORWARD_TOKENS = 4096
 """Maximum number of tokens in a forward pass outside of training, unless a single sequence is longer."""
 
 
@@ -41,7 +41,7 @@ class ModelUse:
     section: ModelConfig
     max_seq_len: int | None = None
     """Length of the longest sequence in tokens. None: the caller rejects sequences beyond the model's context."""
-    row_tokens: int = ROW_TOKENS
+    row_tokens: int = MAX_FORWARD_TOKENS
     """Number of tokens in a forward pass."""
     scores: bool = False
     """Whether the model runs with a score head in place of the output layer."""
@@ -55,16 +55,16 @@ class ModelUse:
     """For weights that are sharded or quantized after loading: see `rows` of `load_for_sharding`."""
 
 
-def policy_of(config: TrainConfig) -> ModelUse:
+def make_policy_use(config: TrainConfig) -> ModelUse:
     """Returns the use of the model that a run trains."""
-    has_groups = config.objective.row.rows != ANSWERS  # pairs and rollouts share a row, also without data.packing
+    has_groups = config.objective.spec.rows != SUPERVISED  # pairs and rollouts share a row, also without data.packing
     always_packs = has_groups or config.evaluation is not None
     use = ModelUse(
         POLICY,
         config.model,
         max_seq_len=config.data.max_seq_len,
         row_tokens=config.row_tokens * config.training.micro_batch_size,
-        scores=config.objective.row.scores,
+        scores=config.objective.spec.scores,
         packs_sequences=always_packs or config.data.packing or config.training.micro_batch_size > 1,
         shares_prompts=has_groups,
         kept_rows=_kept_rows(config) if config.shards_weights or config.method.quantized else None,
@@ -75,7 +75,7 @@ def policy_of(config: TrainConfig) -> ModelUse:
     return replace(use, packing_remedy=f"{remedy}, and remove section evaluation." if always_packs else f"{remedy}.")
 
 
-def teacher_of(config: TrainConfig) -> ModelUse:
+def make_teacher_use(config: TrainConfig) -> ModelUse:
     """Returns the use of `objective.teacher`, which reads the micro-batches of the policy. Only FSDP shards it."""
     objective = config.objective
     assert objective.teacher is not None
@@ -85,20 +85,20 @@ def teacher_of(config: TrainConfig) -> ModelUse:
         trust_remote_code=objective.teacher_trust_remote_code,
     )
     kept_rows = _kept_rows(config) if config.strategy == "fsdp" else None
-    return replace(policy_of(config), role=TEACHER, section=section, kept_rows=kept_rows)
+    return replace(make_policy_use(config), role=TEACHER, section=section, kept_rows=kept_rows)
 
 
-def reward_model_of(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:
+def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:
     """Returns the use of a reward model of `rollout.rewards`. max_seq_len: length of the longest rollout in tokens."""
     section = ModelConfig(
         path=exported_model(source.path), revision=source.revision, trust_remote_code=source.trust_remote_code
     )
-    return ModelUse(REWARD_MODEL, section, max_seq_len, max(ROW_TOKENS, max_seq_len or 0), scores=True)
+    return ModelUse(REWARD_MODEL, section, max_seq_len, max(MAX_FORWARD_TOKENS, max_seq_len or 0), scores=True)
 
 
-def command_model_of(section: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
+def make_command_model_use(section: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
     """Returns the use of the model of `raylm score` (scores=True) or `raylm evaluate`."""
-    row_tokens = max(ROW_TOKENS, max_seq_len or 0)
+    row_tokens = max(MAX_FORWARD_TOKENS, max_seq_len or 0)
     return ModelUse(COMMAND_MODEL, section, max_seq_len, row_tokens, scores=scores, shares_prompts=not scores)
 
 

@@ -9,7 +9,7 @@ from raylm.config.trainer import LossConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError
 from raylm.models.structure import output_layer
-from raylm.objectives.cross_entropy import labeled_positions, next_token_loss, token_log_probs
+from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions, next_token_loss
 from raylm.utils.imports import load_function
 
 
@@ -44,10 +44,12 @@ class CustomLoss(SftObjective):
 
     def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None) -> Tensor:
         """See Objective."""
-        labeled = labeled_positions(batch.labels, batch.loss_tokens)
+        labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
         if not causal.training or not len(labeled):
             return super().__call__(causal, hidden, batch, dtype)
-        log_probs = token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
+        log_probs = compute_token_log_probs(
+            hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled]
+        )
         losses = self._function(log_probs)
         if getattr(losses, "shape", None) != log_probs.shape:
             problem = (

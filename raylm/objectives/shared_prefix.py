@@ -46,7 +46,7 @@ def share_prompts(batch: PackedBatch) -> SharedRow:
     sequences = iter(zip([0, *ends], ends, strict=False))
     for size in batch.group_sizes:
         group = list(islice(sequences, size))
-        common = common_length([ids[start:end] for start, end in group])
+        common = count_common_prefix([ids[start:end] for start, end in group])
         number, beginning = (len(places), add(group[0][0], group[0][0] + common, -1)) if common else (-1, ids[:0])
         for start, end in group:
             copies += [beginning, add(start + common, end, number)]
@@ -60,7 +60,7 @@ def share_prompts(batch: PackedBatch) -> SharedRow:
     return SharedRow(row, torch.tensor(continues), copied)
 
 
-def common_length(sequences: list[np.ndarray]) -> int:
+def count_common_prefix(sequences: list[np.ndarray]) -> int:
     """Returns the number of tokens with which all sequences begin. At least one token of each is not counted."""
     if len(sequences) == 1:
         return 0

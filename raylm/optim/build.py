@@ -16,7 +16,7 @@ from raylm.optim.step_counts import count_per_parameter
 def check_optimizer(section: OptimizerConfig) -> None:
     """Raises ConfigError for an unknown optimizer, an unknown option or an invalid value. Imports the optimizer's
     package."""
-    known = option_names(section.name)
+    known = list_option_names(section.name)
     for option in section.options:
         if option not in known:
             raise ConfigError("optimizer.options", f"{section.name} has no option {option}.", nearest(option, known))
@@ -31,7 +31,7 @@ def check_optimizer(section: OptimizerConfig) -> None:
             raise ConfigError("optimizer.options", f"{section.name} does not accept {values}: {error}.") from None
 
 
-def option_names(name: str) -> set[str]:
+def list_option_names(name: str) -> set[str]:
     """Returns the names that `optimizer.options` accepts for an optimizer."""
     kinds = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     arguments = inspect.signature(_factory(name)).parameters.values()
@@ -53,7 +53,7 @@ def build_optimizer(
     unused = set(section.learning_rates)
     groups: dict[tuple[tuple[str, Any], ...], list[Any]] = {}
     for name, parameter in named_parameters:
-        patterns = [pattern for pattern in section.learning_rates if has_parts(name, pattern)]
+        patterns = [pattern for pattern in section.learning_rates if matches_name_parts(name, pattern)]
         unused -= set(patterns)
         decays = is_matrix(name, parameter.ndim) and (section.decay_embeddings or not _EMBEDDING.search(name))
         settings = {
@@ -80,12 +80,12 @@ def build_optimizer(
     return optimizer
 
 
-def has_parts(name: str, pattern: str) -> bool:
+def matches_name_parts(name: str, pattern: str) -> bool:
     """Returns whether a pattern matches whole parts of a name, between dots: `layers.1` does not match `layers.10`."""
     return fnmatch.fnmatchcase(f".{name}.", f"*.{pattern.strip('.')}.*")
 
 
-def averaging_beta(section: OptimizerConfig) -> float | None:
+def get_averaging_beta(section: OptimizerConfig) -> float | None:
     """Returns the fraction of the averaged weights in the trained weights; None if the optimizer does not average."""
     row = get_optimizer_spec(section.name)
     if not row.averages:

@@ -2,7 +2,7 @@
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec, works_with
+from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec, supports_strategy
 
 
 def check_optimizer_use(config: TrainConfig) -> None:
@@ -12,10 +12,10 @@ def check_optimizer_use(config: TrainConfig) -> None:
     schedule = config.schedule.name
     row = get_optimizer_spec(name)
     is_lisa = config.training.method == "lisa"
-    usable = ", ".join(other for other in OPTIMIZERS if works_with(other, config.strategy))
+    usable = ", ".join(other for other in OPTIMIZERS if supports_strategy(other, config.strategy))
     excluded = (
         (
-            not works_with(name, config.strategy),
+            not supports_strategy(name, config.strategy),
             f"training.strategy={config.strategy}, under which its averaged weights are not available",
             f"Set training.strategy=single or ddp or fsdp, or another optimizer: {usable}.",
         ),

@@ -46,7 +46,7 @@ class UpdateRule(torch.optim.Optimizer, ABC):
         """Updates a parameter and its state in place."""
 
 
-def adam_direction(group: dict[str, Any], gradient: Tensor, state: dict[str, Any]) -> Tensor:
+def compute_adam_direction(group: dict[str, Any], gradient: Tensor, state: dict[str, Any]) -> Tensor:
     """Returns the update of Adam for a learning rate of 1. `state` holds the moments. Source: arXiv:1412.6980,
     Algorithm 1."""
     if "exp_avg" not in state:
@@ -93,7 +93,7 @@ class Lamb(UpdateRule):
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
         """See UpdateRule."""
-        direction = adam_direction(group, gradient, state).add_(parameter, alpha=group["weight_decay"])
+        direction = compute_adam_direction(group, gradient, state).add_(parameter, alpha=group["weight_decay"])
         weight_norm = parameter.norm()
         norm = direction.norm()
         ratio = torch.where((weight_norm > 0) & (norm > 0), weight_norm / norm, 1.0)

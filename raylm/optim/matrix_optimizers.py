@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from raylm.optim.elementwise import UpdateRule, adam_direction
+from raylm.optim.elementwise import UpdateRule, compute_adam_direction
 from raylm.utils.dtypes import has_native_bf16
 
 
@@ -88,7 +88,7 @@ class _LowRank(MatrixRule):
         if steps_since == 0:
             state["projection"] = self._projection(gradient, min(group["rank"], gradient.shape[-2]), number)
         low = state["projection"].mT @ gradient  # (…, rank, long)
-        update = self._full_update(group, gradient, low, adam_direction(group, low, state), state)
+        update = self._full_update(group, gradient, low, compute_adam_direction(group, low, state), state)
         parameter.mul_(1 - group["lr"] * group["weight_decay"])
         parameter.add_(update.mT if tall else update, alpha=-group["lr"] * group["scale"])
 

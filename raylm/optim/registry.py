@@ -326,7 +326,7 @@ def get_optimizer_spec(name: str) -> OptimizerSpec:
     return OPTIMIZERS[name]
 
 
-def works_with(name: str, strategy: str) -> bool:
+def supports_strategy(name: str, strategy: str) -> bool:
     """Returns whether an optimizer supports a strategy. With ZeRO, averaged weights are not available during
     updates."""
     return strategy != "deepspeed" or not get_optimizer_spec(name).averages

@@ -18,17 +18,17 @@ SHAPES: dict[str, Shape] = {
 rate."""
 
 
-def warmup_steps(section: ScheduleConfig, num_steps: int) -> int:
+def count_warmup_steps(section: ScheduleConfig, num_steps: int) -> int:
     """Returns the number of warm-up steps of a run with `num_steps` steps."""
     return math.ceil(section.warmup_ratio * num_steps) or section.warmup_steps
 
 
-def learning_rate_factor(section: ScheduleConfig, step: int, num_steps: int) -> float:
+def compute_learning_rate_factor(section: ScheduleConfig, step: int, num_steps: int) -> float:
     """Returns the factor of the peak learning rate at `step`, counted from 0, of a run with `num_steps` steps.
 
     The last step of the warm-up has the peak, so the learning rate of the first step is not 0.
     """
-    warmup = warmup_steps(section, num_steps)
+    warmup = count_warmup_steps(section, num_steps)
     if step < warmup:
         return (step + 1) / warmup
     if section.name == "inverse_sqrt":  # arXiv:1706.03762, equation 3

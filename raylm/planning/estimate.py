@@ -189,7 +189,7 @@ def _meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
     from raylm.models.precision import convert_weights
     from raylm.models.prepare import prepare_model
 
-    model = structure_of(config.model, scores=config.objective.row.scores).to(stored_dtype(config.model))
+    model = structure_of(config.model, scores=config.objective.spec.scores).to(stored_dtype(config.model))
     model.set_attn_implementation(resolve_attention("segments", torch.device("cpu")))
     model.config.use_cache = False
     with torch.device("meta"):

@@ -22,8 +22,8 @@ from raylm.models.export.shards import shard_bytes
 from raylm.models.load import structure_of
 from raylm.models.structure import decoder_blocks, vocabulary_layers
 from raylm.objectives.module import LossModule
-from raylm.objectives.roles import teacher_of
-from raylm.optim.registry import get_optimizer_spec, works_with
+from raylm.objectives.roles import make_teacher_use
+from raylm.optim.registry import get_optimizer_spec, supports_strategy
 from raylm.planning.optimizer_state import owned_bytes, state_bytes
 from raylm.planning.trace import Traced, trace_micro_batch
 
@@ -123,7 +123,7 @@ def memory_table(
         for strategy, settings in LAYOUTS
         if (on_gpu or not settings.get("cpu_offload"))
         and not (config.method.quantized and strategy == "deepspeed")
-        and works_with(config.optimizer.name, strategy)
+        and supports_strategy(config.optimizer.name, strategy)
     ]
     layouts = {layout_name(one): one for one in configs} | {layout_name(config): config}
     rows = (
@@ -168,7 +168,7 @@ def _memory(
     parts = _shapes(module.parameters(), shards if shards_weights else 1, by_rows=is_fsdp)
     weights = sum(math.prod(part) * p.itemsize for part, p in zip(parts, module.parameters(), strict=True))
     if config.objective.teacher:
-        weights += _teacher_bytes(teacher_of(config).section, precision) // (shards if is_fsdp else 1)
+        weights += _teacher_bytes(make_teacher_use(config).section, precision) // (shards if is_fsdp else 1)
     if config.method.quantized:
         saved = _saved_by_nf4(blocks)
         full -= saved

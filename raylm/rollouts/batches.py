@@ -10,10 +10,10 @@ import pyarrow.compute as pc
 import torch
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import PackedBatch, Samples, batch_of, empty_batch
-from raylm.data.batching.packing import best_fit
-from raylm.data.tokenization.table import ROW
-from raylm.objectives.shared_prefix import common_length
+from raylm.data.batching.batch import PackedBatch, RolloutInputs, collate, make_empty_batch
+from raylm.data.batching.packing import pack_best_fit
+from raylm.data.tokenization.table import ROW_ORIGIN
+from raylm.objectives.shared_prefix import count_common_prefix
 from raylm.rollouts.advantages import advantages_of, best_and_worst, has_signal
 
 
@@ -38,7 +38,7 @@ def batches_of_step(
     def size(group: Sequence[int]) -> int:
         """Returns the number of tokens that a forward pass computes for a group of sequences."""
         members = [token_ids[place] for place in group]
-        repeated = (len(members) - 1) * common_length(members) if shares_prompts else 0
+        repeated = (len(members) - 1) * count_common_prefix(members) if shares_prompts else 0
         return sum(map(len, members)) - repeated
 
     answer_of, first = number_answers(rows)
@@ -64,17 +64,17 @@ def batches_of_step(
         groups = [part for group in by_prompt for part in _split(group[is_used[group]], size, capacity)]
     sizes = np.array([size(group) for group in groups], int)
     batches = []
-    for packed in best_fit(sizes, max(capacity, int(sizes.max(initial=0)))):
+    for packed in pack_best_fit(sizes, max(capacity, int(sizes.max(initial=0)))):
         members = np.concatenate([groups[number] for number in packed])
         ids = [token_ids[place] for place in members]
         labeled = [np.concatenate([np.zeros(len(prompts[place]), bool), masks[place]]) for place in members]
         sequences = tuple(len(groups[number]) for number in packed)
-        places = np.array([(step, place, 0, 0) for place in (members[::2] if is_pairs else members)], ROW)
-        batch = replace(batch_of(ids, labeled), step=step, group_sizes=sequences, rows=places)
+        places = np.array([(step, place, 0, 0) for place in (members[::2] if is_pairs else members)], ROW_ORIGIN)
+        batch = replace(collate(ids, labeled), step=step, group_sizes=sequences, rows=places)
         if is_pairs:
             batch = replace(batch, values=torch.zeros(len(packed)), digests=np.array(packed, np.uint64))
         elif advantages is not None:
-            samples = Samples(
+            samples = RolloutInputs(
                 log_probs=_tensor(np.concatenate([log_probs[place][masks[place]] for place in members])),
                 advantages=_tensor(np.repeat(advantages[members], counts[members])),
                 weights=_tensor(np.repeat(weights[members], counts[members])),
@@ -82,7 +82,7 @@ def batches_of_step(
             batch = replace(batch, samples=samples)
         batches.append(batch)
     own = batches[rank::world_size]
-    return [*own, *(empty_batch() for _ in range(max(1, -(-len(batches) // world_size)) - len(own)))]
+    return [*own, *(make_empty_batch() for _ in range(max(1, -(-len(batches) // world_size)) - len(own)))]
 
 
 def number_answers(rows: pa.Table) -> tuple[np.ndarray, np.ndarray]:

@@ -32,10 +32,10 @@ from pyarrow import feather
 
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.tokenization.prompts import markers_of_prompts
+from raylm.data.tokenization.prompts import collect_reasoning_markers
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import CheckpointError
-from raylm.objectives.load import tokenizer_source
+from raylm.objectives.load import locate_tokenizer
 from raylm.rollouts.advantages import has_signal, penalize_length
 from raylm.rollouts.agents.runner import Outcome
 from raylm.rollouts.agents.server import Tokens
@@ -122,9 +122,9 @@ class RolloutCollector:
         self._evaluation = evaluation
         self._attempt = attempt
         if engines:
-            tokenizer = tokenizer_source(config.model).load()
+            tokenizer = locate_tokenizer(config.model).load()
             self._engines = Engines(engines)
-            markers = markers_of_prompts(tokenizer, config.model.path, config.data)
+            markers = collect_reasoning_markers(tokenizer, config.model.path, config.data)
             self._rewards = Rewards(config.rollout, markers, run_dir=folder.parent)
         max_share = config.rollout.max_unscored_share
         self._limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)

@@ -14,7 +14,7 @@ from raylm.config.engine import gpus_of_engine
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.templates.reasoning import CompletionReader
-from raylm.data.tokenization.prompts import end_token_ids, markers_of_prompts
+from raylm.data.tokenization.prompts import collect_end_token_ids, collect_reasoning_markers
 from raylm.engines.vllm_engine import engine_environment, load_engine, model_options, row_seed
 from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, Outcome, Programs, Seeds
 from raylm.rollouts.agents.server import Conversation, Endpoint, Tokens, start_endpoint
@@ -160,16 +160,16 @@ class RolloutEngine:
 
     def __init__(self, config: TrainConfig, *, gpu_share: float | None, run_dir: Path) -> None:
         """gpu_share, run_dir: see `start_engines`. gpu_share is None without a GPU."""
-        from raylm.objectives.load import tokenizer_source
+        from raylm.objectives.load import locate_tokenizer
 
         log_actor_to_events(run_dir, "engine")
         assert config.rollout is not None
         self._config = config
         self._section = config.rollout
         data = config.data
-        source = tokenizer_source(config.model)
+        source = locate_tokenizer(config.model)
         self._tokenizer = source.load()
-        self._stop_token_ids = end_token_ids(self._tokenizer, config.model.path, data)
+        self._stop_token_ids = collect_end_token_ids(self._tokenizer, config.model.path, data)
         self._loaded: Weights | None = None
         self._lock = asyncio.Lock()
         self._can_sleep = bool(gpu_share and gpu_share < 1 and not self._section.max_age)
@@ -243,7 +243,7 @@ class RolloutEngine:
 
     @cached_property
     def _reader(self) -> CompletionReader:
-        markers = markers_of_prompts(self._tokenizer, self._config.model.path, self._config.data)
+        markers = collect_reasoning_markers(self._tokenizer, self._config.model.path, self._config.data)
         return CompletionReader(self._tokenizer, markers)
 
     async def _sample(self, request: Request) -> list[Answer]:

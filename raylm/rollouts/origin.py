@@ -12,7 +12,7 @@ from typing import Any
 
 from raylm.config.base import flatten
 from raylm.config.trainer import ScheduleConfig
-from raylm.optim.schedules import learning_rate_factor
+from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, check_identity
 from raylm.runs.run_dir import RunDir
@@ -83,7 +83,8 @@ def _updates_differ(before: Attempt, now: Attempt) -> bool:
         return True
     schedule = ScheduleConfig.model_validate(now.identity["schedule"])
     return any(
-        learning_rate_factor(schedule, step, before.num_steps) != learning_rate_factor(schedule, step, now.num_steps)
+        compute_learning_rate_factor(schedule, step, before.num_steps)
+        != compute_learning_rate_factor(schedule, step, now.num_steps)
         for step in range(now.first_step, min(before.num_steps, now.num_steps))
     )
 

@@ -29,8 +29,8 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import Markers, split_reasoning
-from raylm.data.tokenization.encoder import Tokens
-from raylm.data.tokenization.pipeline import row_tokenizer
+from raylm.data.tokenization.encoder import TokenSequence
+from raylm.data.tokenization.pipeline import build_row_tokenizer
 from raylm.errors import ConfigError, RaylmError, first_line
 from raylm.rollouts.agents.runner import LoadedProgram, Outcome, load_program
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
@@ -92,8 +92,8 @@ def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> Load
     needs_rewards: see `ObjectiveConfig.needs_rewards`.
     Returns what the import of the agent or environment has shown. It takes seconds, so callers do not repeat it.
     """
-    from raylm.objectives.load import check_config
-    from raylm.objectives.roles import reward_model_of
+    from raylm.objectives.load import check_model_use
+    from raylm.objectives.roles import make_reward_model_use
 
     if section.replay and not any(Path(section.replay).glob("rounds/round-*")):
         raise ConfigError("rollout.replay", f"{section.replay} has no recorded rounds.", "Give an online run.")
@@ -101,7 +101,7 @@ def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> Load
         if source.is_function:
             load_function(source.path)
         else:
-            check_config(reward_model_of(source))
+            check_model_use(make_reward_model_use(source))
     program = load_program(section) if section.converses else LoadedProgram()
     if needs_rewards and program.lacks_reward and not section.rewards:
         problem = "has no method get_reward, and rollout.rewards is not set, so answers have no reward."
@@ -214,15 +214,15 @@ class ModelScorer:
     def __init__(self, section: RewardConfig, markers: Sequence[Markers] = (), *, use_gpu: bool) -> None:
         import torch
 
-        from raylm.objectives.load import tokenizer_source
+        from raylm.objectives.load import locate_tokenizer
         from raylm.objectives.reward_model import BoundedEncoder, RewardModel
-        from raylm.objectives.roles import reward_model_of
+        from raylm.objectives.roles import make_reward_model_use
 
         path = section.path
-        use = reward_model_of(section)
-        source = tokenizer_source(use.section)
+        use = make_reward_model_use(section)
+        source = locate_tokenizer(use.section)
         tokenizer = source.load()
-        self._rows = row_tokenizer(
+        self._rows = build_row_tokenizer(
             [SourceFile(path)], DataConfig(train=(SourceConfig(path=path),)), source, tokenizer, text_only=True
         )
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
@@ -235,14 +235,16 @@ class ModelScorer:
         prompt = loaded["prompt"]
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
         asked = loaded.get("asked", {"messages": messages})
-        encoded: list[Tokens | RowProblem] = []
+        encoded: list[TokenSequence | RowProblem] = []
         for turns in _as_turns(group.answers):
             conversation = {**asked, "messages": [*asked["messages"], *_without_reasoning(turns, self._markers)]}
             rendering = self._rows.render(ParsedRow("conversation", conversation), 0)
             encoded += self._encoder.encode(rendering.sequences[-1:])
-        scores = iter(self._model.scores([one for one in encoded if isinstance(one, Tokens)]))
+        scores = iter(self._model.scores([one for one in encoded if isinstance(one, TokenSequence)]))
         return [
-            read_score(next(scores)) if isinstance(one, Tokens) else Score(Status.FAILED, problem=str(one).rstrip("."))
+            read_score(next(scores))
+            if isinstance(one, TokenSequence)
+            else Score(Status.FAILED, problem=str(one).rstrip("."))
             for one in encoded
         ]
 

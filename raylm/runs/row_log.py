@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from raylm.data.tokenization.table import ROW
+from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.run_dir import RunDir
 
-TRAINED = np.dtype([("step", "<u4"), ("row", ROW), ("loss", "<f4")])
+TRAINED = np.dtype([("step", "<u4"), ("row", ROW_ORIGIN), ("loss", "<f4")])
 """A row in a step (from 1). loss: in nats, the mean over its labels, or that of the pair."""
 
 

@@ -26,7 +26,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     the result of importing its environment."""
     config = resolved.config
     from raylm.data.templates.resolve import chat_template
-    from raylm.data.tokenization.pipeline import row_tokenizer
+    from raylm.data.tokenization.pipeline import build_row_tokenizer
     from raylm.models.export.save import check_files
     from raylm.optim.build import check_optimizer
     from raylm.training.export import tokenizer_and_end
@@ -56,7 +56,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
             problem = "has tools, but the chat template does not show them, or writes calls in an unknown format."
             raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
     for dataset_files in (resolved.train_files, resolved.eval_files):
-        row_tokenizer(dataset_files, config.data, source, tokenizer)
+        build_row_tokenizer(dataset_files, config.data, source, tokenizer)
     if config.data.template_kwargs:
         template = chat_template(config.data.template, tokenizer, section.path)
         for name in config.data.template_kwargs.keys() - template.variables:

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from raylm.config.data import SourceConfig
-from raylm.config.objective import ANSWERS
+from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.packing import EpochPlan, plan_epoch
 from raylm.data.batching.sampler import BatchOrder, plan_run
-from raylm.data.batching.split import evaluation_sequences, write_held_out
+from raylm.data.batching.split import select_eval_sequences, write_held_out
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.cache import Cache, cache_root
+from raylm.data.tokenization.cache import Cache, resolve_cache_root
 from raylm.data.tokenization.report import DataReport
-from raylm.data.tokenization.table import Weights
+from raylm.data.tokenization.table import SourceWeights
 from raylm.errors import DataError
 from raylm.runs.fingerprint import Model, identify
 from raylm.runs.run_dir import RunDir
@@ -70,12 +70,12 @@ def prepare_data(resolved: ResolvedRun, folder: Path) -> PreparedData:
         return _prepare_windows(resolved, folder)
     store, report = _tokenize(resolved, "data.train", folder / "rejected.jsonl")
     if section.eval_share:
-        chosen = evaluation_sequences(store, section.eval_share, seed=config.run.seed)
+        chosen = select_eval_sequences(store, section.eval_share, seed=config.run.seed)
         if chosen.all():
             raise DataError("data.eval_share", "leaves no row to train on.", "Lower it, or add data.")
         num_rows = len(np.unique(store.rows[chosen]))
         logger.info("data.eval_share: %s for evaluation", counted(num_rows, "row"))
-        if config.objective.row.rows == ANSWERS:
+        if config.objective.spec.rows == SUPERVISED:
             write_held_out(store.take(chosen), folder)
         sets = np.zeros(int(chosen.sum()), np.int32)
         data = PreparedData(store.take(~chosen), replace(report, for_evaluation=num_rows))
@@ -169,7 +169,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
     eval_store, eval_report = _tokenize(resolved, "data.eval", folder / "rejected-eval.jsonl")
     write_whole(folder / "data-eval.json", json.dumps(eval_report.summary(), indent=1))
     # A labeled answer is stored with the answer of another row, so its copies differ.
-    ours, known = (t.digests if config.objective.row.rows == ANSWERS else t.prompts for t in (eval_store, training))
+    ours, known = (t.digests if config.objective.spec.rows == SUPERVISED else t.prompts for t in (eval_store, training))
     if copies := int(np.isin(ours, known).sum()):
         found = f"{copies} of {len(ours)} {'sequences' if ours is eval_store.digests else 'prompts'}"
         logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", found)
@@ -184,7 +184,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
 def reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
     """Returns the caches of reference log-probabilities: one in the run directory, and one for all runs of the same
     model if there is a data cache. Ray must be connected."""
-    if not config.objective.row.needs_reference:
+    if not config.objective.spec.needs_reference:
         return ()
     import ray
 
@@ -192,7 +192,7 @@ def reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
     settings = [model.model_dump(mode="json", exclude={"path"}), reference_adapter(config), config.method.quantized]
     parts = [identify(Model(model.path, model.revision, "sample")), *settings]
     key = "reference-" + hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:40]
-    root = cache_root(config.data.cache, num_nodes=sum(node["Alive"] for node in ray.nodes()))
+    root = resolve_cache_root(config.data.cache, num_nodes=sum(node["Alive"] for node in ray.nodes()))
     return Cache(str(run.reference), key), *([Cache(root, key)] if root else [])
 
 
@@ -229,7 +229,7 @@ def evaluation_plan(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
     return BatchOrder(tuple(epochs), micro, sum(-(-epoch.num_rows // micro) for epoch in epochs))
 
 
-def plan_order(config: TrainConfig, lengths: np.ndarray, weights: Weights) -> BatchOrder:
+def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights) -> BatchOrder:
     """Plans the order of the training sequences. lengths: number of tokens of each. weights: how often an epoch uses
     each."""
     return plan_run(

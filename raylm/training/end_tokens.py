@@ -18,7 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import first_rows
 from raylm.data.templates.resolve import end_tokens
-from raylm.data.tokenization.prompts import end_token_ids
+from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.models.folder import as_folder, folder_with, read_json
 from raylm.models.generation_config import GENERATION_FILE
 from raylm.models.load import structure_of
@@ -71,10 +71,10 @@ def warn_about_untrained_ends(
     Reads only rows of tokens that are not text. Downloads weights only if the model does not declare an end token.
     files: of `data.train`.
     """
-    if config.objective.row.scores or not (config.method.merges or config.training.freeze):
+    if config.objective.spec.scores or not (config.method.merges or config.training.freeze):
         return
     num_rows = model_config.get_text_config().vocab_size
-    end_ids = [token for token in end_token_ids(tokenizer, config.model.path, config.data) if token < num_rows]
+    end_ids = [token for token in collect_end_token_ids(tokenizer, config.model.path, config.data) if token < num_rows]
     if end_ids and not config.rollout:
         end_ids = _trained_ends(end_ids, tokenizer, files, config.data.role_map)
     if not end_ids:

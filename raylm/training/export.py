@@ -132,7 +132,7 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: Path) -> Exp
         section,
         torch.device("cpu"),
         precision="fp32",
-        scores=config.objective.row.scores,
+        scores=config.objective.spec.scores,
         rows=lambda shape: slice(None if needs_experts else 0),
         experts_folder=run.path if needs_experts else None,
     )
@@ -158,7 +158,7 @@ def export(
     base = None
     with warn_if_unreadable("the exported model"):
         _check_disk_space(config, run, model)
-        base = load_mapped(config.model, run.path, scores=config.objective.row.scores)
+        base = load_mapped(config.model, run.path, scores=config.objective.spec.scores)
     if is_quantized and base is not None:
         for loaded in (model, base):
             use_4bit(loaded, torch.device("cpu"), compute_dtype=torch.float32)
@@ -177,7 +177,7 @@ def export(
             replace(trained, probe=probe),
             tokenizer,
             run.export,
-            dtype=storage_dtype(config.export.dtype, config.model, scores=config.objective.row.scores),
+            dtype=storage_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
             may_widen=config.export.dtype == "auto",
             setting="export.dtype=",
             end_tokens=end_tokens,
@@ -226,7 +226,7 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
 
     probe = Probe([], [], [])
     peaks = [0.0]
-    if base is not None and not config.objective.row.scores:
+    if base is not None and not config.objective.spec.scores:
         with warn_if_unreadable("the exported model"):
             prompts = make_prompts(tokenizer)
             if config.method.merges:

@@ -10,7 +10,7 @@ from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
-from raylm.config.objective import ANSWERS
+from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.sources.feedback import is_recorded
 from raylm.data.sources.records import time_text
@@ -40,7 +40,7 @@ def identity_of(config: TrainConfig, table: TokenTable, *, loss_tokens: int) -> 
     only those in MAY_CHANGE (runs/checkpoints/layout.py). table: the training rows. loss_tokens: number of their
     labels."""
     rows = hashlib.sha256(table.lengths.tobytes() + str(loss_tokens).encode())
-    if config.objective.row.rows != ANSWERS:  # pairs with swapped sides have the same lengths
+    if config.objective.spec.rows != SUPERVISED:  # pairs with swapped sides have the same lengths
         rows.update(table.digests.tobytes())
     tokens = hashlib.sha256(table.digests.tobytes())
     return {**settings_identity(config), ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}
@@ -78,7 +78,7 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
 def reference_adapter(config: TrainConfig) -> str | None:
     """Returns a digest of `lora.adapter` if it is part of the reference model, else None."""
     adapter = config.lora_or_default.adapter if config.method.adapter else None
-    if not adapter or not config.objective.row.needs_reference:
+    if not adapter or not config.objective.spec.needs_reference:
         return None
     return identify(File(f"{adapter}/adapter_model.safetensors"))[:16]
 

@@ -35,7 +35,7 @@ def check_method(config: TrainConfig, model_config: Any) -> None:
     section = config.model
     method = config.method
     training = config.training
-    scores = config.objective.row.scores
+    scores = config.objective.spec.scores
     if method.quantized:
         check_bitsandbytes()
     if stored := getattr(model_config, "quantization_config", None):

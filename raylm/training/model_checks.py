@@ -6,13 +6,13 @@ from typing import Any
 
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.prompts import end_token_ids
+from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import structure_of
 from raylm.models.rope import rope_overrides
-from raylm.objectives.load import check_config, tokenizer_source
-from raylm.objectives.roles import policy_of, reward_model_of, teacher_of
+from raylm.objectives.load import check_model_use, locate_tokenizer
+from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_teacher_use
 from raylm.training.end_tokens import learned_end_ids, warn_about_untrained_ends
 from raylm.training.method_checks import check_method
 
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 def check_models(config: TrainConfig) -> Any:
     """Returns the transformers configuration of the policy. Raises RaylmError if the policy or a reward model does not
     fit the run. Reads neither weights nor tokenizers."""
-    model_config = check_config(policy_of(config))
+    model_config = check_model_use(make_policy_use(config))
     if config.training.sequence_parallel_size > 1:
         check_heads(structure_of(config.model, model_config), config.training.sequence_parallel_size)
     check_method(config, model_config)
@@ -31,7 +31,7 @@ def check_models(config: TrainConfig) -> Any:
             rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
         for source in config.rollout.rewards:
             if not source.is_function:
-                check_config(reward_model_of(source, config.data.max_seq_len))
+                check_model_use(make_reward_model_use(source, config.data.max_seq_len))
     return model_config
 
 
@@ -59,16 +59,16 @@ def check_embedding(config: TrainConfig, tokenizer: Any, model_config: Any, name
 
 
 def _check_teacher(config: TrainConfig, model_config: Any, tokenizer: Any) -> None:
-    use = teacher_of(config)
+    use = make_teacher_use(config)
     path = use.section.path
-    teacher_config = check_config(use)
-    teacher_tokenizer = tokenizer_source(use.section).load()
+    teacher_config = check_model_use(use)
+    teacher_tokenizer = locate_tokenizer(use.section).load()
     _check_vocabulary(path, tokenizer.get_vocab(), teacher_tokenizer.get_vocab())
     check_embedding(config, tokenizer, teacher_config, path)
     if teacher_tokenizer.chat_template != tokenizer.chat_template:
         logger.warning("objective.teacher: %s has another chat template than the model, whose template is used", path)
     teacher_ends = learned_end_ids(use.section, teacher_config, teacher_tokenizer)
-    template_ends = set(end_token_ids(tokenizer, config.model.path, config.data))
+    template_ends = set(collect_end_token_ids(tokenizer, config.model.path, config.data))
     model_ends = learned_end_ids(config.model, model_config, tokenizer) if config.objective.is_online else template_ends
     if not teacher_ends or not model_ends or teacher_ends & model_ends:
         return

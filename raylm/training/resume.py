@@ -12,7 +12,7 @@ from typing import Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
-from raylm.optim.schedules import learning_rate_factor
+from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import check_identity, checkpoint_folders, newest_checkpoint, read_meta
 from raylm.runs.checkpoints.mirror import check_unused, fetch, newest_in_mirror, read_mirrored_meta
@@ -155,7 +155,7 @@ def describe_resume(config: TrainConfig, step: int, num_steps: int, former: int 
         return f"all {num_steps} steps are done"
 
     def rate(length: int) -> str:
-        return f"{config.optimizer.learning_rate * learning_rate_factor(config.schedule, step, length):.3g}"
+        return f"{config.optimizer.learning_rate * compute_learning_rate_factor(config.schedule, step, length):.3g}"
 
     line = f"step {step + 1} of {num_steps} steps, learning rate {rate(num_steps)}"
     return line if former in (None, num_steps) else f"{line} (with the former {former} steps: {rate(former)})"

@@ -21,16 +21,16 @@ import numpy as np
 
 from raylm.config.data import SourceConfig
 from raylm.config.load import load_config
-from raylm.config.objective import ANSWERS, OBJECTIVES, PAIRS, PROMPTS, ROW_KINDS
+from raylm.config.objective import OBJECTIVES, PAIRS, PROMPTS, ROW_KINDS, SUPERVISED
 from raylm.config.rollout import RolloutConfig
 from raylm.config.search_space import flat_overrides
 from raylm.config.train import TrainConfig
-from raylm.data.batching.packing import best_fit
+from raylm.data.batching.packing import pack_best_fit
 from raylm.data.batching.reader import BatchIndices
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.pipeline import raw_table, row_tokenizer
+from raylm.data.tokenization.pipeline import build_raw_table, build_row_tokenizer
 from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.table import TokenTable
@@ -169,7 +169,7 @@ class Session:
         resolved = check_run(self._config)
         self._config = config = resolved.config
         max_tokens = config.data.max_seq_len - 1
-        self._rows = row_tokenizer([_FILE], config.data, resolved.tokenizer)
+        self._rows = build_row_tokenizer([_FILE], config.data, resolved.tokenizer)
         self._prompts = PromptReader([_FILE], config.data, resolved.tokenizer, max_tokens=max_tokens)
         started = stack.enter_context(start_run(resolved, engines=self._sampling))
         self._run = started.job.run
@@ -341,7 +341,9 @@ class Session:
             raise DataError(f"rows: row {number}", problem, "Set data.packing=true.")
         lengths = np.bincount(groups, table.lengths).astype(int)
         capacity = max(self._config.row_tokens, *lengths) if self._config.data.packing else 1
-        return [np.flatnonzero(np.isin(groups, packed)) for packed in best_fit(np.minimum(lengths, capacity), capacity)]
+        return [
+            np.flatnonzero(np.isin(groups, packed)) for packed in pack_best_fit(np.minimum(lengths, capacity), capacity)
+        ]
 
     def _tokenize(self, rows: Sequence[Any], *, trains: bool, has_own_loss: bool) -> TokenTable:
         """Returns the tokens of rows. Raises DataError for the first one that cannot be used."""
@@ -392,7 +394,7 @@ def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[Trai
     training = config.training
     optimizer = config.optimizer
     unsupported = {
-        f"objective.name={objective.name}": objective.row.rows not in (ANSWERS, PAIRS) or objective.distills,
+        f"objective.name={objective.name}": objective.spec.rows not in (SUPERVISED, PAIRS) or objective.distills,
         f"optimizer.name={optimizer.name}": get_optimizer_spec(optimizer.name).estimates_curvature,
         "training.strategy=deepspeed": config.strategy == "deepspeed",
         "training.precision=fp16": training.precision == "fp16",
@@ -427,7 +429,7 @@ def _without_unused(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def _raw_table(rows: Sequence[Mapping[str, Any]]) -> Any:
     texts = [json.dumps(row, default=_as_list) for row in rows]
-    return raw_table(0, [RawRow(index, 0, text) for index, text in enumerate(texts)])
+    return build_raw_table(0, [RawRow(index, 0, text) for index, text in enumerate(texts)])
 
 
 def _as_list(value: Any) -> Any:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import TrainingError
-from raylm.objectives.base import row_losses
+from raylm.objectives.base import compute_row_losses
 from raylm.optim.grad_scaler import LossScaler
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.sequence_parallel import split_rows
@@ -99,7 +99,7 @@ def add_gradients(
                     sums = strategy.loss(batch)
                 strategy.backward(sums[0] / units * factor)
             if losses is not None:
-                losses.append(row_losses(strategy.module.objective, batch))
+                losses.append(compute_row_losses(strategy.module.objective, batch))
             totals = totals + sums.detach()
     if scaler:
         scaler.unscale(strategy.optimizer)

@@ -9,7 +9,7 @@ import pyarrow as pa
 from raylm.config.data import DataConfig
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.pipeline import TokenizerSource, raw_table, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 
 
@@ -38,13 +38,13 @@ def rows_of(tokenizer: Any, template: str = "auto", form: str = "auto", **option
     section = DataConfig.model_validate({"train": "a.json", "max_seq_len": 512, "template": template, **options})
     files = [SourceFile("a.json", format=form)]
     source = TokenizerSource("m", "m")
-    return row_tokenizer(files, section, source, tokenizer, text_only=True)
+    return build_row_tokenizer(files, section, source, tokenizer, text_only=True)
 
 
 def table_of(texts: list[str | None]) -> pa.Table:
     """Returns raw rows of one file. None is a row with a problem."""
     rows = [RawRow(place, place + 1, text, "" if text else "is broken.") for place, text in enumerate(texts)]
-    return raw_table(0, rows)
+    return build_raw_table(0, rows)
 
 
 def at_once(work: Callable[[], None], count: int = 4) -> None:

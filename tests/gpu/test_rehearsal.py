@@ -117,7 +117,7 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     """Trains packed rows of a family for a step. Returns the attention that `auto` uses."""
     from raylm.config.shared import ModelConfig
     from raylm.models.load import attention_of
-    from raylm.objectives.module import LossModule, check_model
+    from raylm.objectives.module import LossModule, verify_model_outputs
     from raylm.utils.device import autocast
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.models import test_families as families
@@ -128,7 +128,7 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     with pretended_gpu(has_flash=has_flash):
         chosen = attention_of(ModelConfig(path="x"), families._config(family, settings), GPU, precision="bf16")
         module = LossModule(families._model(family, settings, chosen).to(GPU))
-        check_model(module, family, packing=True, precision="bf16", may_change=True)
+        verify_model_outputs(module, family, packing=True, precision="bf16", may_change=True)
         with autocast("bf16", GPU):
             loss = module.train()(families.BATCH.to(GPU))[0]
         loss.backward()
@@ -192,7 +192,7 @@ def peak_at_scale(rank: int, world_size: int) -> float:
     import raylm.objectives.module as module_file
     import raylm.training.strategies.fsdp as fsdp
     from raylm.config.trainer import FsdpConfig, OptimizerConfig
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.optim.build import build_optimizer
     from raylm.training.step import add_gradients
     from tests.gpu.pretended import GPU, pretended_gpu
@@ -203,7 +203,7 @@ def peak_at_scale(rank: int, world_size: int) -> float:
 
     shape = {"hidden_size": 8192, "intermediate_size": 28672, "num_attention_heads": 64, "num_key_value_heads": 8}
     config = LlamaConfig(vocab_size=128256, num_hidden_layers=2, **shape)
-    batch = batch_of([np.zeros(4096, np.int32)], [np.ones(4096, bool)])
+    batch = collate([np.zeros(4096, np.int32)], [np.ones(4096, bool)])
     name = attention.register_segments()
     dist.destroy_process_group()
     dist.init_process_group("fake", rank=0, world_size=64, store=FakeStore())

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raylm.data.batching.reader import BatchIndices, missing_batches, planned_batches
+from raylm.data.batching.reader import BatchIndices, iter_missing_batches, iter_planned_batches
 from raylm.data.tokenization import pipeline as store_module
-from raylm.data.tokenization.table import gather
+from raylm.data.tokenization.table import gather_sequences
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import PreparedData, plan_order, prepare_data, reference_caches
 from raylm.training.job import WorkerJob
@@ -24,7 +24,7 @@ from tests.training.support import make_config
 def _rows(batches: Iterable[BatchIndices]) -> list[tuple[int, int, list[tuple[int, ...]]]]:
     """Returns step, epoch and sequences of each micro-batch."""
     return [
-        (batch.step, batch.epoch, [tuple(ids.tolist()) for ids in gather(batch.table, batch.rows).input_ids])
+        (batch.step, batch.epoch, [tuple(ids.tolist()) for ids in gather_sequences(batch.table, batch.rows).input_ids])
         for batch in batches
     ]
 
@@ -44,10 +44,10 @@ def test_global_batches_do_not_depend_on_the_number_of_workers(
     assert data.report.rejected_by_reason == {"malformed": 1, "too_long": 1}
     assert (data.report.rows, data.report.used) == (42, 40)
     plan = plan_order(config, data.store.lengths, data.store.weights)
-    expected = _rows(planned_batches(data.store, plan, 2))
+    expected = _rows(iter_planned_batches(data.store, plan, 2))
     assert [step for step, _, _ in expected] == [step for step in range(plan.num_steps) for _ in range(4)]
-    assert _rows(planned_batches(data.store, plan, 2, start_step=3)) == expected[12:]
-    stored = sorted(tuple(ids.tolist()) for ids in gather(data.store, np.arange(40)).input_ids)
+    assert _rows(iter_planned_batches(data.store, plan, 2, start_step=3)) == expected[12:]
+    stored = sorted(tuple(ids.tolist()) for ids in gather_sequences(data.store, np.arange(40)).input_ids)
     for epoch in range(2):
         found = [sequence for _, number, sequences in expected if number == epoch for sequence in sequences]
         assert sorted(found) == stored
@@ -71,7 +71,7 @@ def test_global_batches_do_not_depend_on_the_number_of_workers(
 def _evaluated(data: PreparedData) -> list[tuple[int, int, list[tuple[int, ...]]]]:
     assert data.evaluation
     table, plan = data.evaluation
-    return _rows(planned_batches(table, plan, 1))
+    return _rows(iter_planned_batches(table, plan, 1))
 
 
 def test_evaluation_data_are_kept_by_set(
@@ -81,7 +81,7 @@ def test_evaluation_data_are_kept_by_set(
     config = make_config(tiny_model_dir, tmp_path, f"data.eval={json.dumps(sets)}", f"data.train={sets[0]}")
     data = prepare_data(resolve(config), tmp_path)
     rows = _evaluated(data)
-    trained = {tuple(ids.tolist()) for ids in gather(data.store, np.arange(9)).input_ids}
+    trained = {tuple(ids.tolist()) for ids in gather_sequences(data.store, np.arange(9)).input_ids}
     assert {sequence for _, epoch, sequences in rows if epoch == 0 for sequence in sequences} == trained
     assert sum(len(sequences) for _, epoch, sequences in rows if epoch == 1) == 3
     assert "9 of 12 sequences of data.eval are also in data.train" in caplog.text
@@ -107,7 +107,9 @@ def test_evaluation_data_from_the_training_files_are_not_trained_on(
     config = make_config(tiny_model_dir, tmp_path, *settings)
     first, again = (prepare_data(resolve(config), tmp_path) for _ in range(2))
     evaluated, repeated = ([sequences for _, _, sequences in _evaluated(data)] for data in (first, again))
-    trained = {tuple(ids.tolist()) for ids in gather(first.store, np.arange(len(first.store.lengths))).input_ids}
+    trained = {
+        tuple(ids.tolist()) for ids in gather_sequences(first.store, np.arange(len(first.store.lengths))).input_ids
+    }
     assert evaluated == repeated
     assert (len(trained), first.report.for_evaluation) == (6, 3)
     assert not trained & {sequence for sequences in evaluated for sequence in sequences}
@@ -128,15 +130,15 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     store = prepare_data(resolve(config), tmp_path).store
     plan = plan_order(config, store.lengths, store.weights)
     found: dict[int, float] = {}
-    for batch in planned_batches(store, plan, 2):
-        pairs_of_batch = gather(store, batch.rows)
+    for batch in iter_planned_batches(store, plan, 2):
+        pairs_of_batch = gather_sequences(store, batch.rows)
         assert len(pairs_of_batch.input_ids) == 2 * len(pairs_of_batch.digests) == 2 * len(pairs_of_batch.values)
         assert sum(map(len, pairs_of_batch.input_ids)) <= 2 * config.row_tokens
         found |= dict(zip(pairs_of_batch.digests.tolist(), pairs_of_batch.values.tolist(), strict=True))
     assert 8 <= len(found) < 40
     assert {int(value) for value in found.values()} == {store.rows[place] for place in plan.used()}
     known = np.array(sorted(found)[:3], np.uint64)
-    batches = missing_batches(store, plan, known, row_tokens=config.row_tokens)
+    batches = iter_missing_batches(store, plan, known, row_tokens=config.row_tokens)
     assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]
 
     own, shared = reference_caches(config, RunDir(tmp_path))

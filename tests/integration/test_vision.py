@@ -14,10 +14,10 @@ from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.prefetch import BatchReader
-from raylm.data.batching.reader import planned_batches
+from raylm.data.batching.reader import iter_planned_batches
 from raylm.data.batching.sampler import plan_run
 from raylm.data.tokenization.pipeline import TokenizerSource, tokenize_files
-from raylm.data.tokenization.table import gather
+from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
 from raylm.training.checks import check_run
 from tests import in_driver
@@ -42,11 +42,11 @@ def test_micro_batches_have_the_images_of_their_rows(ray_cluster: Any, vision_mo
     assert not any(path.is_file() for path in (tmp_path / "cache").rglob("*"))
     options = {"max_seq_len": 64, "packing": True, "shuffle": True, "seed": 0, "num_epochs": 1}
     plan = plan_run(table.lengths, global_batch_size=2, **options)
-    batches = list(planned_batches(table, plan, 2))
+    batches = list(iter_planned_batches(table, plan, 2))
     asked = [json.loads(line)["images"] for line in data.read_text().splitlines()]
     for batch in batches:
         names = [str(tmp_path / name) for row in batch.rows for name in asked[row]]
-        assert [image.partition(" ")[2] for image in gather(table, batch.rows).images] == names
+        assert [image.partition(" ")[2] for image in gather_sequences(table, batch.rows).images] == names
     assert sum(len(batch.rows) for batch in batches) == 12
     reader = BatchReader(ModelConfig(path=str(vision_model_dir)))
     read = list(reader.read(batches))

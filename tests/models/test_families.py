@@ -16,12 +16,12 @@ from transformers.models.auto import AutoModelForCausalLM
 
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LisaConfig, LoraConfig, OptimizerConfig
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, resolve_attention
 from raylm.models.load import check_chunked_attention, load_model
 from raylm.models.lora.apply import add_lora
-from raylm.objectives.module import LossModule, check_model
+from raylm.objectives.module import LossModule, verify_model_outputs
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.step import train_step
@@ -209,7 +209,7 @@ FAMILIES: dict[str, Family] = {
     "gpt_neox": Family(models="GPT-NeoX, Pythia", features={"parallel residuals": {"use_parallel_residual": False}}),
 }
 IDS = [np.random.default_rng(n).integers(3, 64, n).astype(np.int32) for n in (5, 17, 1, 9)]
-BATCH = batch_of(IDS, [np.ones(len(ids), bool) for ids in IDS])
+BATCH = collate(IDS, [np.ones(len(ids), bool) for ids in IDS])
 
 
 def _config(family: str, settings: dict[str, Any]) -> Any:
@@ -255,7 +255,7 @@ def test_packed_rows_equal_eager_attention_one_sequence_at_a_time(family: str) -
     row = FAMILIES[family]
     module = LossModule(_model(family, row.settings)).eval()
     plain = _model(family, row.settings, "eager")
-    check_model(module, family, packing=True)
+    verify_model_outputs(module, family, packing=True)
     loss = module(BATCH)[0]
     expected = _eager_losses(plain)
     torch.testing.assert_close(loss, expected.sum(), rtol=1e-5, atol=0)
@@ -320,10 +320,10 @@ def test_other_families_are_refused_with_a_setting_that_works(family: str) -> No
     settings, message = REFUSED[family]
     module = LossModule(_model(family, settings)).eval()
     with pytest.raises(ModelError, match=message):
-        check_model(module, family, packing=True)
+        verify_model_outputs(module, family, packing=True)
     if "attention=eager" in message:
         module.model.config._attn_implementation = "eager"
-        check_model(module, family, packing=True)
+        verify_model_outputs(module, family, packing=True)
 
 
 @pytest.mark.parametrize(("family", "chosen"), [("gptj", "eager"), ("llama", SEGMENTS)])
@@ -332,16 +332,16 @@ def test_auto_chooses_an_implementation_that_the_model_runs_with(family: str, ch
     AutoModelForCausalLM.from_config(_config(family, {"rotary_dim": 8})).save_pretrained(tmp_path)
     model = load_model(ModelConfig(path=str(tmp_path)), CPU)
     assert model.config._attn_implementation == chosen
-    check_model(LossModule(model), family, packing=True)
+    verify_model_outputs(LossModule(model), family, packing=True)
 
 
 @pytest.mark.parametrize("family", ["stablelm", "nemotron"])
 def test_auto_trains_with_eager_attention_where_segments_is_wrong(family: str) -> None:
     """The layers of these models do not pass the boundaries of sequences to the attention function."""
     module = LossModule(_model(family, {})).eval()
-    check_model(module, family, packing=True, may_change=True)
+    verify_model_outputs(module, family, packing=True, may_change=True)
     assert module.model.config._attn_implementation == "eager"
-    check_model(module, family, packing=True)
+    verify_model_outputs(module, family, packing=True)
 
 
 def test_chunked_attention_needs_rows_within_one_chunk() -> None:

@@ -9,7 +9,7 @@ from transformers import LlamaConfig, MixtralConfig
 from transformers.models.auto import AutoModelForCausalLM
 
 from raylm.config.trainer import LoraConfig
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.models.lora.apply import add_lora
 from raylm.objectives.module import LossModule
 
@@ -46,7 +46,7 @@ def test_the_count_is_that_of_the_products_that_run(case: str) -> None:
     config, prepare = CASES[case]
     module = LossModule(prepare(AutoModelForCausalLM.from_config(config))).train()
     rng = np.random.default_rng(0)
-    batch = batch_of([rng.integers(0, 1000, 16).astype(np.int32)] * 8, [np.arange(16) >= 12] * 8)
+    batch = collate([rng.integers(0, 1000, 16).astype(np.int32)] * 8, [np.arange(16) >= 12] * 8)
     with FlopCounterMode(display=False) as counter:
         module(batch).backward()
     counted = module.flops(tokens=batch.num_tokens, loss_tokens=batch.loss_tokens)

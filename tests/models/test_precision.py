@@ -8,7 +8,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.models.precision import convert_weights
 from raylm.objectives.module import LossModule
 from raylm.utils.device import autocast
@@ -34,7 +34,7 @@ def test_frozen_weights_in_bf16_give_the_same_bits(family: str) -> None:
     convert_weights(stored, "bf16")
     assert {parameter.dtype for parameter in stored.parameters() if parameter.ndim > 1} >= {torch.bfloat16}
     ids = np.arange(3, 30).astype(np.int32)
-    batch = batch_of([ids], [np.ones(len(ids), bool)])
+    batch = collate([ids], [np.ones(len(ids), bool)])
     found = []
     for model in (stored, full):
         with autocast("bf16", torch.device("cpu")):

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.batch import PackedBatch, batch_of
+from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.models.prepare import compile_blocks, prepare_model
@@ -32,7 +32,7 @@ def deep_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def _batch(*lengths: int) -> PackedBatch:
     rng = np.random.default_rng(sum(lengths))
-    return batch_of([rng.integers(3, 200, n).astype(np.int32) for n in lengths], [np.ones(n, bool) for n in lengths])
+    return collate([rng.integers(3, 200, n).astype(np.int32) for n in lengths], [np.ones(n, bool) for n in lengths])
 
 
 @pytest.mark.parametrize(

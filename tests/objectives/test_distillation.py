@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 from raylm.config.objective import ObjectiveConfig
 from raylm.errors import ConfigError
 from raylm.models.structure import OutputLayer
-from raylm.objectives.distillation import divergence
+from raylm.objectives.distillation import compute_kl_divergence
 from raylm.runs.checkpoints.layout import newest_checkpoint
 from tests.tiny import build_tokenizer
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
@@ -30,7 +30,9 @@ def test_value_and_gradients_are_those_of_autograd(reverse: bool, cap: float | N
     other = (3 * torch.tanh(linear(known, teacher.weight) / 3))[:, :16].log_softmax(-1)
     pair = (other, own) if reverse else (own, other)
     expected = kl_div(*pair, reduction="sum", log_target=True)
-    found, agrees = divergence(hidden, OutputLayer(weight, bias, cap), known, teacher, reverse=reverse, chunk_tokens=3)
+    found, agrees = compute_kl_divergence(
+        hidden, OutputLayer(weight, bias, cap), known, teacher, reverse=reverse, chunk_tokens=3
+    )
     torch.testing.assert_close(found, expected)
     assert agrees == (own.argmax(-1) == other.argmax(-1)).sum()
     wanted = [hidden, weight, bias]

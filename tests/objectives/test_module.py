@@ -7,7 +7,7 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LossConfig
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
@@ -22,7 +22,7 @@ def test_noise_is_uniform_within_what_the_paper_says_for_each_packed_sequence(ti
     """arXiv:2310.05914, Algorithm 1: the limit is alpha / sqrt(L d)."""
     module = _module(tiny_model_dir, neftune_alpha=5.0)
     lengths = [3, 200, 40]
-    batch = batch_of([np.zeros(n, np.int32) for n in lengths], [np.ones(n, bool) for n in lengths])
+    batch = collate([np.zeros(n, np.int32) for n in lengths], [np.ones(n, bool) for n in lengths])
     embedding = module.model.get_input_embeddings()
     plain = embedding.weight[0].detach()
     seen: list[torch.Tensor] = []
@@ -43,7 +43,7 @@ def test_noise_is_uniform_within_what_the_paper_says_for_each_packed_sequence(ti
 
 
 def test_evaluation_is_the_plain_loss(tiny_model_dir: Path) -> None:
-    batch = batch_of([np.arange(3, 30, dtype=np.int32)], [np.ones(27, bool)])
+    batch = collate([np.arange(3, 30, dtype=np.int32)], [np.ones(27, bool)])
     plain = _module(tiny_model_dir).train()(batch)
     other = _module(tiny_model_dir, neftune_alpha=5.0, label_smoothing=0.2)
     torch.testing.assert_close(other.eval()(batch), plain)

@@ -16,10 +16,10 @@ from transformers import PreTrainedConfig
 from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, ObjectiveConfig
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import PackedBatch, Samples
+from raylm.data.batching.batch import PackedBatch, RolloutInputs
 from raylm.data.schema import IGNORE_INDEX
 from raylm.objectives.build import make_objective
-from raylm.objectives.policy_gradient import PolicyObjective
+from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.shared_prefix import share_prompts
 from raylm.rollouts.batches import batches_of_step
 from raylm.rollouts.collector import ROUND_SCHEMA
@@ -59,7 +59,7 @@ class TinyPolicy(nn.Module):
         return log_softmax(self.logits() / temperature, -1).gather(1, ANSWERS.view(-1, 1)).view(-1, 2)
 
 
-def batch_of_all(samples: Samples) -> PackedBatch:
+def batch_of_all(samples: RolloutInputs) -> PackedBatch:
     labels = ANSWERS.flatten()
     lengths = torch.full((len(ANSWERS),), 2)
     return PackedBatch(
@@ -82,8 +82,8 @@ def test_the_expected_gradient_is_that_of_the_expected_reward(name: str) -> None
     log_probs = policy.log_probs(temperature=0.6)
     probabilities = log_probs.sum(1).exp()
     expected = gradient(-(probabilities * rewards).sum(), policy)
-    samples = Samples(log_probs.detach().flatten(), per_token(rewards), per_token(probabilities))
-    objective = PolicyObjective(ObjectiveConfig(name=name), temperature=0.6)
+    samples = RolloutInputs(log_probs.detach().flatten(), per_token(rewards), per_token(probabilities))
+    objective = PolicyGradientObjective(ObjectiveConfig(name=name), temperature=0.6)
     loss = objective(policy, policy.hidden(), batch_of_all(samples))[0]
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
 
@@ -99,8 +99,8 @@ def test_the_gradient_of_the_kl_term_is_that_of_the_divergence_at_each_token() -
     prefixes = torch.stack([torch.ones(len(ANSWERS)), log_probs[:, 0].detach().exp()], 1) / torch.tensor([36.0, 6.0])
     expected = gradient((prefixes * divergences).sum(), policy)
     weights = log_probs.detach().sum(1).exp()
-    samples = Samples(log_probs.detach().flatten(), torch.zeros(72), per_token(weights), reference.flatten())
-    objective = PolicyObjective(ObjectiveConfig(name="grpo", kl_weight=1.0), temperature=1.0)
+    samples = RolloutInputs(log_probs.detach().flatten(), torch.zeros(72), per_token(weights), reference.flatten())
+    objective = PolicyGradientObjective(ObjectiveConfig(name="grpo", kl_weight=1.0), temperature=1.0)
     loss, *metrics = objective(policy, policy.hidden(), batch_of_all(samples))
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
     assert dict(zip(objective.metrics, metrics, strict=True))["sampler_gap"] < 1e-5
@@ -124,12 +124,12 @@ def test_ratios_are_limited_as_in_the_papers(
     head = nn.Linear(1, 2, bias=False)
     head.weight.data = torch.tensor([[math.log(9.0)], [0.0]])  # probability 0.9 of token 0
     causal = SimpleNamespace(config=PreTrainedConfig(), get_output_embeddings=lambda: head)
-    samples = Samples(*(torch.tensor([value]) for value in (math.log(0.9 / ratio), advantage, 1.0)))
+    samples = RolloutInputs(*(torch.tensor([value]) for value in (math.log(0.9 / ratio), advantage, 1.0)))
     labels = torch.tensor([0, IGNORE_INDEX])
     batch = PackedBatch(
         torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, samples=samples
     )
-    objective = PolicyObjective(ObjectiveConfig(**settings), temperature=1.0)
+    objective = PolicyGradientObjective(ObjectiveConfig(**settings), temperature=1.0)
     assert objective(causal, torch.ones(2, 1), batch)[0].item() == pytest.approx(expected, abs=1e-5)
 
 

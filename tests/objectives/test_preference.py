@@ -12,11 +12,11 @@ from torch.nn.functional import log_softmax
 
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.batch import PackedBatch, empty_batch
+from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.models.structure import OutputLayer
-from raylm.objectives.cross_entropy import token_log_probs
+from raylm.objectives.cross_entropy import compute_token_log_probs
 from raylm.objectives.module import LossModule
 from raylm.objectives.preference import KtoObjective, PairObjective
 from raylm.runs.checkpoints.layout import list_checkpoints
@@ -51,7 +51,7 @@ def test_log_probabilities_and_gradients_equal_log_softmax(
     logits = torch.nn.functional.linear(hidden, weight, bias)
     logits = cap * torch.tanh(logits / cap) if cap else logits
     expected = log_softmax(logits, -1).gather(1, labels[:, None])[:, 0]
-    found = token_log_probs(hidden, OutputLayer(weight, bias, cap), labels, chunk_tokens=chunk)
+    found = compute_token_log_probs(hidden, OutputLayer(weight, bias, cap), labels, chunk_tokens=chunk)
     torch.testing.assert_close(found, expected.float(), rtol=1e-5, atol=1e-6)
     gradients = torch.autograd.grad((found * factors).sum(), wanted)
     for one, other in zip(gradients, torch.autograd.grad((expected * factors).sum(), wanted), strict=True):
@@ -129,7 +129,7 @@ def test_losses_and_gradients_equal_the_formulas_of_the_papers(name: str, tiny_m
     expected = sum(_by_formula(name, module.model, row, values[row]) for row in range(7))
     gradients = torch.autograd.grad(expected, wanted)
     for groups in ([range(7)], [range(3), (), range(3, 4), range(4, 7)]):
-        sums = sum(module(ROWS.batch(group) if len(group) else empty_batch()) for group in groups)
+        sums = sum(module(ROWS.batch(group) if len(group) else make_empty_batch()) for group in groups)
         torch.testing.assert_close(sums[0].double(), expected.detach(), rtol=1e-5, atol=1e-5, check_dtype=False)
         for one, other in zip(torch.autograd.grad(sums[0], wanted), gradients, strict=True):
             torch.testing.assert_close(one, other, rtol=1e-3, atol=float(other.abs().max()) * 1e-4)
@@ -251,7 +251,7 @@ def test_kto_has_one_baseline_for_the_whole_batch(tiny_model_dir: Path) -> None:
     assert baseline > 0
     strategy = SingleStrategy(module, lambda named: torch.optim.SGD([p for _, p in named]), CPU)
     for groups in ([range(7)], [range(3), range(3, 7), ()]):
-        batches = [rows.batch(group) if len(group) else empty_batch() for group in groups]
+        batches = [rows.batch(group) if len(group) else make_empty_batch() for group in groups]
         run = Run(None, strategy, micro_batches=batches)  # type: ignore[arg-type]
         KtoBaseline().before_step(run)
         assert sum(len(batch.seq_lengths) for batch in run.micro_batches if len(batch.values)) == 7

@@ -20,7 +20,7 @@ from raylm.models.lora.files import adopt_settings
 from raylm.models.lora.load import continue_adapter, load_adapted
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
-from raylm.objectives.preference import PairObjective, sequence_scores
+from raylm.objectives.preference import PairObjective, compute_sequence_scores
 from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_meta
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
@@ -83,7 +83,7 @@ def test_an_exported_reward_model_has_the_scores_of_the_trained_one(
     restore_weights(LossModule(model).trainable(), open_state(checkpoint, read_meta(checkpoint)))
     with torch.no_grad():
         expected = LossModule(model).eval()
-        with expected.computing(sequence_scores):
+        with expected.computing(compute_sequence_scores):
             scores = expected(ROWS.batch(range(5)))
     assert scores.abs().min() > 0
     result = export_checkpoint(config, RunDir(tmp_path / "run"), checkpoint)

@@ -10,7 +10,7 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import FsdpConfig, OptimizerConfig
-from raylm.data.batching.batch import PackedBatch, batch_of
+from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ConfigError, TrainingError
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
@@ -32,7 +32,7 @@ INITIAL = 2.0**24
 
 def _batch(step: int) -> PackedBatch:
     ids = np.random.default_rng(step).integers(3, 200, 20).astype(np.int32)
-    return batch_of([ids], [np.ones(20, bool)])
+    return collate([ids], [np.ones(20, bool)])
 
 
 def _module(folder: Path) -> LossModule:

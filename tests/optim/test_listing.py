@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from raylm.cli import main
-from raylm.optim.listing import HEADER, cells_of, optimizer_facts
+from raylm.optim.listing import HEADER, format_optimizer_cells, list_optimizers
 from raylm.optim.registry import OPTIMIZERS
 
 DOCS = Path(__file__).parents[2] / "docs" / "optimizers.md"
@@ -20,9 +20,9 @@ LMFLOW = (
 def markdown_lines() -> list[str]:
     """Returns the table in Markdown, followed by a list of options and notes."""
     lines = [f"| {' | '.join(HEADER)} |", "|" + "---|" * len(HEADER)]
-    lines += [f"| {' | '.join(cells_of(facts))} |" for facts in optimizer_facts()]
+    lines += [f"| {' | '.join(format_optimizer_cells(facts))} |" for facts in list_optimizers()]
     lines.append("")
-    for facts in optimizer_facts():
+    for facts in list_optimizers():
         options = ", ".join(f"`{key}={_value(value)}`" for key, value in facts["options"].items())
         note = f"; {facts['note']}" if facts["note"] else "."
         lines.append(f"- **{facts['name']}** (`{facts['factory']}`): {options}{note}")

@@ -7,7 +7,7 @@ import torch
 
 from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError
-from raylm.optim.build import build_optimizer, check_optimizer, option_names
+from raylm.optim.build import build_optimizer, check_optimizer, list_option_names
 from raylm.optim.registry import OPTIMIZERS
 
 
@@ -134,7 +134,7 @@ def test_the_error_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_every_optimizer_accepts_its_options_and_rejects_others(name: str) -> None:
     check_optimizer(OptimizerConfig(name=name))
-    assert set(OPTIMIZERS[name].options) <= option_names(name)
+    assert set(OPTIMIZERS[name].options) <= list_option_names(name)
     with pytest.raises(ConfigError, match=rf"{name} has no option momentun\. (Did you mean \w+\?|Choose one of \w+)"):
         check_optimizer(OptimizerConfig(name=name, options={"momentun": 0.9}))
 

@@ -2,7 +2,7 @@ import pytest
 from pydantic import ValidationError
 
 from raylm.config.trainer import ScheduleConfig
-from raylm.optim.schedules import learning_rate_factor
+from raylm.optim.schedules import compute_learning_rate_factor
 
 
 @pytest.mark.parametrize(
@@ -22,20 +22,20 @@ from raylm.optim.schedules import learning_rate_factor
 def test_learning_rate_factors(section: dict[str, object], expected: list[float]) -> None:
     """Six steps, two of them warm-up, with a minimum of 0.1."""
     full = ScheduleConfig.model_validate({"warmup_steps": 2, "min_ratio": 0.1, **section})
-    assert [learning_rate_factor(full, step, 6) for step in range(6)] == pytest.approx(expected, abs=1e-6)
+    assert [compute_learning_rate_factor(full, step, 6) for step in range(6)] == pytest.approx(expected, abs=1e-6)
 
 
 def test_a_warm_up_can_be_a_fraction_of_the_steps() -> None:
     """Rounded up, as in transformers."""
     ratio = ScheduleConfig(warmup_ratio=0.25)
     steps = ScheduleConfig(warmup_steps=3)
-    factors = [[learning_rate_factor(section, step, 10) for step in range(10)] for section in (ratio, steps)]
+    factors = [[compute_learning_rate_factor(section, step, 10) for step in range(10)] for section in (ratio, steps)]
     assert factors[0] == factors[1]
 
 
 def test_wsd_decays_to_its_minimum() -> None:
     section = ScheduleConfig(name="wsd", warmup_steps=100, decay_share=0.1)
-    factors = [learning_rate_factor(section, step, 1100) for step in range(1100)]
+    factors = [compute_learning_rate_factor(section, step, 1100) for step in range(1100)]
     assert factors[99:1001] == pytest.approx([1.0] * 902)
     assert factors[1050] == pytest.approx(0.5)
     assert factors[-1] == pytest.approx(0.01)
@@ -45,7 +45,7 @@ def test_wsd_decays_to_its_minimum() -> None:
 @pytest.mark.parametrize("steps", [1, 2, 3])
 def test_runs_of_few_steps_have_rates_above_zero(name: str, steps: int) -> None:
     section = ScheduleConfig(name=name, min_ratio=0.1)  # type: ignore[arg-type]
-    assert all(0 < learning_rate_factor(section, step, steps) <= 1 for step in range(steps))
+    assert all(0 < compute_learning_rate_factor(section, step, steps) <= 1 for step in range(steps))
 
 
 def test_invalid_warm_ups_are_rejected() -> None:

@@ -16,7 +16,7 @@ import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import OptimizerConfig
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.models.load import load_model
 from raylm.models.prepare import prepare_model
@@ -66,7 +66,7 @@ def _steps(model: Path, overrides: list[str], accumulation: int) -> tuple[int, i
     module = LossModule(prepare_model(load_model(config.model, CPU), config))
     module.train()
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, config.optimizer), CPU)
-    batch = batch_of([np.arange(64, dtype=np.int32)] * 4, [np.ones(64, bool)] * 4)
+    batch = collate([np.arange(64, dtype=np.int32)] * 4, [np.ones(64, bool)] * 4)
     held = 0
     update = strategy.optimizer_step
 

@@ -20,7 +20,7 @@ from raylm.config.serving import ServeConfig
 from raylm.data.schema import RowProblem
 from raylm.data.templates.presets import PRESETS
 from raylm.data.templates.resolve import chat_template
-from raylm.data.tokenization.encoder import Encoder, Tokens
+from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import ServingError
 from raylm.serving.server import serve
 from tests.conftest import command_line, is_running
@@ -105,7 +105,7 @@ def test_every_preset_is_served_as_it_is_trained(server: Running, tokenizer: Any
                 trained = encoder.encode(template.render(conversation).sequences)[-1]
             except RowProblem:
                 continue
-            assert isinstance(trained, Tokens)
+            assert isinstance(trained, TokenSequence)
             ids = trained.input_ids.tolist()
             messages = [
                 {**message, "tool_calls": [_with_text_arguments(c) for c in message["tool_calls"]]}
@@ -149,7 +149,7 @@ def test_answers_are_trained_after_the_ids_that_vllm_makes_of_their_prompt(serve
         other.chat_template = (Path(os.environ["RAYLM_SHARED"]) / "chat-templates" / f"{name}.jinja").read_text()
         sequences = chat_template("auto", other, name).render({"messages": messages}).sequences
         trained = Encoder(tokenizer).encode(sequences)[-1]
-        assert isinstance(trained, Tokens)
+        assert isinstance(trained, TokenSequence)
         body = {"model": "tiny-llama", "messages": messages[:-1], "chat_template": other.chat_template}
         served = server.get("/tokenize", "POST", json={**body, "add_special_tokens": False}).json()["tokens"]
         assert trained.input_ids[: len(served)].tolist() == served, name

@@ -10,13 +10,13 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import PackedBatch, batch_of
+from raylm.data.batching.batch import PackedBatch, collate
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.cache import Cache
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
 from raylm.objectives.module import LossModule
-from raylm.objectives.roles import policy_of
+from raylm.objectives.roles import make_policy_use
 from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir
@@ -51,7 +51,7 @@ class Rows:
     def batch(self, rows: Iterable[int]) -> PackedBatch:
         """Returns some rows as one micro-batch."""
         chosen = list(rows)
-        return batch_of([self.ids[row] for row in chosen], [self.masks[row] for row in chosen])
+        return collate([self.ids[row] for row in chosen], [self.masks[row] for row in chosen])
 
     def missing(self, known: np.ndarray, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
         """Nothing: these rows need no reference log-probabilities."""
@@ -75,7 +75,7 @@ class PairRows(Rows):
         """See Rows."""
         chosen = list(rows)
         sequences = [side for row in chosen for side in self.sides[row]]
-        batch = batch_of([ids for ids, _ in sequences], [mask for _, mask in sequences])
+        batch = collate([ids for ids, _ in sequences], [mask for _, mask in sequences])
         margins = torch.from_numpy(self.margins[np.array(chosen, int)])
         return replace(batch, digests=np.array(chosen, np.uint64), values=margins, group_sizes=(2,) * len(chosen))
 
@@ -101,7 +101,7 @@ def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
 
 def load_module(config: TrainConfig, device: torch.device, precision: str) -> LossModule:
     """Returns the model of a run as a strategy gets it."""
-    return make_module(load_weights(policy_of(config), device, precision), config, device, precision)
+    return make_module(load_weights(make_policy_use(config), device, precision), config, device, precision)
 
 
 def make_plan(config: TrainConfig, rows: Rows) -> BatchOrder:

@@ -13,12 +13,12 @@ import raylm
 from examples.vision.tiny import write_data
 from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.batch import PackedBatch, append_sequences, batch_of
+from raylm.data.batching.batch import PackedBatch, append_sequences, collate
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.models.load import load_model
-from raylm.objectives.module import LossModule, check_model, try_shared_prompts
+from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
 from tests.ranks import Ranks, train_rank
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
@@ -34,7 +34,7 @@ class PictureRows(Rows):
                 file.write(json.dumps({"messages": chat}) + "\n")
         section = DataConfig(train=str(data), max_seq_len=64)
         files = list_files(section.train)
-        rows = row_tokenizer(files, section, TokenizerSource(str(model), "m"))
+        rows = build_row_tokenizer(files, section, TokenizerSource(str(model), "m"))
         (table,) = (rows.table(raw) for raw in read_files([0], files, section, 0))
         self.ids = [np.array(ids, np.int32) for ids in table["input_ids"].to_pylist()]
         self.masks = [np.array(mask) for mask in table["loss_mask"].to_pylist()]
@@ -58,7 +58,7 @@ def rows(vision_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Pi
 def test_packed_rows_equal_rows_alone(vision_model_dir: Path, rows: PictureRows, attention: str) -> None:
     section = ModelConfig(path=str(vision_model_dir), attention=attention)
     module = LossModule(load_model(section, CPU)).eval()
-    check_model(module, "m", packing=True)
+    verify_model_outputs(module, "m", packing=True)
     chosen = [0, 17, 1, 2, 18, 3]
     with torch.no_grad():
         alone = torch.cat([module.hidden(module.model, rows.batch([row])) for row in chosen])
@@ -144,7 +144,7 @@ def test_trained_parts(vision_model_dir: Path, tmp_path: Path, options: tuple[st
 def test_batches_without_images_give_the_projector_a_gradient(vision_model_dir: Path, tmp_path: Path) -> None:
     """Otherwise, ranks that have images would wait for the gradients of the others."""
     module = load_module(make_config(vision_model_dir, tmp_path), CPU, "fp32")
-    module(batch_of([np.arange(10, 20, dtype=np.int32)], [np.ones(10, bool)])).backward()
+    module(collate([np.arange(10, 20, dtype=np.int32)], [np.ones(10, bool)])).backward()
     for name, parameter in module.trainable():
         assert parameter.grad is not None, name
         assert ("connector" in name) == (not parameter.grad.any()), name

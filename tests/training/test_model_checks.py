@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM
 
 from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig, RopeConfig
-from raylm.data.tokenization.prompts import end_token_ids
+from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.engines.vllm_engine import model_options
 from raylm.errors import ConfigError, ModelError
 from raylm.training.checks import check_run
@@ -157,11 +157,11 @@ def test_different_end_tokens_of_model_and_teacher_are_reported(
 
 def test_engines_stop_at_the_end_of_the_template_also_without_datasets() -> None:
     tokenizer = build_tokenizer()
-    assert end_token_ids(tokenizer, "tiny", DataConfig(train=())) == [IM_END]
+    assert collect_end_token_ids(tokenizer, "tiny", DataConfig(train=())) == [IM_END]
     tokenizer.chat_template = None
-    assert end_token_ids(tokenizer, "tiny", DataConfig(train=(), template="chatml")) == [IM_END]
+    assert collect_end_token_ids(tokenizer, "tiny", DataConfig(train=(), template="chatml")) == [IM_END]
     section = DataConfig.model_validate({"train": [{"path": "a.json", "template": "chatml"}]})
-    assert end_token_ids(tokenizer, "tiny", section) == [IM_END]
+    assert collect_end_token_ids(tokenizer, "tiny", section) == [IM_END]
 
 
 def test_engines_get_the_settings_of_the_model(check: Check, tiny_model_dir: Path) -> None:

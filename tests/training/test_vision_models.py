@@ -12,7 +12,7 @@ from PIL import Image
 from raylm.config.shared import ModelConfig
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.load import load_model
-from raylm.objectives.module import LossModule, check_model
+from raylm.objectives.module import LossModule, verify_model_outputs
 from tests.training.support import CPU, load_module, make_config
 from tests.training.test_images import PictureRows
 from tests.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
@@ -40,7 +40,7 @@ def test_packed_rows_equal_those_of_transformers(architecture: str, tmp_path: Pa
     rows = PictureRows(folder, tmp_path)
     chosen = [0, 17, 1, 2, 18, 3, 4]
     module = LossModule(load_model(ModelConfig(path=str(folder)), CPU)).eval()
-    check_model(module, architecture, packing=True)
+    verify_model_outputs(module, architecture, packing=True)
     model = AutoModelForImageTextToText.from_pretrained(folder, attn_implementation="eager").eval()
     processor = AutoProcessor.from_pretrained(folder)
     lines = (tmp_path / "questions-0.jsonl").read_text().splitlines()

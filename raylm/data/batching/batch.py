@@ -10,11 +10,11 @@ from torch import Tensor
 
 from raylm.data.batching.packing import join_sequences
 from raylm.data.schema import IGNORE_INDEX
-from raylm.data.tokenization.table import ROW
+from raylm.data.tokenization.table import ROW_ORIGIN
 
 
 @dataclass(frozen=True, slots=True)
-class Samples:
+class RolloutInputs:
     """What policy gradients need for each label with loss of a batch, in order. All are (loss_tokens,) fp32.
 
     log_probs: log-probability under the model that generated the answer. advantages: advantage of the answer. weights:
@@ -45,7 +45,7 @@ class PackedBatch:
     """Training: number of the step."""
     epoch: int = 0
     """Evaluation: number of the dataset."""
-    rows: np.ndarray = field(default_factory=lambda: np.zeros(0, ROW))
+    rows: np.ndarray = field(default_factory=lambda: np.zeros(0, ROW_ORIGIN))
     """Training: (rows,) where each sequence or pair comes from. Online training: step, and number of the answer."""
     digests: np.ndarray = field(default_factory=lambda: np.zeros(0, np.uint64))
     """Preferences: (pairs,) uint64, identifies each row, which consists of two sequences
@@ -55,7 +55,7 @@ class PackedBatch:
     group_sizes: tuple[int, ...] = ()
     """Preferences, online training, evaluation of answers: numbers of consecutive sequences with the same prompt, which
     is computed once (objectives/shared_prefix.py). Empty if unknown."""
-    samples: Samples | None = None
+    samples: RolloutInputs | None = None
     """Online training: see Samples."""
     images: dict[str, Tensor] = field(default_factory=dict)
     """Vision-language models: further arguments with the pixels of all images. Empty if there are none."""
@@ -79,17 +79,17 @@ class PackedBatch:
     def _copy(self, copy: Callable[[Tensor], Tensor]) -> "PackedBatch":
         copied = {name: copy(getattr(self, name)) for name in ("input_ids", "position_ids", "labels", "values")}
         images = {name: copy(values) for name, values in self.images.items()}
-        samples = self.samples and Samples(
+        samples = self.samples and RolloutInputs(
             *(value if value is None else copy(value) for value in _values(self.samples))
         )
         return replace(self, **copied, samples=samples, images=images)
 
 
-def _values(samples: Samples) -> list[Tensor | None]:
+def _values(samples: RolloutInputs) -> list[Tensor | None]:
     return [getattr(samples, one.name) for one in fields(samples)]
 
 
-def batch_of(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> PackedBatch:
+def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> PackedBatch:
     """Creates a batch from sequences, each (n,), and their masks, which are True for tokens with loss."""
     columns = join_sequences(input_ids, loss_masks).values()
     ids, targets, lengths = (torch.tensor(column, dtype=torch.int64) for column in columns)
@@ -97,9 +97,9 @@ def batch_of(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) 
     return PackedBatch(ids[None], positions[None], targets, lengths, int((targets != IGNORE_INDEX).sum()))
 
 
-def empty_batch() -> PackedBatch:
+def make_empty_batch() -> PackedBatch:
     """Returns a batch with one token and no label."""
-    return batch_of([], [])
+    return collate([], [])
 
 
 def append_sequences(batch: PackedBatch, others: PackedBatch) -> PackedBatch:

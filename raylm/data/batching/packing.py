@@ -15,7 +15,7 @@ from math import ceil
 import numpy as np
 
 from raylm.data.schema import IGNORE_INDEX
-from raylm.data.tokenization.table import Weights
+from raylm.data.tokenization.table import SourceWeights
 
 WINDOW = 4096
 """Number of sequences that are packed together. Larger windows need less padding, smaller ones shuffle better."""
@@ -51,7 +51,7 @@ def plan_epoch(
     shuffle: bool,
     seed: int,
     epoch: int,
-    weights: Weights | None = None,
+    weights: SourceWeights | None = None,
 ) -> EpochPlan:
     """Plans the packed rows of an epoch. Each sequence is used once, or as often as its weight says.
 
@@ -66,7 +66,7 @@ def plan_epoch(
     sizes = [np.zeros(1, np.int64)]
     for start in range(0, len(order), WINDOW):
         window = order[start : start + WINDOW]
-        packed = best_fit(lengths[window], max_seq_len)
+        packed = pack_best_fit(lengths[window], max_seq_len)
         row_order = rng.permutation(len(packed)) if shuffle else range(len(packed))
         rows = [packed[index] for index in row_order]
         sizes.append(np.fromiter(map(len, rows), np.int64, len(rows)))
@@ -74,7 +74,7 @@ def plan_epoch(
     return EpochPlan(np.concatenate(sequences).astype(np.int64), np.cumsum(np.concatenate(sizes)))
 
 
-def _repeat_by_weight(weights: Weights, seed: int, epoch: int) -> np.ndarray:
+def _repeat_by_weight(weights: SourceWeights, seed: int, epoch: int) -> np.ndarray:
     """Returns each sequence as often as the epoch uses it.
 
     For the fraction of a weight, an epoch uses the next part of one permutation of the dataset, which starts again at
@@ -91,7 +91,7 @@ def _repeat_by_weight(weights: Weights, seed: int, epoch: int) -> np.ndarray:
     return np.repeat(np.arange(len(times)), times)
 
 
-def best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
+def pack_best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
     """Packs sequences with best-fit decreasing: the longest first, each into the fullest row with enough space.
 
     Returns the indices of the sequences in each row, in ascending order.

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.batch import PackedBatch, batch_of
+from raylm.data.batching.batch import PackedBatch, collate
 from raylm.data.batching.reader import BatchIndices
-from raylm.data.tokenization.table import gather
+from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
 from raylm.models.folder import as_folder
 
@@ -45,9 +45,9 @@ class BatchReader:
             yield waiting.popleft().result()
 
     def _read(self, batch: BatchIndices) -> PackedBatch:
-        found = gather(batch.table, batch.rows)
+        found = gather_sequences(batch.table, batch.rows)
         read = replace(
-            batch_of(found.input_ids, found.loss_masks),
+            collate(found.input_ids, found.loss_masks),
             step=batch.step,
             epoch=batch.epoch,
             rows=found.rows,
@@ -83,7 +83,7 @@ class BatchReader:
         inputs = processor(text=[position_token(processor)], images=[[Image.new("RGB", (32, 32))]], return_tensors="pt")
         ids = inputs["input_ids"][0].numpy()
         images = {name: inputs[name] for name in MODEL_INPUTS if name in inputs}
-        return replace(batch_of([ids], [np.zeros(len(ids), bool)]), images=images)
+        return replace(collate([ids], [np.zeros(len(ids), bool)]), images=images)
 
     @cached_property
     def _threads(self) -> ThreadPoolExecutor:

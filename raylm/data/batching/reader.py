@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from raylm.data.batching.packing import best_fit
+from raylm.data.batching.packing import pack_best_fit
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
 
@@ -25,7 +25,9 @@ class BatchIndices(NamedTuple):
     epoch: int = 0
 
 
-def planned_batches(table: TokenTable, plan: BatchOrder, size: int, *, start_step: int = 0) -> Iterator[BatchIndices]:
+def iter_planned_batches(
+    table: TokenTable, plan: BatchOrder, size: int, *, start_step: int = 0
+) -> Iterator[BatchIndices]:
     """Yields the micro-batches of a plan from `start_step` on. size: number of packed rows in each."""
     for step in range(start_step, plan.num_steps):
         for position in range(0, plan.global_batch_size, size):
@@ -33,12 +35,12 @@ def planned_batches(table: TokenTable, plan: BatchOrder, size: int, *, start_ste
             yield BatchIndices(table, rows, step, epoch)
 
 
-def missing_batches(
+def iter_missing_batches(
     table: TokenTable, plan: BatchOrder, known: np.ndarray, *, row_tokens: int
 ) -> Iterator[BatchIndices]:
     """Yields the rows that a run uses, packed and without duplicates. Rows with known digests are skipped."""
     rows = plan.used()
     rows = rows[np.unique(table.digests[rows], return_index=True)[1]]
     rows = rows[~np.isin(table.digests[rows], known)]
-    for members in best_fit(table.lengths[rows], row_tokens):
+    for members in pack_best_fit(table.lengths[rows], row_tokens):
         yield BatchIndices(table, rows[members])

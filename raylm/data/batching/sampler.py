@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from raylm.data.batching.packing import EpochPlan, plan_epoch
-from raylm.data.tokenization.table import Weights
+from raylm.data.tokenization.table import SourceWeights
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ def plan_run(
     num_epochs: int,
     global_batch_size: int,
     max_steps: int | None = None,
-    weights: Weights | None = None,
+    weights: SourceWeights | None = None,
 ) -> BatchOrder:
     """Plans a run over sequences of these lengths. Epochs after `max_steps` are not planned.
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from raylm.data.schema import IGNORE_INDEX
-from raylm.data.tokenization.table import TokenTable, gather
+from raylm.data.tokenization.table import TokenTable, gather_sequences
 from raylm.utils.files import write_whole
 
 HELD_OUT = "held-out.jsonl"
@@ -18,7 +18,7 @@ HELD_OUT = "held-out.jsonl"
 _MAX_ROWS = 1000
 
 
-def evaluation_sequences(table: TokenTable, share: float, *, seed: int) -> np.ndarray:
+def select_eval_sequences(table: TokenTable, share: float, *, seed: int) -> np.ndarray:
     """Returns (n,) bool: True for sequences of evaluation rows, which are about `share` of all rows and at least one.
 
     A prompt of more than a tenth of the rows is a fixed instruction, so these rows are selected by all their tokens.
@@ -36,7 +36,7 @@ def evaluation_sequences(table: TokenTable, share: float, *, seed: int) -> np.nd
 
 def write_held_out(table: TokenTable, folder: Path) -> None:
     """Writes at most 1,000 sequences to HELD_OUT, as tokens and labels, which `data` accepts."""
-    found = gather(table, np.linspace(0, len(table.rows) - 1, min(len(table.rows), _MAX_ROWS)).astype(int))
+    found = gather_sequences(table, np.linspace(0, len(table.rows) - 1, min(len(table.rows), _MAX_ROWS)).astype(int))
     rows = (
         {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist()}
         for ids, mask in zip(found.input_ids, found.loss_masks, strict=True)

@@ -23,11 +23,11 @@ import pyarrow.compute as pc
 from raylm.config.data import DataConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.packing import plan_epoch
-from raylm.data.batching.reader import BatchIndices, planned_batches
+from raylm.data.batching.reader import BatchIndices, iter_planned_batches
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.pipeline import TokenizerSource, raw_tables, select_rows, tokenize_stage
+from raylm.data.tokenization.pipeline import TokenizerSource, iter_raw_tables, select_rows, tokenize_stage
 from raylm.data.tokenization.report import DataReport, describe_bad_share, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.table import TokenTable
@@ -125,13 +125,13 @@ class WindowReader:
             self._known = [*former, next(self._windows)]
 
 
-def windowed_batches(reader: Any, size: int, *, num_steps: int, start_step: int = 0) -> Iterator[BatchIndices]:
-    """Same as `planned_batches`, with the windows of a WindowReader. Raises its errors, such as DataError."""
+def iter_windowed_batches(reader: Any, size: int, *, num_steps: int, start_step: int = 0) -> Iterator[BatchIndices]:
+    """Same as `iter_planned_batches`, with the windows of a WindowReader. Raises its errors, such as DataError."""
     step = start_step
     while step < num_steps:
         (window,) = results_of([reader.find.remote(step)])
         first = window.start.step
-        for batch in planned_batches(window.table, window.plan, size, start_step=step - first):
+        for batch in iter_planned_batches(window.table, window.plan, size, start_step=step - first):
             step = first + batch.step
             if step == num_steps:
                 return
@@ -256,7 +256,7 @@ def _tokenize(data: WindowedData, tokenizer: Any, start: Position) -> Iterator[p
     cpus = int(ray.cluster_resources().get("CPU", 1))
     actors = max(1, cpus // CPUS_PER_TOKENIZER)
     raw = ray.data.from_items([{"pass": start.epoch}]).map_batches(
-        lambda _: raw_tables(mixed_rows(data, start)), batch_size=None, batch_format="pyarrow", num_cpus=0
+        lambda _: iter_raw_tables(mixed_rows(data, start)), batch_size=None, batch_format="pyarrow", num_cpus=0
     )
     # The actors reserve no CPU, because elastic workers reserve all CPUs of a cluster.
     pool = ray.data.ActorPoolStrategy(size=actors)

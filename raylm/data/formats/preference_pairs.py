@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import cycle
 from typing import Any
 
-from raylm.config.objective import ANSWERS, LABELED, PAIRS
+from raylm.config.objective import LABELED, PAIRS, SUPERVISED
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preferences import without_loss
 from raylm.data.schema import BLANK, Message, RowProblem, UnusedRow
@@ -26,7 +26,7 @@ class RowConversations:
     """
 
     rows: tuple[ParsedRow, ...]
-    kind: str = ANSWERS
+    kind: str = SUPERVISED
     value: float = 0.0
 
     @property
@@ -60,7 +60,7 @@ def split_answers(row: ParsedRow) -> list[ParsedRow]:
 
 def kind_of_row(row: ParsedRow) -> str:
     """Returns the kind of a row, a key of ROW_KINDS."""
-    return PAIRS if row.kind in _COMPARED else LABELED if row.kind == "kto" else ANSWERS
+    return PAIRS if row.kind in _COMPARED else LABELED if row.kind == "kto" else SUPERVISED
 
 
 def conversations_of_rows(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[RowConversations | RowProblem]:

@@ -18,7 +18,7 @@ import msgspec
 from pydantic import TypeAdapter, ValidationError
 
 from raylm.config.data import SourceConfig
-from raylm.config.objective import ANSWERS, LABELED, PAIRS
+from raylm.config.objective import LABELED, PAIRS, SUPERVISED
 from raylm.data.formats.parse import parse_row
 from raylm.data.schema import IGNORE_INDEX, Message, RowProblem, UnusedRow, as_row_problem, parse_messages
 from raylm.data.sources.records import (
@@ -35,7 +35,7 @@ from raylm.data.sources.records import (
 from raylm.errors import DataError
 from raylm.utils.filesystem import scheme_of
 
-_FORMATS = {ANSWERS: "tokens", PAIRS: "preference", LABELED: "kto"}
+_FORMATS = {SUPERVISED: "tokens", PAIRS: "preference", LABELED: "kto"}
 _NEEDED = {
     "auto": "",
     "tokens": " that a user has accepted or corrected",

@@ -84,7 +84,7 @@ def check_first_rows(
     for another objective before the run starts. Raises DataError."""
     for file in first_local_files(files):
         first = next(iter(first_rows(file, role_map)), None)
-        if first and first.row and (problem := objective.problem_with(kind_of_row(first.row))):
+        if first and first.row and (problem := objective.describe_kind_mismatch(kind_of_row(first.row))):
             raise DataError(first.where, *problem)
         if first and first.is_malformed and on_bad_row == "error":
             is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows

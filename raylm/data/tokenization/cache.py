@@ -95,7 +95,7 @@ class Cache:
         return system, f"{folder.rstrip('/')}/{self.key}"
 
 
-def cache_root(setting: bool | str, *, num_nodes: int) -> str | None:
+def resolve_cache_root(setting: bool | str, *, num_nodes: int) -> str | None:
     """Returns the folder of the cache, or None if it is disabled. The default folder is local, so it is used only on a
     single node."""
     if setting is False:

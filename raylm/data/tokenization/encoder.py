@@ -27,7 +27,7 @@ _SIGNS = re.compile(r"\W")
 
 
 @dataclass(frozen=True, slots=True)
-class Tokens:
+class TokenSequence:
     """A tokenized sequence. input_ids: (n,) int32. loss_mask: (n,) bool, True where the token is a target of the
     loss. images: addresses of its images, in order (data/formats/images.py). is_joined: whether an answer shares a
     token with its prompt, which carries no loss."""
@@ -57,7 +57,7 @@ class Encoder:
         texts = (self._tokenizer.decode(ids, skip_special_tokens=skips) for skips in (True, False)) if text else [""]
         return any(_SIGNS.sub("", one).startswith(_SIGNS.sub("", text)) for one in texts)
 
-    def encode(self, rows: Sequence[Sequence[Segment]]) -> list[Tokens | RowProblem]:
+    def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         """Returns the tokens of each row, or the problem of a row that cannot be encoded.
 
         rows: the segments of each rendering. No special tokens are added, because a rendering contains them. The first
@@ -70,7 +70,7 @@ class Encoder:
                 return [as_row_problem(error)]
         return [self.encode([row])[0] for row in rows]  # the tokenizer rejects the batch because of one text
 
-    def _encode(self, rows: Sequence[Sequence[Segment]]) -> list[Tokens | RowProblem]:
+    def _encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         typed = [any([segment.literal for segment in row]) for row in rows]
         plain = [row for row, is_typed in zip(rows, typed, strict=True) if not is_typed]
         encoded = iter(self._by_offsets(plain) if self._token_bytes is None else self._by_bytes(plain))
@@ -78,7 +78,7 @@ class Encoder:
             self._with_literals(row) if is_typed else next(encoded) for row, is_typed in zip(rows, typed, strict=True)
         ]
 
-    def _by_bytes(self, rows: Sequence[Sequence[Segment]]) -> list[Tokens]:
+    def _by_bytes(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         assert self._token_bytes is not None
         texts = ["".join([segment.text for segment in row]) for row in rows]
         id_lists = [encoding.ids for encoding in self._backend.encode_batch_fast(texts, add_special_tokens=False)]
@@ -91,21 +91,21 @@ class Encoder:
         mask, joined = self._loss_mask(ids, offsets[:-1], offsets[1:], segments, _num_bytes)
         mask[borders[:-1][np.diff(borders) > 0]] = False
         places = map(slice, borders, borders[1:])
-        return [Tokens(ids[place], mask[place], is_joined=bool(joined[place].any())) for place in places]
+        return [TokenSequence(ids[place], mask[place], is_joined=bool(joined[place].any())) for place in places]
 
-    def _by_offsets(self, rows: Sequence[Sequence[Segment]]) -> list[Tokens]:
+    def _by_offsets(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         texts = ["".join([segment.text for segment in row]) for row in rows]
         encodings = self._unprocessed.encode_batch(texts, add_special_tokens=False)
         return [
             self._masked(encoding.ids, encoding.offsets, row) for encoding, row in zip(encodings, rows, strict=True)
         ]
 
-    def _masked(self, ids: list[int], offsets: list[tuple[int, int]], row: Sequence[Segment]) -> Tokens:
+    def _masked(self, ids: list[int], offsets: list[tuple[int, int]], row: Sequence[Segment]) -> TokenSequence:
         numbers = np.array(ids, np.int32)
         spans = np.array(offsets, np.int64).reshape(-1, 2)
         mask, joined = self._loss_mask(numbers, spans[:, 0], spans[:, 1], row, len)
         mask[:1] = False
-        return Tokens(numbers, mask, is_joined=bool(joined.any()))
+        return TokenSequence(numbers, mask, is_joined=bool(joined.any()))
 
     def _loss_mask(
         self,
@@ -135,7 +135,7 @@ class Encoder:
                 mask[token] = (prompt.decode(errors="replace") if isinstance(prompt, bytes) else prompt).isspace()
         return mask, joined & ~mask
 
-    def _with_literals(self, row: Sequence[Segment]) -> Tokens | RowProblem:
+    def _with_literals(self, row: Sequence[Segment]) -> TokenSequence | RowProblem:
         """Encodes a row whose messages contain the name of a control token as text.
 
         The pieces between the real control tokens are encoded one by one, with control tokens disabled. The row is
@@ -151,7 +151,7 @@ class Encoder:
             )
         return self._in_pieces(row)
 
-    def _in_pieces(self, row: Sequence[Segment]) -> Tokens:
+    def _in_pieces(self, row: Sequence[Segment]) -> TokenSequence:
         text = "".join(segment.text for segment in row)
         searched = "".join("x" * len(segment.text) if segment.literal else segment.text for segment in row)
         ids: list[int] = []

@@ -26,7 +26,7 @@ from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files, version_of_rows
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.resolve import AUTO, chat_template
-from raylm.data.tokenization.cache import Cache, cache_root
+from raylm.data.tokenization.cache import Cache, resolve_cache_root
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RAW_SCHEMA, RowTokenizer
 from raylm.data.tokenization.table import TokenTable
@@ -68,7 +68,7 @@ class TokenizerSource:
         return load_processor(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
 
-def row_tokenizer(
+def build_row_tokenizer(
     files: Sequence[SourceFile],
     section: DataConfig,
     source: TokenizerSource,
@@ -145,7 +145,7 @@ def find_cache(
 ) -> Cache | None:
     """Returns the cache entry for these files. None if the cache is disabled, or if changes of a file could not be
     detected."""
-    root = cache_root(section.cache, num_nodes=num_nodes)
+    root = resolve_cache_root(section.cache, num_nodes=num_nodes)
     versions = [version_of_rows(file) for file in files] if root else []
     if root is None or not all(versions):
         return None
@@ -187,7 +187,7 @@ def _tokenize(
     sizes = [num_bytes(file.path) for file in files]
     total = None if None in sizes else sum(size or 0 for size in sizes)
     if total is not None and total <= SMALL_BYTES:
-        rows = row_tokenizer(files, section, source, tokenizer)
+        rows = build_row_tokenizer(files, section, source, tokenizer)
         return [ray.put(rows.table(raw)) for raw in read_files(range(len(files)), files, section, seed)]
     cpus = int(ray.cluster_resources().get("CPU", 1))
     actors = max(1, cpus if total is None else min(cpus, -(-total // BYTES_PER_ACTOR)))
@@ -253,12 +253,12 @@ def read_files(
         source = files[number].source
         left = section.max_rows and section.max_rows - num_rows[source]
         rows = islice(select_rows(number, files[number], section, seed), left)
-        for table in raw_tables((number, row) for row in rows):
+        for table in iter_raw_tables((number, row) for row in rows):
             num_rows[source] += table.num_rows
             yield table
 
 
-def raw_tables(rows: Iterable[tuple[int, RawRow]]) -> Iterator[pa.Table]:
+def iter_raw_tables(rows: Iterable[tuple[int, RawRow]]) -> Iterator[pa.Table]:
     """Yields rows as RAW_SCHEMA, in batches. rows: index of the file, and row."""
     numbers: list[int] = []
     batch: list[RawRow] = []
@@ -268,11 +268,11 @@ def raw_tables(rows: Iterable[tuple[int, RawRow]]) -> Iterator[pa.Table]:
         batch.append(row)
         size += len(row.text or "")
         if len(batch) == READ_ROWS or size > READ_BYTES:
-            yield raw_table(numbers, batch)
+            yield build_raw_table(numbers, batch)
             numbers = []
             batch = []
             size = 0
-    yield raw_table(numbers, batch)
+    yield build_raw_table(numbers, batch)
 
 
 def select_rows(number: int, file: SourceFile, section: DataConfig, seed: int) -> Iterator[RawRow]:
@@ -282,7 +282,7 @@ def select_rows(number: int, file: SourceFile, section: DataConfig, seed: int) -
     return (row for row in rows if row.text is None or draw() < section.sample)
 
 
-def raw_table(file: int | Sequence[int], rows: Sequence[RawRow]) -> pa.Table:
+def build_raw_table(file: int | Sequence[int], rows: Sequence[RawRow]) -> pa.Table:
     """Returns rows as RAW_SCHEMA. file: index of their file, or of the file of each row."""
     columns = {name: [getattr(row, name) for row in rows] for name in RAW_SCHEMA.names[1:]}
     return pa.table({"file": np.full(len(rows), file), **columns}, schema=RAW_SCHEMA)
@@ -304,7 +304,7 @@ class _TokenizeStage:
         import ray
 
         os.environ["RAYON_NUM_THREADS"] = str(num_threads)
-        self._rows = row_tokenizer(files, section, source, ray.get(tokenizer))
+        self._rows = build_row_tokenizer(files, section, source, ray.get(tokenizer))
         gc.freeze()
         gc.set_threshold(10**6)  # garbage collection would take a fifth of the time
 

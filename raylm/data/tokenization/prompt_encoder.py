@@ -14,7 +14,7 @@ from raylm.data.templates.resolve import AUTO, PLAIN, chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import Literals, control_tokens, restore_tokens
 from raylm.data.tokenization.encoder import Encoder
-from raylm.data.tokenization.row_tokenizer import automatic_bos
+from raylm.data.tokenization.row_tokenizer import detect_added_bos
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ class PromptEncoder:
         `data.template`, or `none` for plain text only. options: as `data.template_kwargs`. Raises DataError and
         ModelError."""
         self._template = None if template == PLAIN else chat_template(template, tokenizer, name, options)
-        self._bos = automatic_bos(tokenizer)
+        self._bos = detect_added_bos(tokenizer)
         ends = self._template.end_tokens() if self._template else []
         self.stop_token_ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in ends]
         """Control tokens that end an answer with this template. Engines know only the model's own ones."""

@@ -24,7 +24,7 @@ from raylm.data.templates.resolve import AUTO, PLAIN, chat_template, reasoning_m
 from raylm.data.tokenization.pipeline import TokenizerSource, read_files
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.data.tokenization.report import DataReport, make_table
-from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, digest_of
+from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, compute_row_digest
 from raylm.data.tokenization.table import TokenTable
 
 PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("place", pa.string())).append(pa.field("row", pa.large_string()))
@@ -84,7 +84,10 @@ class PromptReader:
             fault = as_row_problem(error)
             reason = fault.reason
             problem = str(fault)
-        digests = {"digest": digest_of(text.encode(errors="surrogatepass")), "prompt": digest_of(str(ids).encode())}
+        digests = {
+            "digest": compute_row_digest(text.encode(errors="surrogatepass")),
+            "prompt": compute_row_digest(str(ids).encode()),
+        }
         measures = {**digests, "length": len(ids), "loss_tokens": 0, "first": 0}
         tokens = {"input_ids": ids, "loss_mask": [False] * len(ids)}
         return {**prompt, **measures, **tokens, "reason": reason, "problem": problem, "row": text}
@@ -113,10 +116,12 @@ class PromptReader:
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"
             raise UnusedRow("too_long", f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}.", len(ids))
-        return ids, reward_arguments(row, messages, options)
+        return ids, serialize_reward_arguments(row, messages, options)
 
 
-def reward_arguments(row: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], options: Mapping[str, Any]) -> str:
+def serialize_reward_arguments(
+    row: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], options: Mapping[str, Any]
+) -> str:
     """Returns the arguments of reward functions as JSON text (PROMPTS_SCHEMA).
 
     row: the dataset row. messages: what the model is asked. options: `tools` and `chat_template_kwargs`.
@@ -129,7 +134,7 @@ def reward_arguments(row: Mapping[str, Any], messages: Sequence[Mapping[str, Any
     return json.dumps({"prompt": prompt, "columns": columns, **asked}, ensure_ascii=False)
 
 
-def end_token_ids(tokenizer: Any, name: str, section: DataConfig) -> list[int]:
+def collect_end_token_ids(tokenizer: Any, name: str, section: DataConfig) -> list[int]:
     """Returns the control tokens that end an answer with the templates of the datasets, or with `data.template`, which
     sessions and agents use. name: name of the model."""
     settings = {section.template, *(source.template for source in (*section.train, *section.eval) if source.template)}
@@ -138,7 +143,7 @@ def end_token_ids(tokenizer: Any, name: str, section: DataConfig) -> list[int]:
     return sorted({tokenizer.convert_tokens_to_ids(token) for template in templates for token in template.end_tokens()})
 
 
-def markers_of_prompts(tokenizer: Any, name: str, section: DataConfig) -> tuple[Markers, ...]:
+def collect_reasoning_markers(tokenizer: Any, name: str, section: DataConfig) -> tuple[Markers, ...]:
     """Returns the markers of thinking in answers to the prompts. name: name of the model."""
     settings = [section.template, *(source.template for source in (*section.train, *section.eval) if source.template)]
     return reasoning_markers(settings, tokenizer, name, section.template_options)

@@ -25,7 +25,7 @@ from raylm.data.sources.advice import ContentCounter, UnusedContent
 from raylm.data.sources.readers import place_in_file
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
-from raylm.data.tokenization.table import TokenTable, Weights
+from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError
 from raylm.utils.filesystem import shown
 from raylm.utils.formatting import counted, join_names
@@ -131,7 +131,7 @@ class DataReport:
     def check_kind(self, where: str, objective: ObjectiveConfig) -> None:
         """Raises DataError if the objective cannot train on some of the used rows."""
         for kind, count in self.kinds.items():
-            if mismatch := objective.problem_with(kind):
+            if mismatch := objective.describe_kind_mismatch(kind):
                 problem, remedy = mismatch
                 raise DataError(where, f"{count} of {sum(self.kinds.values())} sequences: {problem}", remedy)
 
@@ -212,7 +212,7 @@ def make_table(
         prompts=prompt_digests,
         blocks=np.repeat(np.arange(len(heads), dtype=np.int32), sizes)[is_used],
         positions=(np.arange(len(is_used)) - np.repeat(np.cumsum(sizes) - sizes, sizes))[is_used],
-        weights=Weights(source_of_file[file_numbers], np.array([source.weight for source in sources])),
+        weights=SourceWeights(source_of_file[file_numbers], np.array([source.weight for source in sources])),
     )
     unused = rows.filter(pc.not_equal(rows["reason"], "")).to_pylist()
     num_unused = Counter(files[row["file"]].source for row in unused)

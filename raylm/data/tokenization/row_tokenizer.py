@@ -20,7 +20,7 @@ from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.partial_turns import mark_partial_answer
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import Literals, control_tokens, restore_tokens
-from raylm.data.tokenization.encoder import Encoder, Tokens
+from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.written_tokens import WrittenTokens
 
 RAW_SCHEMA = pa.schema(
@@ -93,7 +93,7 @@ class RowTokenizer:
         self._encoder = Encoder(tokenizer)
         self._num_tokens = len(tokenizer)
         self._literals = Literals(() if section.allow_special_tokens else control_tokens(tokenizer))
-        self._bos = automatic_bos(tokenizer)
+        self._bos = detect_added_bos(tokenizer)
         self._eos = tokenizer.eos_token or ""
         self._text_bos = self._bos if section.allow_special_tokens else tokenizer.bos_token or ""  # removed from texts
         self._written = WrittenTokens(tokenizer)
@@ -105,7 +105,7 @@ class RowTokenizer:
         parsed_rows = [self._parse(row) for row in raw]
         sides = conversations_of_rows(parsed_rows)
         rendered = [self._render(side, row["file"]) for side, row in zip(sides, raw, strict=True)]
-        sequences = [part for result in rendered if isinstance(result, _Rendered) for part in result.sequences]
+        sequences = [part for result in rendered if isinstance(result, RenderedRow) for part in result.sequences]
         encoded = iter(self._encoder.encode(sequences))
         heads: list[dict[str, Any]] = []
         tokens = [_NO_TOKENS]
@@ -158,7 +158,7 @@ class RowTokenizer:
             return sides
         try:
             sides = replace(sides, rows=tuple(self._with_system(row, file) for row in sides.rows))
-            return _Rendered(sides, [self.render(row, file) for row in sides.rows])
+            return RenderedRow(sides, [self.render(row, file) for row in sides.rows])
         except Exception as error:
             return as_row_problem(error)
 
@@ -265,8 +265,8 @@ class RowTokenizer:
         return Rendering(sequences, rendering.dropped or ("" if ends else _NO_END))
 
     def _fit(
-        self, rendered: "_Rendered", encoded: Sequence[Tokens | RowProblem], file: int
-    ) -> tuple[list[Tokens], list[str], int]:
+        self, rendered: "_Rendered", encoded: Sequence[TokenSequence | RowProblem], file: int
+    ) -> tuple[list[TokenSequence], list[str], int]:
         """Returns the sequences of a row, the parts that are not trained, and the length of the first of two sequences
         that are stored as one (0 if there is one)."""
         remaining = iter(encoded)
@@ -286,17 +286,17 @@ class RowTokenizer:
         ((one,), omitted), ((other,), _) = fitted
         if rendered.sides.kind == PAIRS and np.array_equal(one.input_ids, other.input_ids):
             limit = self._section.max_seq_len
-            is_cut = any(len(tokens.input_ids) > limit for tokens in encoded if isinstance(tokens, Tokens))
+            is_cut = any(len(tokens.input_ids) > limit for tokens in encoded if isinstance(tokens, TokenSequence))
             where = f" within data.max_seq_len={limit}" if is_cut else ""
             raise UnusedRow("equal", f"has equal chosen and rejected answers{where}.")
         ids, mask = (
             np.concatenate([getattr(tokens, name) for tokens in (one, other)]) for name in ("input_ids", "loss_mask")
         )
-        return [Tokens(ids, mask, one.images + other.images)], omitted, len(one.input_ids)
+        return [TokenSequence(ids, mask, one.images + other.images)], omitted, len(one.input_ids)
 
     def _truncate_row(
-        self, row: ParsedRow, rendering: Rendering, encoded: Sequence[Tokens | RowProblem], file: int
-    ) -> tuple[list[Tokens], list[str]]:
+        self, row: ParsedRow, rendering: Rendering, encoded: Sequence[TokenSequence | RowProblem], file: int
+    ) -> tuple[list[TokenSequence], list[str]]:
         """Returns the sequences of a row, truncated according to data.truncation, and the parts that are not trained.
 
         Raises RowProblem if none is left.
@@ -304,7 +304,7 @@ class RowTokenizer:
         limit = self._section.max_seq_len
         if row.kind == "tokens":
             encoded = [self._ready_tokens(row)]
-        kept: list[Tokens] = []
+        kept: list[TokenSequence] = []
         longest = 0
         for segments, tokens in zip(rendering.sequences, encoded, strict=True):
             if isinstance(tokens, RowProblem):
@@ -320,13 +320,13 @@ class RowTokenizer:
         omitted = row.omitted
         omitted += [rendering.dropped] if rendering.dropped else []
         omitted += ["answers beyond data.max_seq_len"] if longest > limit and len(kept) < len(encoded) else []
-        if any(tokens.is_joined for tokens in encoded if isinstance(tokens, Tokens)):
+        if any(tokens.is_joined for tokens in encoded if isinstance(tokens, TokenSequence)):
             omitted.append("the first token of an answer, which contains the end of its prompt")
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):
             omitted.append("control tokens in texts, which stay text unless data.allow_special_tokens=true")
         return kept, omitted
 
-    def _ready_tokens(self, row: ParsedRow) -> Tokens:
+    def _ready_tokens(self, row: ParsedRow) -> TokenSequence:
         """Returns the tokens of a row of kind `tokens`. Raises RowProblem if its ids do not fit the model."""
         *arrays, text = row.value
         ids, labels = (np.array(values, np.int64) for values in arrays)
@@ -343,9 +343,11 @@ class RowTokenizer:
                 "Train the model that gave the answer, or set format=conversation to use its text.",
             )
         mask[:1] = False  # nothing predicts the first token
-        return Tokens(ids.astype(np.int32), mask)
+        return TokenSequence(ids.astype(np.int32), mask)
 
-    def _truncate(self, segments: list[Segment], tokens: Tokens, row: ParsedRow, file: int) -> list[Tokens]:
+    def _truncate(
+        self, segments: list[Segment], tokens: TokenSequence, row: ParsedRow, file: int
+    ) -> list[TokenSequence]:
         limit = self._section.max_seq_len
         how = self._section.truncation
         if how == "keep_start" or (how == "keep_end" and row.kind == "text2text"):
@@ -354,7 +356,7 @@ class RowTokenizer:
             end = int(last[-1]) + 1 if len(last) else 0
             if tokens.images and self._images.image_token in tokens.input_ids[end:]:
                 return []  # an image would be lost
-            return [Tokens(tokens.input_ids[:end], tokens.loss_mask[:end], tokens.images)] if end else []
+            return [TokenSequence(tokens.input_ids[:end], tokens.loss_mask[:end], tokens.images)] if end else []
         if how == "split" and row.kind in ("text", "tokens"):
             return _split(tokens, limit)
         if how == "keep_end" and row.kind in ("text", "tokens"):
@@ -363,7 +365,7 @@ class RowTokenizer:
             return self._last_turns(row.value, {segment.turn for segment in segments if segment.loss}, file)
         return []
 
-    def _last_turns(self, conversation: Mapping[str, Any], answers: set[int], file: int) -> list[Tokens]:
+    def _last_turns(self, conversation: Mapping[str, Any], answers: set[int], file: int) -> list[TokenSequence]:
         """Removes the first exchanges of a conversation, as few as necessary, but keeps the system text.
 
         answers: indices of the messages that are trained. The conversation ends with the last of them.
@@ -386,7 +388,7 @@ class RowTokenizer:
             encoded = [
                 _with_images(tokens, segments)
                 for tokens, segments in zip(self._encoder.encode(shorter), shorter, strict=True)
-                if isinstance(tokens, Tokens)
+                if isinstance(tokens, TokenSequence)
             ]
             if encoded and all(len(tokens.input_ids) <= self._section.max_seq_len for tokens in encoded):
                 return encoded
@@ -395,11 +397,11 @@ class RowTokenizer:
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
 _FOREIGN_MARKUP = "control tokens of another model, such as <s> or [INST], which stay text: check data.template"
-_NO_TOKENS = Tokens(np.zeros(0, np.int32), np.zeros(0, bool))
+_NO_TOKENS = TokenSequence(np.zeros(0, np.int32), np.zeros(0, bool))
 
 
 @dataclass(frozen=True, slots=True)
-class _Rendered:
+class RenderedRow:
     """A row with the renderings of its conversations."""
 
     sides: RowConversations
@@ -410,13 +412,13 @@ class _Rendered:
         return [sequence for rendering in self.renderings for sequence in rendering.sequences]
 
 
-def _with_images(tokens: Tokens, segments: Sequence[Segment]) -> Tokens:
+def _with_images(tokens: TokenSequence, segments: Sequence[Segment]) -> TokenSequence:
     """Returns the tokens of segments with the addresses of their images."""
     images = tuple([segment.image for segment in segments if segment.image])
     return replace(tokens, images=images) if images else tokens
 
 
-def _columns(tokens: Tokens, first: int, kind: str | None, value: float | None) -> dict[str, Any]:
+def _columns(tokens: TokenSequence, first: int, kind: str | None, value: float | None) -> dict[str, Any]:
     """Returns the columns that depend on the tokens, without these.
 
     The digest includes the digests of images. For two sequences that are stored as one, it includes everything that
@@ -424,9 +426,9 @@ def _columns(tokens: Tokens, first: int, kind: str | None, value: float | None) 
     row that is stored with it, so that `raylm explain` can check a single row.
     """
     extra = b"".join((tokens.loss_mask.tobytes(), first.to_bytes(4, "little"), np.float32(value or 0).tobytes()))
-    digest = digest_of(tokens.input_ids.tobytes() + (extra if first else b""), tokens.images)
+    digest = compute_row_digest(tokens.input_ids.tobytes() + (extra if first else b""), tokens.images)
     if kind == LABELED:
-        own_digest = digest_of(tokens.input_ids[:first].tobytes() + np.float32(value or 0).tobytes())
+        own_digest = compute_row_digest(tokens.input_ids[:first].tobytes() + np.float32(value or 0).tobytes())
         digest += own_digest % 2**32 - digest % 2**32
     return {
         "loss_tokens": int(tokens.loss_mask.sum()),
@@ -436,32 +438,32 @@ def _columns(tokens: Tokens, first: int, kind: str | None, value: float | None) 
     }
 
 
-def _prompt_digest(sequences: Sequence[Tokens], first: int) -> int:
+def _prompt_digest(sequences: Sequence[TokenSequence], first: int) -> int:
     """Returns a digest of the tokens before the last answer of a row, or of all tokens of a text."""
     last = sequences[-1]
     start = last.loss_mask[: first or None].tobytes().rfind(b"\0\1") + 1
     ids = last.input_ids[:start] if start > 1 else np.concatenate([part.input_ids for part in sequences])
-    return digest_of(ids.tobytes(), last.images)
+    return compute_row_digest(ids.tobytes(), last.images)
 
 
-def digest_of(content: bytes, images: Sequence[str] = ()) -> int:
+def compute_row_digest(content: bytes, images: Sequence[str] = ()) -> int:
     """Returns a number for the content and the images of a row. images: see Tokens."""
     content += "".join(image.partition(" ")[0] for image in images).encode()
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
 
 
-def _split(tokens: Tokens, limit: int) -> list[Tokens]:
+def _split(tokens: TokenSequence, limit: int) -> list[TokenSequence]:
     """Returns pieces of at most `limit` tokens. Each begins with the last token of the previous piece, so that every
     token is predicted exactly once."""
     starts = range(0, max(1, len(tokens.input_ids) - 1), limit - 1)
     return [_without_first(tokens, start, start + limit) for start in starts]
 
 
-def _without_first(tokens: Tokens, start: int, end: int | None = None) -> Tokens:
+def _without_first(tokens: TokenSequence, start: int, end: int | None = None) -> TokenSequence:
     """Returns a part of a sequence. Its first token carries no loss, because nothing predicts it."""
     mask = tokens.loss_mask[start:end].copy()
     mask[0] = False
-    return Tokens(tokens.input_ids[start:end], mask)
+    return TokenSequence(tokens.input_ids[start:end], mask)
 
 
 def _with_loss(
@@ -483,7 +485,7 @@ def _with_loss(
     return [sequence for sequence in changed if any(segment.loss for segment in sequence)] or changed[-1:]
 
 
-def automatic_bos(tokenizer: Any) -> str:
+def detect_added_bos(tokenizer: Any) -> str:
     """Returns the start token that the tokenizer adds to plain text, or an empty string."""
     ids = tokenizer("a")["input_ids"]
     starts = bool(ids) and tokenizer.bos_token_id is not None and ids[0] == tokenizer.bos_token_id

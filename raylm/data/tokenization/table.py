@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-ROW = np.dtype([("file", "<u4"), ("index", "<u4"), ("line", "<u4"), ("digest", "<u4")])
+ROW_ORIGIN = np.dtype([("file", "<u4"), ("index", "<u4"), ("line", "<u4"), ("digest", "<u4")])
 """Where a stored row comes from: number of the file, index and line (data/sources/readers.py), and the last 32 bits of
 its digest."""
 
 
 @dataclass(frozen=True, slots=True)
-class Weights:
+class SourceWeights:
     """How often an epoch uses each sequence.
 
     sources: (n,) index of the dataset of each sequence. by_source: (number of datasets,) uses per epoch.
@@ -40,7 +40,7 @@ class TokenTable:
     prompts: np.ndarray
     blocks: np.ndarray
     positions: np.ndarray
-    weights: Weights
+    weights: SourceWeights
     refs: list[Any] = field(default_factory=list)
 
     def take(self, chosen: np.ndarray) -> "TokenTable":
@@ -51,7 +51,7 @@ class TokenTable:
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class Sequences:
     """Sequences with their tokens. A stored row has two sequences if the dataset has pairs
     (data/formats/preference_pairs.py).
 
@@ -68,7 +68,7 @@ class Gathered:
     images: list[str]
 
 
-def gather(table: TokenTable, rows: np.ndarray) -> Gathered:
+def gather_sequences(table: TokenTable, rows: np.ndarray) -> Sequences:
     """Returns the stored rows with these indices, in this order. Runs in a Ray task or actor."""
     ids: list[np.ndarray] = []
     masks: list[np.ndarray] = []
@@ -76,7 +76,7 @@ def gather(table: TokenTable, rows: np.ndarray) -> Gathered:
     images: list[str] = []
     places: list[tuple[int, ...]] = []
     for row in rows:
-        block = _block(table.refs[int(table.blocks[row])])
+        block = _load_block(table.refs[int(table.blocks[row])])
         position = int(table.positions[row])
         start = int(block.offsets[position])
         end = int(block.offsets[position + 1])
@@ -91,7 +91,7 @@ def gather(table: TokenTable, rows: np.ndarray) -> Gathered:
             ids.append(block.ids[start:end])
             masks.append(np.asarray(block.masks[start:end]))  # stored as bits; only this sequence is decoded
     digests = table.digests[rows] if values else np.zeros(0, np.uint64)
-    return Gathered(ids, masks, np.array(places, ROW), digests, np.array(values, np.float32), images)
+    return Sequences(ids, masks, np.array(places, ROW_ORIGIN), digests, np.array(values, np.float32), images)
 
 
 class _Block(NamedTuple):
@@ -105,7 +105,7 @@ class _Block(NamedTuple):
 
 
 @lru_cache(maxsize=64)
-def _block(ref: Any) -> _Block:
+def _load_block(ref: Any) -> _Block:
     import ray
 
     table = ray.get(ref)

@@ -21,7 +21,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.preview import mark_trained, token_texts
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files, name_files
-from raylm.data.tokenization.pipeline import TokenizerSource, raw_table, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
 from raylm.errors import DataError, RunDirError
 from raylm.models.folder import as_folder
 from raylm.runs.attempts import read_attempts
@@ -124,7 +124,7 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     files = list_files(config.data.train)
     tokenizer = source.load()
     texts = dict[bytes, str]()
-    rows_of = row_tokenizer(files, config.data, source, tokenizer)
+    rows_of = build_row_tokenizer(files, config.data, source, tokenizer)
     for number, (file, name) in enumerate(zip(files, name_files(files), strict=True)):
         wanted = rows[[paths[one] == name for one in rows["file"]]]
         left = set(wanted["index"].tolist())
@@ -135,7 +135,7 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
                 left.remove(raw.index)
             if not left:
                 break
-        for line in rows_of.table(raw_table(number, found)).to_pylist():
+        for line in rows_of.table(build_raw_table(number, found)).to_pylist():
             for one in wanted[wanted["index"] == line["index"]]:
                 if one["digest"] == line["digest"] % 2**32:
                     parts = [

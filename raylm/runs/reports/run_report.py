@@ -16,7 +16,7 @@ import numpy as np
 from raylm.config.base import flat_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.tokenization.table import ROW
+from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.runs.checkpoints.layout import best_checkpoint, list_checkpoints, read_meta
 from raylm.runs.environment import read_hosts
@@ -144,7 +144,7 @@ def _conspicuous(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, An
     for step in steps:
         rows = records[records["step"] == step["step"]]
         step["rows"] = ", ".join(row_names(run, sort_by_loss(rows)[:3]["row"]))
-    names = row_names(run, np.array([one.record["row"] for one in loudest], ROW))
+    names = row_names(run, np.array([one.record["row"] for one in loudest], ROW_ORIGIN))
     rows = [
         {
             "row": name,

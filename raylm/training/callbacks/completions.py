@@ -13,7 +13,7 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import reasoning_markers
 from raylm.errors import first_line
 from raylm.models.greedy import sample_answers, split_answer
-from raylm.objectives.load import tokenizer_source
+from raylm.objectives.load import locate_tokenizer
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.ema import averaged_weights
@@ -48,7 +48,7 @@ class SampleAnswers(Callback):
     def _answer(self, run: Run) -> None:
         run.beat("answers rows of data.eval")
         module = run.strategy.module
-        tokenizer = tokenizer_source(run.config.model).load()
+        tokenizer = locate_tokenizer(run.config.model).load()
         reader = CompletionReader(tokenizer, reasoning_markers([], tokenizer, run.config.model.path))
         rows = itertools.islice(_rows(self._batches()), _ROWS)
         module.eval()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from raylm.config.train import TrainConfig
-from raylm.optim.build import averaging_beta
+from raylm.optim.build import get_averaging_beta
 from raylm.runs.checkpoints.state import EMA, Named, State
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.strategies.base import Strategy
@@ -57,7 +57,7 @@ def averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[None]:
     """
     swapped = []
     kept = []
-    beta = averaging_beta(config.optimizer)
+    beta = get_averaging_beta(config.optimizer)
     with torch.no_grad():
         for _, parameter in strategy.module.trainable():
             slots = strategy.optimizer.state.get(parameter, {})
@@ -88,7 +88,7 @@ def restore_averages(trainable: Named, state: State, config: TrainConfig) -> Non
 def trained_weight(state: State, name: str, config: TrainConfig) -> Tensor:
     """Reads a weight from a checkpoint, or its average if the run averages weights."""
     weights = state[f"model/{name}"]
-    beta = averaging_beta(config.optimizer)
+    beta = get_averaging_beta(config.optimizer)
     slots = {slot: state[key] for slot in (EMA, ITERATE) if (key := f"optimizer/{name}/{slot}") in state}
     average = _average_of(weights, slots, beta)
     return weights if average is None else average

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor
 
-from raylm.data.batching.batch import PackedBatch, empty_batch
+from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
@@ -118,4 +118,4 @@ def _equalize(run: Run, batches: Iterable[PackedBatch]) -> Iterator[PackedBatch]
         batch = next(iterator, None)
         if not int(run.strategy.sum_over_ranks(torch.tensor(int(batch is not None), device=run.strategy.device))):
             return
-        yield batch or empty_batch()
+        yield batch or make_empty_batch()

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, output_layer
-from raylm.objectives.cross_entropy import compute_logits, labeled_positions, next_token_loss, product_dtype
+from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions, get_matmul_dtype, next_token_loss
 from raylm.training.callbacks.base import Callback, Run, step_seed
 from raylm.training.step import add_gradients
 
@@ -64,9 +64,9 @@ def draw_labels(
     uniforms: (tokens,) fp32, a random number between 0 and 1 for each position. See next_token_loss.
     """
     drawn = labels.clone()
-    dtype = product_dtype(hidden)
+    dtype = get_matmul_dtype(hidden)
     head = head._replace(weight=head.weight.to(dtype))
-    for positions in labeled_positions(labels).split(chunk_tokens):
+    for positions in find_labeled_positions(labels).split(chunk_tokens):
         cumulated = compute_logits(hidden[positions].to(dtype), head).softmax(-1).cumsum(-1)
         tokens = torch.searchsorted(cumulated, uniforms[positions, None] * cumulated[:, -1:], right=True)
         drawn[positions] = tokens.squeeze(1).clamp_(max=cumulated.shape[1] - 1)

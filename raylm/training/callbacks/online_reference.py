@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from raylm.objectives.base import sequence_log_probs
+from raylm.objectives.base import compute_sequence_log_probs
 from raylm.objectives.preference import PairObjective
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
@@ -34,7 +34,7 @@ class InitialPolicy(Callback):
             return
         objective: Any = run.strategy.module.objective
         is_pairs = isinstance(objective, PairObjective)
-        compute = (lambda *states: sequence_log_probs(*states)[0]) if is_pairs else objective.log_probs
+        compute = (lambda *states: compute_sequence_log_probs(*states)[0]) if is_pairs else objective.log_probs
         with self._initial_weights(run.strategy), run.strategy.module.computing(compute):
             found = list(forward_all(run, run.micro_batches, "computes the log-probabilities before training"))
         if is_pairs:

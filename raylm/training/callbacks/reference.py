@@ -19,7 +19,7 @@ from torch import Tensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.data.tokenization.cache import Cache
 from raylm.errors import last_line
-from raylm.objectives.base import sequence_log_probs
+from raylm.objectives.base import compute_sequence_log_probs
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
 from raylm.utils.formatting import counted
@@ -72,7 +72,7 @@ class Reference(Callback):
     def _compute(self, run: Run, known: np.ndarray) -> list[pa.Table]:
         digests = [np.zeros(0, np.uint64)]
         values = [np.zeros((0, 2), np.float32)]
-        with run.strategy.module.computing(lambda *states: sequence_log_probs(*states)[0]):
+        with run.strategy.module.computing(lambda *states: compute_sequence_log_probs(*states)[0]):
             for batch, log_probs in forward_all(run, self._read(known), "computes reference log-probabilities"):
                 digests.append(batch.digests)
                 values.append(log_probs[: 2 * len(batch.digests)].view(-1, 2).cpu().numpy())

@@ -14,7 +14,7 @@ import torch
 
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import UnscoredError
-from raylm.optim.build import averaging_beta
+from raylm.optim.build import get_averaging_beta
 from raylm.rollouts.advantages import has_signal
 from raylm.rollouts.batches import batches_of_step, number_answers
 from raylm.rollouts.engine import Weights, place_for_weights
@@ -73,7 +73,7 @@ class RatedAnswers(Callback):
 
     def evaluate(self, run: Run) -> dict[str, float]:
         """Returns the rewards of the most likely answers to `data.eval`. Called by all ranks."""
-        has_averages = run.config.training.ema_decay or averaging_beta(run.config.optimizer) is not None
+        has_averages = run.config.training.ema_decay or get_averaging_beta(run.config.optimizer) is not None
         if has_averages:  # which the evaluation uses in place of the weights
             self._weights = None
         weights = self._publish(run)

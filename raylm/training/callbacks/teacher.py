@@ -12,8 +12,8 @@ from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, output_layer, unwrap_model
 from raylm.objectives.distillation import DistillObjective
-from raylm.objectives.load import load_checked, tokenizer_source
-from raylm.objectives.roles import teacher_of
+from raylm.objectives.load import load_checked, locate_tokenizer
+from raylm.objectives.roles import make_teacher_use
 from raylm.training.callbacks.base import Callback, Run
 from raylm.utils.device import autocast
 
@@ -25,7 +25,7 @@ class Teacher(Callback):
         """See Callback."""
         run.show("loading the teacher")
         strategy = run.strategy
-        use = teacher_of(run.config)
+        use = make_teacher_use(run.config)
         self._teacher = load_checked(
             use, strategy.device, run.precision, lambda model: strategy.place_frozen(model, run.precision)
         )
@@ -69,6 +69,6 @@ class Teacher(Callback):
 def _num_shared_rows(model: ModelConfig, teacher: ModelConfig) -> int | None:
     """Returns the number of the model's tokens if the teacher has more, else None. The model can have padding rows at
     the ids of the additional tokens, and must not learn to generate them."""
-    num_tokens: int = max(tokenizer_source(model).load().get_vocab().values()) + 1
-    has_more = max(tokenizer_source(teacher).load().get_vocab().values()) >= num_tokens
+    num_tokens: int = max(locate_tokenizer(model).load().get_vocab().values()) + 1
+    has_more = max(locate_tokenizer(teacher).load().get_vocab().values()) >= num_tokens
     return num_tokens if has_more else None

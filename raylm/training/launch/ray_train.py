@@ -303,7 +303,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
     if data.session:
         return WorkerData(session=_session_calls(data, *data.session, rank=rank, run_dir=job.run.path))
     from raylm.data.batching.prefetch import BatchReader
-    from raylm.data.batching.reader import missing_batches, planned_batches
+    from raylm.data.batching.reader import iter_missing_batches, iter_planned_batches
 
     config = job.config
     (evaluation, prompts) = ray.get(data.evaluation)
@@ -333,19 +333,19 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
 
     def train() -> Iterator[Any]:
         if windows:
-            from raylm.data.batching.streaming import windowed_batches
+            from raylm.data.batching.streaming import iter_windowed_batches
 
-            return read(windowed_batches(windows, size, num_steps=job.num_planned_steps, start_step=start_step))
+            return read(iter_windowed_batches(windows, size, num_steps=job.num_planned_steps, start_step=start_step))
         table, plan = ray.get(data.rows)
-        return read(planned_batches(table, plan, size, start_step=start_step))
+        return read(iter_planned_batches(table, plan, size, start_step=start_step))
 
     def evaluate() -> Iterator[Any]:
         table, plan = evaluation
-        return read(planned_batches(table, plan, size))
+        return read(iter_planned_batches(table, plan, size))
 
     def reference(known: Any) -> Iterator[Any]:
         table, plan = ray.get(data.rows)
-        yield from read(missing_batches(table, plan, known, row_tokens=config.row_tokens))
+        yield from read(iter_missing_batches(table, plan, known, row_tokens=config.row_tokens))
         if evaluation:
             yield from (batch for batch in evaluate() if not set(batch.digests.tolist()) <= set(known.tolist()))
 

@@ -9,7 +9,7 @@ import torch
 
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import UnscoredError
-from raylm.optim.schedules import learning_rate_factor
+from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.training.callbacks.base import Callback, Run, StepResult, step_seed
 from raylm.training.step import _LOWER_RATE, train_step
 
@@ -47,7 +47,7 @@ def run_loop(
             with _saving_if_rewards_fail(run, callbacks, saved_step):
                 for callback in callbacks:
                     _call(callback.before_step, run)
-            factor = learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
+            factor = compute_learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
             for group, rate in zip(strategy.optimizer.param_groups, base_rates, strict=True):
                 group["lr"] = rate * factor
             # Dropout depends only on (seed, step, rank), so checkpoints need no generator state.

@@ -11,14 +11,14 @@ import torch
 
 from raylm.config.deepspeed import deepspeed_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import PackedBatch, empty_batch
+from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.data.batching.prefetch import BatchReader
 from raylm.errors import UnscoredError
 from raylm.models.load import head_dim
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
 from raylm.objectives.module import LossModule
-from raylm.objectives.roles import policy_of
+from raylm.objectives.roles import make_policy_use
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
 from raylm.optim.registry import get_optimizer_spec
@@ -65,7 +65,7 @@ def build_callbacks(run: Run, data: WorkerData, node_goes_away: Callable[[], boo
         from raylm.training.callbacks.lisa import Lisa
 
         yield Lisa(config.lisa_or_default, module.model, module.trainable(), seed=config.run.seed)
-    if config.objective.row.needs_reference and not data.session:
+    if config.objective.spec.needs_reference and not data.session:
         from raylm.training.callbacks.reference import Reference
 
         yield Reference(data.reference, run.job.reference_caches)
@@ -73,7 +73,7 @@ def build_callbacks(run: Run, data: WorkerData, node_goes_away: Callable[[], boo
         from raylm.training.callbacks.teacher import Teacher
 
         yield Teacher()
-    if config.objective.compares_online or (config.objective.row.needs_reference and data.session):
+    if config.objective.compares_online or (config.objective.spec.needs_reference and data.session):
         from raylm.training.callbacks.online_reference import InitialPolicy
 
         yield InitialPolicy()
@@ -94,7 +94,7 @@ def build_callbacks(run: Run, data: WorkerData, node_goes_away: Callable[[], boo
     yield Metrics()
     if measures:
         yield Evaluation(*measures)
-    can_answer = run.strategy.has_full_weights and not config.objective.row.scores and not training.compile
+    can_answer = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile
     if read and run.strategy.rank == 0 and can_answer:
         from raylm.training.callbacks.completions import SampleAnswers
 
@@ -143,7 +143,7 @@ def run_worker(
             *strategy_settings(config, module.model, precision, world_size),
         )
 
-    strategy = load_checked(policy_of(config), device, precision, place)
+    strategy = load_checked(make_policy_use(config), device, precision, place)
     if (ranks := config.training.sequence_parallel_size) > 1:
         strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=ranks)
     start_step = read_meta(job.start_from).step if job.start_from else 0
@@ -209,7 +209,7 @@ def steps_of(
         if not found and own:
             return
         assert [batch.step for batch in found] == [step] * own, f"step {step}: {[batch.step for batch in found]}"
-        yield [*found, *(empty_batch() for _ in range(passes - own))]
+        yield [*found, *(make_empty_batch() for _ in range(passes - own))]
 
 
 def strategy_settings(config: TrainConfig, model: Any, precision: str, world_size: int) -> tuple[Any, ...]:

@@ -15,13 +15,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from raylm.data.batching.batch import PackedBatch, empty_batch
+from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.batching.reader import BatchIndices
 from raylm.errors import ConfigError, TrainingError
 from raylm.models.structure import output_layer
-from raylm.objectives.base import sequence_of_labels
-from raylm.objectives.cross_entropy import labeled_positions, token_log_probs
+from raylm.objectives.base import map_labels_to_sequences
+from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
 from raylm.objectives.sft import SftObjective
 from raylm.training.callbacks.base import Callback, Run, step_seed
 from raylm.training.callbacks.checkpoints import Checkpoints
@@ -156,7 +156,7 @@ class SessionSteps:
         loss: Loss | None = function.load() if function else None
         # All ranks make the same number of passes, which are collectives.
         missing = math.ceil(len(packs) / strategy.world_size) - len(own)
-        batches = [*self._reader.read(pack.batch for pack in own), *(empty_batch() for _ in range(missing))]
+        batches = [*self._reader.read(pack.batch for pack in own), *(make_empty_batch() for _ in range(missing))]
         if loss is None and self._initial is not None:
             run.micro_batches = batches
             self._initial.before_step(run)
@@ -215,7 +215,7 @@ class SessionSteps:
 
 
 def _labels_of_sequences(batch: PackedBatch) -> list[int]:
-    return torch.bincount(sequence_of_labels(batch), minlength=len(batch.seq_lengths)).tolist()
+    return torch.bincount(map_labels_to_sequences(batch), minlength=len(batch.seq_lengths)).tolist()
 
 
 def _own_loss(
@@ -223,8 +223,8 @@ def _own_loss(
 ) -> tuple[Tensor, int, Sequence[Tensor]]:
     """Returns the summed loss of a user's function, the number of rows, and the log-probabilities. pack: None for a
     batch without rows."""
-    labeled = labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
+    labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
+    log_probs = compute_token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
     sequences = log_probs.split(_labels_of_sequences(batch))
     rows = list(zip(pack.rows, pack.num_stored, strict=True)) if pack else []
     remaining = iter(sequences)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.errors import DataError, ModelError
 from raylm.utils.filesystem import shown
@@ -30,7 +30,7 @@ def read_dataset_rows(section: DataConfig, source: TokenizerSource) -> list[list
     """
     section = section.model_copy(update={"max_seq_len": _NO_LIMIT})
     files = list_files(section.train)
-    tokenizer = row_tokenizer(files, section, source)
+    tokenizer = build_row_tokenizer(files, section, source)
     numbers = range(0, len(files), math.ceil(len(files) / _MAX_FILES))
     rows: list[list[int]] = []
     problem = "There are no rows."

@@ -3,22 +3,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylm.data.batching.packing import best_fit, plan_epoch
+from raylm.data.batching.packing import pack_best_fit, plan_epoch
 from raylm.data.batching.sampler import plan_run
-from raylm.data.tokenization.table import Weights
+from raylm.data.tokenization.table import SourceWeights
 
 LENGTHS = st.lists(st.integers(1, 64), min_size=1, max_size=200).map(lambda values: np.array(values, np.int32))
 
 
 @given(LENGTHS)
 def test_best_fit_uses_every_sequence_once_within_capacity(lengths: np.ndarray) -> None:
-    rows = best_fit(lengths, 64)
+    rows = pack_best_fit(lengths, 64)
     assert sorted(member for row in rows for member in row) == list(range(len(lengths)))
     assert all(lengths[row].sum() <= 64 for row in rows)
 
 
 def test_best_fit_takes_the_fullest_row_that_still_fits() -> None:
-    assert best_fit(np.array([6, 5, 4, 3, 2]), 10) == [[0, 2], [1, 3, 4]]
+    assert pack_best_fit(np.array([6, 5, 4, 3, 2]), 10) == [[0, 2], [1, 3, 4]]
 
 
 @given(LENGTHS, st.integers(0, 5), st.integers(0, 3), st.booleans(), st.booleans())
@@ -92,7 +92,7 @@ def test_shuffling_forgets_the_order_of_the_files() -> None:
         assert np.corrcoef(shuffled[:-1], shuffled[1:])[0, 1] < 0.05  # packing sets long beside short
 
 
-def _uses(weights: Weights, epoch: int, *, shuffle: bool = True) -> np.ndarray:
+def _uses(weights: SourceWeights, epoch: int, *, shuffle: bool = True) -> np.ndarray:
     """Returns how often an epoch uses each sequence."""
     lengths = np.full(len(weights.sources), 8)
     plan = plan_epoch(lengths, max_seq_len=32, packing=True, shuffle=shuffle, seed=0, epoch=epoch, weights=weights)
@@ -100,7 +100,7 @@ def _uses(weights: Weights, epoch: int, *, shuffle: bool = True) -> np.ndarray:
 
 
 def test_weights_are_uses_in_an_epoch() -> None:
-    weights = Weights(np.repeat(np.arange(4), 25), np.array([1.0, 2.0, 0.5, 1.5]))
+    weights = SourceWeights(np.repeat(np.arange(4), 25), np.array([1.0, 2.0, 0.5, 1.5]))
     for epoch in (3, 0, 1):  # in any order, so that a resumed run takes the same
         uses = _uses(weights, epoch).reshape(4, 25)
         assert uses[0].tolist() == [1] * 25
@@ -113,7 +113,7 @@ def test_weights_are_uses_in_an_epoch() -> None:
 @pytest.mark.parametrize("shuffle", [True, False])
 def test_fractions_use_every_sequence_equally_often(weight: float, epochs: int, shuffle: bool) -> None:
     """Each dataset is counted separately, also if two have the same weight."""
-    weights = Weights(np.repeat(np.arange(2), 100), np.array([weight, weight]))
+    weights = SourceWeights(np.repeat(np.arange(2), 100), np.array([weight, weight]))
     uses = [_uses(weights, epoch, shuffle=shuffle) for epoch in range(epochs)]
     assert set(sum(uses)) == {round(weight * epochs)}
     assert {int(part.sum()) for epoch in uses for part in epoch.reshape(2, 100)} == {round(100 * weight)}

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from raylm.config.data import DataConfig
-from raylm.data.batching.split import evaluation_sequences
+from raylm.data.batching.split import select_eval_sequences
 from raylm.data.estimate import survey
 from raylm.data.tokenization.pipeline import TokenizerSource
-from raylm.data.tokenization.table import TokenTable, Weights
+from raylm.data.tokenization.table import SourceWeights, TokenTable
 from tests.data.support import chat
 
 DIGESTS = np.random.default_rng(1).integers(2**63, size=1000).astype(np.uint64)
@@ -19,27 +19,27 @@ ROWS = np.arange(1000)
 def _table(rows: np.ndarray, digests: np.ndarray, prompts: np.ndarray | None = None) -> TokenTable:
     nothing = np.zeros(len(rows), np.int32)
     prompts = digests if prompts is None else prompts
-    return TokenTable(nothing, rows, digests, prompts, nothing, nothing, Weights(nothing, np.ones(1)))
+    return TokenTable(nothing, rows, digests, prompts, nothing, nothing, SourceWeights(nothing, np.ones(1)))
 
 
 @pytest.mark.parametrize(("share", "count"), [(0.05, 50), (0.5, 500), (1e-6, 1)])
 def test_the_share_is_exact_and_follows_the_seed(share: float, count: int) -> None:
-    chosen = evaluation_sequences(_table(ROWS, DIGESTS), share, seed=3)
+    chosen = select_eval_sequences(_table(ROWS, DIGESTS), share, seed=3)
     assert chosen.sum() == count
-    assert (chosen == evaluation_sequences(_table(ROWS, DIGESTS), share, seed=3)).all()
-    assert (chosen != evaluation_sequences(_table(ROWS, DIGESTS), share, seed=4)).any()
+    assert (chosen == select_eval_sequences(_table(ROWS, DIGESTS), share, seed=3)).all()
+    assert (chosen != select_eval_sequences(_table(ROWS, DIGESTS), share, seed=4)).any()
 
 
 def test_the_order_of_rows_does_not_matter() -> None:
     order = np.random.default_rng(2).permutation(1000)
-    chosen = evaluation_sequences(_table(ROWS, DIGESTS), 0.1, seed=0)
-    assert (evaluation_sequences(_table(ROWS, DIGESTS[order]), 0.1, seed=0) == chosen[order]).all()
+    chosen = select_eval_sequences(_table(ROWS, DIGESTS), 0.1, seed=0)
+    assert (select_eval_sequences(_table(ROWS, DIGESTS[order]), 0.1, seed=0) == chosen[order]).all()
 
 
 def test_copies_and_pieces_of_a_row_stay_together() -> None:
     """Each row exists twice and has two sequences. The second sequence is the same in all rows."""
     digests = np.stack([np.tile(DIGESTS[:100], 2), np.zeros(200, np.uint64)], axis=1).ravel()
-    chosen = evaluation_sequences(_table(np.repeat(np.arange(200), 2), digests), 0.2, seed=0).reshape(2, 100, 2)
+    chosen = select_eval_sequences(_table(np.repeat(np.arange(200), 2), digests), 0.2, seed=0).reshape(2, 100, 2)
     assert chosen.sum() == 80
     assert (chosen == chosen[:1, :, :1]).all()
 
@@ -71,6 +71,6 @@ def test_all_answers_to_a_prompt_are_on_the_same_side(tiny_model_dir: Path, tmp_
 def test_rows_with_a_fixed_instruction_can_be_divided() -> None:
     """Otherwise all of them would be held out, or none."""
     prompts = np.where(ROWS < 500, 1, ROWS).astype(np.uint64)
-    chosen = evaluation_sequences(_table(ROWS, DIGESTS, prompts), 0.1, seed=0)
+    chosen = select_eval_sequences(_table(ROWS, DIGESTS, prompts), 0.1, seed=0)
     assert 80 < chosen.sum() < 120
     assert 20 < chosen[:500].sum() < 80

@@ -21,9 +21,9 @@ from raylm.data import estimate
 from raylm.data.batching import streaming
 from raylm.data.batching.streaming import WindowedData, split_windows
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, raw_tables, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, iter_raw_tables
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
-from raylm.data.tokenization.table import gather
+from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import ConfigError, DataError
 from raylm.runs.metrics import read_metrics
 from raylm.training.datasets import plan_order, prepare_data
@@ -89,11 +89,11 @@ class _Here:
 
 def _steps(data: WindowedData, start_step: int = 0) -> list[dict[str, Any]]:
     """Returns the micro-batches of a run."""
-    batches = streaming.windowed_batches(_Here(data), 1, num_steps=data.num_steps, start_step=start_step)
+    batches = streaming.iter_windowed_batches(_Here(data), 1, num_steps=data.num_steps, start_step=start_step)
     return [
         {"step": batch.step, "epoch": batch.epoch, "input_ids": np.concatenate(ids).tolist() if ids else [0]}
         for batch in batches
-        for ids in [gather(batch.table, batch.rows).input_ids]
+        for ids in [gather_sequences(batch.table, batch.rows).input_ids]
     ]
 
 
@@ -102,8 +102,8 @@ def without_actors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tokenizes in this process, because actors of Ray Data need longer to start than the rest of the test."""
 
     def tokenized(data: WindowedData, tokenizer: Any, start: streaming.Position) -> Iterator[pa.Table]:
-        rows = row_tokenizer(data.files, data.section, data.source, tokenizer)
-        yield from map(rows.table, raw_tables(streaming.mixed_rows(data, start)))
+        rows = build_row_tokenizer(data.files, data.section, data.source, tokenizer)
+        yield from map(rows.table, iter_raw_tables(streaming.mixed_rows(data, start)))
 
     monkeypatch.setattr(streaming, "_tokenize", tokenized)
 

@@ -18,7 +18,7 @@ from raylm.data.formats.parse import parse_row
 from raylm.data.preview import preview_rows
 from raylm.data.schema import IMAGE_MARK, RowProblem
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.errors import DataError
 
 ASKED = f"{IMAGE_MARK}what?"
@@ -80,7 +80,7 @@ def test_rows_whose_images_have_no_place(row: dict[str, Any], problem: str) -> N
 def _table(model: Path, data: Path, **options: Any) -> list[dict[str, Any]]:
     section = DataConfig.model_validate({"train": str(data), "max_seq_len": 256, **options})
     files = list_files(section.train)
-    rows = row_tokenizer(files, section, TokenizerSource(str(model), "m"))
+    rows = build_row_tokenizer(files, section, TokenizerSource(str(model), "m"))
     return [row for raw in read_files([0], files, section, 0) for row in rows.table(raw).to_pylist()]
 
 

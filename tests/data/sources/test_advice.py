@@ -19,7 +19,7 @@ from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.errors import DataError
@@ -142,7 +142,7 @@ def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> l
     files = list_files(section.train)
     source = _Loaded("m", "m")
     _Loaded.tokenizer = tokenizer
-    reader: Any = row_tokenizer(files, section, source, text_only=True)
+    reader: Any = build_row_tokenizer(files, section, source, text_only=True)
     if use:
         reader = PromptReader(files, section, source, max_tokens=4096, use=use)
     blocks = [reader.table(raw) for raw in read_files(range(len(files)), files, section, seed=0)]

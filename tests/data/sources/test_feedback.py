@@ -9,7 +9,7 @@ import pytest
 
 from raylm.cli.entry import main
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.config.objective import ANSWERS, LABELED, PAIRS, PROMPTS
+from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
 from raylm.data.estimate import survey
 from raylm.data.preview import preview_rows
 from raylm.data.sources.feedback import for_objective
@@ -49,7 +49,7 @@ def texts(rows: list[Any], key: str) -> list[Any]:
 
 def test_each_objective_gets_its_rows(traffic: Traffic) -> None:
     source = SourceConfig(path=str(traffic.folder))
-    assert for_objective(source, ANSWERS).format == "tokens"
+    assert for_objective(source, SUPERVISED).format == "tokens"
     assert sorted(texts(traffic.rows("tokens"), "completion")) == ["answer 1", "short"]
     assert for_objective(source, PAIRS).format == "preference"
     [pair] = traffic.rows("preference")

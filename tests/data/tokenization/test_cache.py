@@ -8,7 +8,7 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.cache import MANIFEST, Cache, cache_root
+from raylm.data.tokenization.cache import MANIFEST, Cache, resolve_cache_root
 from raylm.data.tokenization.pipeline import TokenizerSource, find_cache
 from raylm.errors import DataError
 from tests.data.support import at_once
@@ -54,11 +54,11 @@ def test_two_runs_at_once_leave_a_whole_entry(cache: Cache) -> None:
 
 def test_where_the_cache_lies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAYLM_DATA_CACHE", str(tmp_path))
-    assert cache_root(True, num_nodes=1) == str(tmp_path)
-    assert cache_root(True, num_nodes=2) is None
-    assert cache_root(False, num_nodes=1) is None
-    assert cache_root(str(tmp_path / "x"), num_nodes=2) == str(tmp_path / "x")
-    assert cache_root("s3://bucket/x", num_nodes=2) == "s3://bucket/x"
+    assert resolve_cache_root(True, num_nodes=1) == str(tmp_path)
+    assert resolve_cache_root(True, num_nodes=2) is None
+    assert resolve_cache_root(False, num_nodes=1) is None
+    assert resolve_cache_root(str(tmp_path / "x"), num_nodes=2) == str(tmp_path / "x")
+    assert resolve_cache_root("s3://bucket/x", num_nodes=2) == "s3://bucket/x"
     (tmp_path / "file").write_text("")
     for root, said in ((str(tmp_path / "file"), "cannot be used for the cache"), ("ftp://host/x", "cannot be reached")):
         with pytest.raises(DataError, match=said):

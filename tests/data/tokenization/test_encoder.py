@@ -17,7 +17,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import iterate_rows
 from raylm.data.templates.resolve import chat_template
 from raylm.data.templates.segments import Segment
-from raylm.data.tokenization.encoder import Encoder, Tokens
+from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.models.gguf_tokenizer import load_gguf_tokenizer
 from tests.data.support import chat
@@ -28,13 +28,13 @@ SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="RAYLM_SHARED names no folder of real data")
 
 
-def _encoded(tokenizer: Any, *rows: list[Segment]) -> list[Tokens]:
+def _encoded(tokenizer: Any, *rows: list[Segment]) -> list[TokenSequence]:
     result = Encoder(tokenizer).encode(rows)
-    assert all(isinstance(row, Tokens) for row in result)
+    assert all(isinstance(row, TokenSequence) for row in result)
     return result  # type: ignore[return-value]
 
 
-def _decoded(tokenizer: Any, row: Tokens) -> str:
+def _decoded(tokenizer: Any, row: TokenSequence) -> str:
     return str(tokenizer.decode(row.input_ids[row.loss_mask], clean_up_tokenization_spaces=False))
 
 
@@ -69,7 +69,7 @@ def test_counting_bytes_gives_what_offsets_give(tokenizer: Any, pieces: list[lis
     encoder = Encoder(tokenizer)
     assert encoder._token_bytes is not None
     for row, fast, slow in zip(rows, encoder.encode(rows), encoder._by_offsets(rows), strict=True):
-        assert isinstance(fast, Tokens)
+        assert isinstance(fast, TokenSequence)
         assert fast.input_ids.tolist() == slow.input_ids.tolist()
         text = "".join(segment.text for segment in row)
         if text.isascii():  # within a character of several bytes, offsets cannot tell tokens apart
@@ -119,8 +119,8 @@ def test_a_text_that_the_tokenizer_refuses_costs_one_row(tokenizer: Any) -> None
     good = [Segment("hello", False), Segment(" world", True)]
     before, refused, after = Encoder(tokenizer).encode([good, [Segment("\ud800", True)], good])
     assert isinstance(refused, RowProblem)
-    assert isinstance(before, Tokens)
-    assert isinstance(after, Tokens)
+    assert isinstance(before, TokenSequence)
+    assert isinstance(after, TokenSequence)
     assert _decoded(tokenizer, before) == _decoded(tokenizer, after) == " world"
 
 
@@ -204,7 +204,7 @@ def test_masks_of_real_tokenizers_on_all_demo_data(name: str, template: str) -> 
     assert len(segments) > 1000
     answers = 0
     for row, tokens in zip(segments, encoder.encode(segments), strict=True):
-        assert isinstance(tokens, Tokens), str(tokens)
+        assert isinstance(tokens, TokenSequence), str(tokens)
         text = "".join(segment.text for segment in row)
         if not any(segment.literal for segment in row):
             assert tokens.input_ids.tolist() == tokenizer(text, add_special_tokens=False)["input_ids"]
@@ -217,7 +217,7 @@ def test_masks_of_real_tokenizers_on_all_demo_data(name: str, template: str) -> 
     print(f"{name} {template}: {len(segments)} rows, {refused} refused, {answers} answers")
 
 
-def _check_mask(tokenizer: Any, row: list[Segment], tokens: Tokens) -> None:
+def _check_mask(tokenizer: Any, row: list[Segment], tokens: TokenSequence) -> None:
     """Compares a mask with the offsets of transformers, character by character."""
     if any(segment.literal for segment in row):
         return

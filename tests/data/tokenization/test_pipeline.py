@@ -4,7 +4,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from raylm.data.tokenization.table import TokenTable, Weights, gather
+from raylm.data.tokenization.table import SourceWeights, TokenTable, gather_sequences
 
 
 def test_a_sequence_is_read_without_decoding_its_block(ray_cluster: Any) -> None:
@@ -24,16 +24,16 @@ def test_a_sequence_is_read_without_decoding_its_block(ray_cluster: Any) -> None
         }
     )
     zeros = np.zeros(2, np.int32)
-    weights = Weights(zeros, np.ones(1))
+    weights = SourceWeights(zeros, np.ones(1))
     store = TokenTable(
         sizes.astype(np.int32), zeros, zeros, zeros, zeros, np.arange(2), weights, [ray_cluster.put(block)]
     )
-    gather(store, np.array([1]))  # what is imported and connected at the first call
-    from raylm.data.tokenization.table import _block
+    gather_sequences(store, np.array([1]))  # what is imported and connected at the first call
+    from raylm.data.tokenization.table import _load_block
 
-    _block.cache_clear()
+    _load_block.cache_clear()
     tracemalloc.start()
-    found = gather(store, np.array([1]))
+    found = gather_sequences(store, np.array([1]))
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert found.input_ids[0].tolist() == [2**22, 2**22 + 1, 2**22 + 2]

@@ -10,7 +10,7 @@ from raylm.config.data import DataConfig
 from raylm.data.batching.sampler import plan_run
 from raylm.data.tokenization import pipeline as store_module
 from raylm.data.tokenization.cache import Cache
-from raylm.data.tokenization.table import gather
+from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, SECRET, put
 from tests.data.support import at_once
@@ -92,7 +92,7 @@ def test_data_and_cache_on_s3_through_ray(
         store, report = store_module.tokenize_files(
             section.train, section, store_module.TokenizerSource(str(tiny_model_dir), "tiny")
         )
-        found = gather(store, store.blocks.argsort(kind="stable"))
+        found = gather_sequences(store, store.blocks.argsort(kind="stable"))
         plan = plan_run(
             store.lengths, max_seq_len=64, packing=True, shuffle=True, seed=3, num_epochs=2, global_batch_size=8
         )

@@ -11,7 +11,7 @@ from transformers.utils import chat_template_utils
 from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
-from raylm.data.tokenization.pipeline import TokenizerSource, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, RowTokenizer
 from tests.data.support import bot, chat, rows_of, table_of, user
 
@@ -58,7 +58,7 @@ def test_a_run_of_several_days_has_the_same_tokens_every_day(tokenizer: Any, mon
     def digests(day: int) -> list[int]:
         clock = SimpleNamespace(now=lambda: datetime(2026, 12, day, 15, 30))
         monkeypatch.setattr(chat_template_utils, "datetime", clock)
-        rows = row_tokenizer(files, section, source, _with_date(tokenizer), text_only=True)
+        rows = build_row_tokenizer(files, section, source, _with_date(tokenizer), text_only=True)
         return _table(rows, chat("hi", "yes"))["digest"]
 
     assert digests(23) == digests(24)

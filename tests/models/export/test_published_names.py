@@ -21,7 +21,7 @@ from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.files import check_folder, linear_shapes
 from raylm.models.lora.load import load_into, read_peft_config
-from raylm.objectives.module import LossModule, check_model
+from raylm.objectives.module import LossModule, verify_model_outputs
 from tests.models.test_families import CPU, FAMILIES, SMALL
 from tests.vision_models import TOWER
 from tests.vllm_programs import VllmPrograms
@@ -115,7 +115,7 @@ def test_peft_loads_the_adapter_into_the_published_model(published: dict[str, Pa
 
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_packed_rows_of_text_are_correct(published: dict[str, Path], name: str) -> None:
-    check_model(LossModule(load_model(ModelConfig(path=str(published[name])), CPU)), name, packing=True)
+    verify_model_outputs(LossModule(load_model(ModelConfig(path=str(published[name])), CPU)), name, packing=True)
 
 
 def test_an_adapter_with_a_part_for_the_vision_tower_is_served_with_a_warning(

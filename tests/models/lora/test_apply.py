@@ -11,7 +11,7 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.models.export.save import export_adapter
 from raylm.models.load import load_model
@@ -44,7 +44,7 @@ def _trained(folder: Path, section: LoraConfig) -> Any:
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, optimizer), torch.device("cpu"))
     for step in range(3):
         ids = np.random.default_rng(step).integers(3, 200, 20).astype(np.int32)
-        train_step(strategy, [batch_of([ids], [np.ones(20, bool)])], max_grad_norm=1.0, precision="fp32", step=step)
+        train_step(strategy, [collate([ids], [np.ones(20, bool)])], max_grad_norm=1.0, precision="fp32", step=step)
     return module.model.eval()
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files, row_tokenizer
+from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import make_table
 from tests.data.traffic import Traffic
@@ -83,7 +83,7 @@ def assert_rows_or_reasons(folder: Path, num_answers: int, model_dir: Path) -> N
         if form == "auto":
             convert = PromptReader(files, section, model, max_tokens=200).table
         else:
-            convert = row_tokenizer(files, section, model).table
+            convert = build_row_tokenizer(files, section, model).table
         _, report = make_table([convert(raw) for raw in read_files([0], files, section, 0)], files, section.train)
         report.check("data.train", on_bad_row="error", max_bad_share=0)
         unused = traffic.unused(form)

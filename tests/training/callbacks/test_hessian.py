@@ -10,7 +10,7 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LossConfig, OptimizerConfig
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.data.schema import IGNORE_INDEX
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
@@ -69,10 +69,10 @@ def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) 
     Optional loss terms are not included."""
     strategy = _strategy(tiny_model_dir, LossConfig(label_smoothing=0.3), betas=(0.9, 0.75))
     rows = [(ROWS.ids[number], ROWS.masks[number]) for number in range(4)]
-    batches = [batch_of(*map(list, zip(*rows[:3], strict=True))), batch_of([rows[3][0]], [rows[3][1]])]
+    batches = [collate(*map(list, zip(*rows[:3], strict=True))), collate([rows[3][0]], [rows[3][1]])]
     drawn: list[torch.Tensor] = []
     for ids, mask in rows:
-        single = batch_of([ids], [mask])
+        single = collate([ids], [mask])
         with torch.no_grad():
             causal = unwrap_model(strategy.module.model)
             hidden = strategy.module.hidden(causal, single)
@@ -92,7 +92,7 @@ def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) 
 
 
 def test_scaled_losses_give_the_same_estimate_and_overflows_none(tiny_model_dir: Path) -> None:
-    batch = batch_of([ROWS.ids[0]], [ROWS.masks[0]])
+    batch = collate([ROWS.ids[0]], [ROWS.masks[0]])
     plain, scaled, lost = (_strategy(tiny_model_dir) for _ in range(3))
     estimate_hessian(Run(None, plain, micro_batches=[batch]), seed=3)
     estimate_hessian(Run(None, scaled, scaler=LossScaler(initial=1024.0), micro_batches=[batch]), seed=3)
@@ -105,8 +105,8 @@ def test_scaled_losses_give_the_same_estimate_and_overflows_none(tiny_model_dir:
 
 def test_draws_change_with_the_seed_and_not_with_packing(tiny_model_dir: Path) -> None:
     rows = [(ROWS.ids[number], ROWS.masks[number]) for number in range(3)]
-    packed = [batch_of(*map(list, zip(*rows, strict=True)))]
-    alone = [batch_of([ids], [mask]) for ids, mask in rows]
+    packed = [collate(*map(list, zip(*rows, strict=True)))]
+    alone = [collate([ids], [mask]) for ids, mask in rows]
     found = []
     for batches, seed in ((packed, 1), (alone, 1), (packed, 2)):
         strategy = _strategy(tiny_model_dir)

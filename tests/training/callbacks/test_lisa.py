@@ -11,7 +11,7 @@ import torch
 from raylm.config.deepspeed import deepspeed_config
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import FsdpConfig, LisaConfig, OptimizerConfig
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.errors import ConfigError
 from raylm.models.load import load_config, load_model
 from raylm.objectives.module import LossModule
@@ -96,7 +96,7 @@ def _walk(
             for number in range(2):  # accumulation
                 rng = np.random.default_rng([interval, step, number, rank])
                 ids = rng.integers(0, 200, int(rng.integers(5, 20))).astype(np.int32)
-                batches.append(batch_of([ids], [np.ones(len(ids), bool)]))
+                batches.append(collate([ids], [np.ones(len(ids), bool)]))
             train_step(strategy, batches, max_grad_norm=1.0, precision="fp32", step=step)
         after = whole_state(strategy)
         weights = [name for name in after if name.startswith("model/")]

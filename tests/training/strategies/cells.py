@@ -82,7 +82,7 @@ def strategy_of(config: TrainConfig, world_size: int) -> Any:
 
 
 def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list[float]:
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.runs.run_dir import RunDir
     from raylm.training.callbacks import Callback, Run, StepResult
     from raylm.training.callbacks.hessian import Curvature
@@ -98,7 +98,7 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
 
     batches = [
         [
-            batch_of([ROWS.ids[number % len(ROWS.ids)]], [ROWS.masks[number % len(ROWS.ids)]])
+            collate([ROWS.ids[number % len(ROWS.ids)]], [ROWS.masks[number % len(ROWS.ids)]])
             for number in range(step * PER_STEP + rank, (step + 1) * PER_STEP, world_size)
         ]
         for step in range(steps)

@@ -111,13 +111,13 @@ def test_owners_share_the_elements_and_those_of_a_block() -> None:
 
 
 def _held(rank: int, world_size: int, model: str, settings: list[str]) -> tuple[int, int]:
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.training.step import train_step
 
     strategy = strategy_of(config_of(model, "lamb", settings), world_size)
     train_step(
         strategy,
-        [batch_of([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])],
+        [collate([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])],
         max_grad_norm=1.0,
         precision="fp32",
         step=1,
@@ -220,14 +220,14 @@ def test_offloaded_optimizers_step_alike(pool: Ranks, tiny_model_dir: Path, sett
 
 def _overflowing(rank: int, world_size: int, model: str, settings: list[str]) -> int:
     """Takes an estimate from a loss that is not finite. Returns the size of the optimizer state after it."""
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.optim.grad_scaler import LossScaler
     from raylm.training.callbacks import Run
     from raylm.training.callbacks.hessian import estimate_hessian
     from raylm.training.step import train_step
 
     strategy = strategy_of(config_of(model, "sophia", settings), world_size)
-    batch = batch_of([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
+    batch = collate([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
     estimate_hessian(Run(None, strategy, scaler=LossScaler(initial=1e39), micro_batches=[batch]), seed=1)
     held = sum(piece.values.numel() for key, piece in strategy.pieces().items() if key.startswith("optimizer/"))
     train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=1)

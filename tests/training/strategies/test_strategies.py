@@ -311,7 +311,7 @@ def _held(rank: int, world_size: int, model_dir: str) -> tuple[int, int, int]:
 def _stepped(model_dir: str, kind: Any, section: Any) -> Any:
     from raylm.config.shared import ModelConfig
     from raylm.config.trainer import OptimizerConfig
-    from raylm.data.batching.batch import batch_of
+    from raylm.data.batching.batch import collate
     from raylm.models.load import load_model
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
@@ -320,7 +320,7 @@ def _stepped(model_dir: str, kind: Any, section: Any) -> Any:
     device = torch.device("cpu")
     module = LossModule(load_model(ModelConfig(path=model_dir), device))
     strategy = kind(module, lambda named: build_optimizer(named, OptimizerConfig()), device, section)
-    batch = batch_of([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
+    batch = collate([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
     train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=1)
     return strategy
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from raylm.data.batching.batch import batch_of
+from raylm.data.batching.batch import collate
 from raylm.errors import TrainingError
 from raylm.models.load import load_model
 from raylm.runs.checkpoints.layout import list_checkpoints, newest_checkpoint
@@ -155,7 +155,7 @@ def test_a_non_finite_loss_stops_before_the_update(tiny_model_dir: Path, tmp_pat
 def test_each_micro_batch_is_one_ranks_and_all_ranks_have_as_many(world_size: int, start: int) -> None:
     """Six micro-batches per step, distributed in turn from the start step on."""
     stream = [
-        replace(batch_of([np.full(3, 10 * step + number)], [np.ones(3, bool)]), step=step)
+        replace(collate([np.full(3, 10 * step + number)], [np.ones(3, bool)]), step=step)
         for step in range(start, 6)
         for number in range(6)
     ]
@@ -180,6 +180,6 @@ def test_each_micro_batch_is_one_ranks_and_all_ranks_have_as_many(world_size: in
 
 
 def test_a_micro_batch_of_another_step_is_a_fault() -> None:
-    batch = replace(batch_of([np.ones(3, np.int32)], [np.ones(3, bool)]), step=1)
+    batch = replace(collate([np.ones(3, np.int32)], [np.ones(3, bool)]), step=1)
     with pytest.raises(AssertionError, match="step 0"):
         list(steps_of([batch], micro_batches_per_step=1, start_step=0))

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
 from raylm.data.templates.segments import Segment
-from raylm.data.tokenization.encoder import Encoder, Tokens
+from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import DataError, ModelError
 from raylm.models.tokenizer import load_tokenizer
 from raylm.weights.vocabulary.tokenizer import VocabularyExtension, _train_merges
@@ -255,7 +255,7 @@ def test_loss_masks_find_the_answer_among_new_pieces(extended: Extended, answer:
     encoder = Encoder(extended.new)
     assert (encoder._token_bytes is None) == bool(extended.old.backend_tokenizer.model.byte_fallback)
     (row,) = encoder.encode([[Segment("the whales:\n", False), Segment(f"{answer}{end}", True)]])
-    assert isinstance(row, Tokens)
+    assert isinstance(row, TokenSequence)
     said = extended.new.decode(row.input_ids[row.loss_mask], clean_up_tokenization_spaces=False)
     assert said.strip() == f"{answer}{end}".strip()
 
