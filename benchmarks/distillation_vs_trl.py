@@ -91,7 +91,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     settings = {
         "model": {"path": str(as_folder(STUDENT))},
         "objective": {"name": "online_distill", "teacher": str(as_folder(TEACHER))},
-        "rollout": {"samples": SAMPLES, "max_tokens": MAX_TOKENS, "steps_per_round": steps, "replay": str(folder)},
+        "rollout": {"samples": SAMPLES, "max_tokens": MAX_TOKENS, "steps_per_generation": steps, "replay": str(folder)},
         "data": {"train": "none.json", "max_seq_len": 512},
         "run": {"dir": str(run.path)},
         "training": {"global_batch_size": PROMPTS, "max_steps": steps, "precision": "fp32"},

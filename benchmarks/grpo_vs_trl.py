@@ -134,7 +134,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
             "samples": SAMPLES,
             "max_tokens": MAX_TOKENS,
             "temperature": TEMPERATURE,
-            "steps_per_round": NUM_STEPS,
+            "steps_per_generation": NUM_STEPS,
             "replay": str(folder),
         },
         "data": {"train": "none.json", "max_seq_len": 512},
@@ -278,7 +278,7 @@ def speed_of_raylm(folder: Path, steps: int) -> list[dict[str, float]]:
         "run.dir": str(folder / "run"),
         "data.eval": [],
         "rollout.rewards": f"{Path(__file__).resolve()}:variety",
-        "rollout.samples": SAMPLES,
+        "rollout.num_generations": SAMPLES,
         "rollout.max_tokens": MAX_TOKENS,
         "training.global_batch_size": PROMPTS,
         "training.max_steps": steps,
@@ -302,7 +302,7 @@ def _phases(step: dict[str, float]) -> dict[str, float]:
         "training": step["cpu/training"],
         "weights": step["cpu/answers"] - generation - rewards,
         "wall": step["wall/answers"] + step["wall/training"],
-        "answer_tokens": step["train/answer_tokens"],
+        "answer_tokens": step["train/completions/mean_length"],
     }
 
 

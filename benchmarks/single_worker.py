@@ -72,7 +72,7 @@ def main() -> None:
             "training": {"max_steps": options.steps, "global_batch_size": 1, "precision": "fp32"},
             "run": {"dir": "run", "overwrite": True},
             "export.enabled": False,
-            "metrics.sinks": [],
+            "metrics.report_to": [],
         }
         rows = (folder / "texts.jsonl").read_text().splitlines()[:200]
         (folder / "texts.jsonl").write_text("\n".join(rows))

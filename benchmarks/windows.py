@@ -57,7 +57,7 @@ def main() -> None:
             "training": {"max_steps": options.steps, "global_batch_size": 4, "precision": "fp32"},
             "checkpoint.interval_steps": None,
             "export.enabled": False,
-            "metrics.sinks": [],
+            "metrics.report_to": [],
         }
         windowed = raylm.train(
             settings, {"run.dir": str(folder / "windowed"), "data.window_tokens": options.window_tokens}

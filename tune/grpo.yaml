@@ -5,7 +5,7 @@ set:
   training.eval_interval_steps: 10
 space:
   optimizer.learning_rate: {choice: [3.0e-5, 1.0e-4, 3.0e-4]}
-  rollout.samples: {choice: [8, 16]}
+  rollout.num_generations: {choice: [8, 16]}
 search: {name: grid}
 metric: eval/reward
 mode: max

@@ -7,7 +7,7 @@ rollout:
   rewards: examples/alignment/rewards.py:short_sentence
   samples: 8
   max_tokens: 24
-  steps_per_round: 6 # answers for 6 steps are generated at a time
+  steps_per_generation: 6 # answers for 6 steps are generated at a time
 data:
   train: examples/data/words.json
   eval: examples/data/words_heldout.json

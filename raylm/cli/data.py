@@ -138,7 +138,7 @@ def _prepare(options: Any) -> None:
             if sources:
                 _, report = tokenize_files(sources, config.data, source, seed=config.run.seed)
                 section = config.data
-                report.check(name, on_bad_row=section.on_bad_row, max_bad_share=section.max_bad_share)
+                report.check(name, on_bad_row=section.on_bad_row, max_bad_ratio=section.max_bad_ratio)
                 summaries[name] = report.summary()
                 print(f"{name}: {report.describe()}", file=sys.stderr)
     if options.json:

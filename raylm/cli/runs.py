@@ -81,7 +81,7 @@ def _export(options: Any) -> None:
         given = dict(setting.split("=", 1) for setting in settings)
         result["quantized"] = dataclasses.asdict(raylm.quantize(options.model, folder, **given))
     if options.push:
-        result["repository"] = raylm.push(options.model, options.push)
+        result["repository"] = raylm.push_to_hub(options.model, options.push)
     if options.json:
         print(json.dumps(result))
         return

@@ -82,13 +82,13 @@ class DataConfig(BaseConfig):
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()
     """Datasets for the evaluation loss. If there are several, the loss of each is reported too."""
-    eval_share: Annotated[float, Field(ge=0, lt=1)] | None = None
+    eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Fraction of the rows of `data.train` that is held out for evaluation, such as 0.05; selected with `run.seed`. 0
     disables evaluation. Cannot be combined with `data.eval`."""
     template: str = "auto"
     """Conversation template: `auto` (the tokenizer's own), a preset (`raylm data templates` lists them), a YAML file,
     or one line with {input_text}."""
-    template_kwargs: dict[str, bool | int | float | str] = {}
+    chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Variables of the template, such as {enable_thinking: false}. A row can override them with `chat_template_kwargs`.
     They become defaults of the exported template, so servers use them too."""
     system: str | None = None
@@ -121,7 +121,7 @@ class DataConfig(BaseConfig):
     on_bad_row: Literal["error", "quarantine"] = "error"
     """`error`: a malformed row stops the run. `quarantine`: it is counted and written to rejected.jsonl in the run
     directory."""
-    max_bad_share: float = Field(0.2, ge=0, le=1)
+    max_bad_ratio: float = Field(0.2, ge=0, le=1)
     """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens). The run stops above it."""
     window_tokens: int | None = Field(None, ge=1)
     """Read the data in windows of this many tokens, such as 20_000_000, for datasets of many gigabytes. Training starts
@@ -133,8 +133,8 @@ class DataConfig(BaseConfig):
 
     @property
     def template_options(self) -> dict[str, bool | int | float | str]:
-        """`template_kwargs`, and `date` for the function `strftime_now` of chat templates."""
-        return {"strftime_now": self.date.isoformat(), **self.template_kwargs}
+        """`chat_template_kwargs`, and `date` for the function `strftime_now` of chat templates."""
+        return {"strftime_now": self.date.isoformat(), **self.chat_template_kwargs}
 
     @property
     def eval_names(self) -> tuple[str, ...]:
@@ -144,12 +144,12 @@ class DataConfig(BaseConfig):
     @property
     def has_evaluation(self) -> bool:
         """Whether there are rows to evaluate on."""
-        return bool(self.eval or self.eval_share)
+        return bool(self.eval or self.eval_ratio)
 
     @model_validator(mode="after")
     def check_eval_source(self) -> Self:
-        if self.eval and self.eval_share:
-            raise ValueError("eval_share excludes eval. Remove one of them")
+        if self.eval and self.eval_ratio:
+            raise ValueError("eval_ratio excludes eval. Remove one of them")
         return self
 
     @model_validator(mode="after")

@@ -122,7 +122,7 @@ class EvaluateConfig(BaseConfig):
     the address. Other models always resume."""
     template: str = "auto"
     """Conversation template, as `data.template`."""
-    template_kwargs: dict[str, bool | int | float | str] = {}
+    chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Variables of the template, such as {enable_thinking: false}. A server gets them as `chat_template_kwargs`."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""

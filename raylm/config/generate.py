@@ -28,7 +28,7 @@ class GenerateConfig(BaseConfig):
     """System message for conversations that have none."""
     template: str = "auto"
     """Conversation template, as `data.template`. `none` continues plain text without a template."""
-    template_kwargs: dict[str, bool | int | float | str] = {}
+    chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Variables of the template, such as {enable_thinking: false}. A row can override them with `chat_template_kwargs`.
     """
     role_map: dict[str, str] = {}
@@ -101,6 +101,10 @@ class GenerateConfig(BaseConfig):
             raise ValueError(f"turns=all continues each conversation with one answer, so it excludes n={self.n}")
         if self.template == "none" and self.system:
             raise ValueError("template=none continues plain text, so it excludes system")
-        if self.structured and (len(self.structured) > 1 or next(iter(self.structured)) not in STRUCTURES):
-            raise ValueError(f"structured needs one of {', '.join(STRUCTURES)}, not {', '.join(self.structured)}")
+        if self.structured_outputs and (
+            len(self.structured_outputs) > 1 or next(iter(self.structured_outputs)) not in STRUCTURES
+        ):
+            raise ValueError(
+                f"structured needs one of {', '.join(STRUCTURES)}, not {', '.join(self.structured_outputs)}"
+            )
         return self

@@ -13,11 +13,11 @@ Name = Annotated[str, Field(min_length=1, max_length=128)]
 
 def default_mode(metric: str) -> Literal["min", "max"]:
     """Returns whether a metric of metrics.jsonl, such as `eval/piqa/accuracy`, should be low or high."""
-    return "max" if metric.rpartition("/")[2] in ("accuracy", "margin", "reward", "chosen_reward") else "min"
+    return "max" if metric.rpartition("/")[2] in ("accuracy", "margin", "reward", "rewards/chosen") else "min"
 
 
 class WandbConfig(BaseConfig):
-    """Weights & Biases. Used if `metrics.sinks` contains `wandb`. The API key comes from WANDB_API_KEY or `wandb
+    """Weights & Biases. Used if `metrics.report_to` contains `wandb`. The API key comes from WANDB_API_KEY or `wandb
     login`."""
 
     mode: Literal["online", "offline"] = "online"
@@ -27,7 +27,8 @@ class WandbConfig(BaseConfig):
 
 
 class MlflowConfig(BaseConfig):
-    """MLflow. Used if `metrics.sinks` contains `mlflow`. Credentials come from MLflow's own environment variables."""
+    """MLflow. Used if `metrics.report_to` contains `mlflow`. Credentials come from MLflow's own environment
+    variables."""
 
     tracking_uri: Name | None = None
     """Address of the tracking server. Default: MLFLOW_TRACKING_URI, or else mlflow.db in the run directory."""
@@ -79,7 +80,9 @@ class MetricsConfig(BaseConfig):
     def check_sink_sections(self) -> Self:
         for name in ("wandb", "mlflow"):
             if getattr(self, name) is not None and name not in self.sinks:
-                raise ValueError(f"section metrics.{name} needs {name} in metrics.sinks. Add it, or remove the section")
+                raise ValueError(
+                    f"section metrics.{name} needs {name} in metrics.report_to. Add it, or remove the section"
+                )
         return self
 
     @property

@@ -68,7 +68,7 @@ def _policy(**settings: Any) -> ObjectiveSpec:
         "clip_high": 0.2,
         "keep_clipped": False,
         "kl_weight": 0.0,
-        "mask_truncated": False,
+        "mask_truncated_completions": False,
         "overlong_tokens": 0,
         "refill": False,
         "teacher": None,
@@ -93,7 +93,7 @@ OBJECTIVES = {
     "grpo": _policy(),
     "dr_grpo": _policy(advantages="centered", average="constant"),
     "rloo": _policy(advantages="leave_one_out", average="constant"),
-    "dapo": _policy(average="tokens", clip_high=0.28, mask_truncated=True, refill=True),
+    "dapo": _policy(average="tokens", clip_high=0.28, mask_truncated_completions=True, refill=True),
     "gspo": _policy(ratio="answer", clip_low=3e-4, clip_high=4e-4),
     "cispo": _policy(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True),
     "raft": _policy(advantages="best", average="tokens", ratio="none"),
@@ -172,7 +172,7 @@ class ObjectiveConfig(BaseConfig):
     kl_weight: Annotated[float, Field(ge=0)] | None = None
     """Policy gradients: weight of the KL divergence from the model before training (0). Above 0, each step needs a
     forward pass with the initial weights, of which each rank keeps a copy in host memory."""
-    mask_truncated: bool | None = None
+    mask_truncated_completions: bool | None = None
     """Policy gradients: do not train on answers that reached `rollout.max_tokens`, or on conversations that have
     such an answer or that a limit has ended."""
     overlong_tokens: Annotated[int, Field(ge=0)] | None = None

@@ -79,10 +79,10 @@ class RolloutConfig(BaseConfig):
     timeout_s: float = Field(600.0, gt=0)
     """Maximum time of a conversation with `environment` or `agent`. Later ones have no reward. It must be below
     `cluster.stuck_timeout_s`."""
-    steps_per_round: int = Field(1, ge=1)
+    steps_per_generation: int = Field(1, ge=1)
     """Number of optimizer steps for which answers are generated at a time. More steps need fewer updates of the
     engines' weights, but train on older answers. Only the policy gradients correct for this."""
-    max_age: int = Field(0, ge=0)
+    max_staleness: int = Field(0, ge=0)
     """Number of rounds that are generated ahead, while earlier ones are trained on. The answers are then older by this
     number of rounds, which only the policy gradients correct. Saves time if engines and workers have their own GPUs."""
     num_engines: int = Field(1, ge=1)
@@ -91,7 +91,7 @@ class RolloutConfig(BaseConfig):
     """Further arguments of the engines, under vLLM's names, such as {tensor_parallel_size: 2}."""
     reward_timeout_s: float = Field(60.0, gt=0)
     """Maximum time of a call of a reward function, which rates the answers to one prompt."""
-    max_unscored_share: float = Field(0.1, ge=0, le=1)
+    max_unscored_ratio: float = Field(0.1, ge=0, le=1)
     """Maximum fraction of answers without a reward, for example because a function failed, as the mean of 8 rounds or
     evaluations. The run stops above it, or if no answer of a round has a reward, but not because of a single call. 0:
     it stops at the first such answer. 1: it never stops."""

@@ -20,7 +20,7 @@ class ScoreConfig(BaseConfig):
     has several answers, or with `error` if it cannot be scored."""
     template: str = "auto"
     """Conversation template, as `data.template`."""
-    template_kwargs: dict[str, bool | int | float | str] = {}
+    chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Variables of the template, such as {enable_thinking: false}."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""

@@ -60,7 +60,7 @@ class ModelArgs(BaseConfig):
     num_gpus: float | Literal["auto"] = "auto"
     """GPUs per replica, on one node unless `engine.distributed_executor_backend` is `ray`. `auto`: one for each rank of
     the engine (`engine.tensor_parallel_size`, …) if the cluster has GPUs, else 0."""
-    tool_parser: str = Field("auto", min_length=1)
+    tool_call_parser: str = Field("auto", min_length=1)
     """Parser for tool calls: the name of one of vLLM's parsers, `none`, or `auto`, which selects it by the chat
     template if that is unambiguous (docs/serving.md)."""
     speculation: SpeculationConfig | None = None
@@ -70,9 +70,9 @@ class ModelArgs(BaseConfig):
     Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
     adapters: Address | None = None
     """Folder or address (s3://, gs://, …) that contains PEFT adapter folders. Each is served under its name."""
-    max_adapters: int = Field(8, ge=1)
+    max_loras: int = Field(8, ge=1)
     """Maximum number of adapters in the memory of an engine. The least recently used one is replaced."""
-    max_adapter_rank: Annotated[int, Field(ge=1, le=512)] | None = None
+    max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """Maximum rank of an adapter. Default: the highest rank among the adapters that exist at the start, else 64."""
     record: Address | None = None
     """Folder in which the replicas record chats and the feedback on them (docs/feedback.md). With a YAML list of API
@@ -93,8 +93,8 @@ class ModelArgs(BaseConfig):
 
     @model_validator(mode="after")
     def check_model(self) -> Self:
-        if self.tool_parser != "auto" and "tool_call_parser" in self.engine:
-            raise ValueError("tool_parser excludes engine.tool_call_parser. Remove one of them")
+        if self.tool_call_parser != "auto" and "tool_call_parser" in self.engine:
+            raise ValueError("tool_call_parser excludes engine.tool_call_parser. Remove one of them")
         if self.adapter is not None and self.adapters is not None:
             raise ValueError("adapter excludes adapters. Move the adapter into that folder, or remove one of them")
         if self.record_filter and not self.record:

@@ -47,7 +47,7 @@ EXCLUSIONS = (
     ("training.compile", "training.method=qlora", "whose 4-bit kernels cannot be compiled. Set training.method=lora"),
     ("training.method=new_rows", "objective.name=reward", "which trains a score head. Set training.method=lora"),
     ("training.method=qlora", "rollout", "whose engines answer with the original weights. Set training.method=lora"),
-    ("data.window_tokens", "data.eval_share", "which needs all rows before the first step. Use data.eval"),
+    ("data.window_tokens", "data.eval_ratio", "which needs all rows before the first step. Use data.eval"),
     ("data.window_tokens", "data.max_rows", "which needs all rows before the first step. Use training.max_steps"),
     ("objective.function", "loss.label_smoothing", "which belongs to the next-token loss. Remove it"),
     ("objective.function", "optimizer.name=sophia", "whose curvature is that of the next-token loss. Use adamw"),
@@ -125,7 +125,7 @@ RULES: tuple[Rule, ...] = (
     (
         lambda c: (c.training.evaluates_at_intervals or c.training.eval_on_start) and not c.data.has_evaluation,
         "training.evals_per_epoch, eval_interval_steps and eval_on_start need data.eval. Set data.eval or "
-        "data.eval_share, or remove them",
+        "data.eval_ratio, or remove them",
     ),
     (
         lambda c: c.exports_best and not (c.training.evaluates_at_intervals and c.checkpoint.keep_best),
@@ -195,8 +195,8 @@ RULES: tuple[Rule, ...] = (
         "lower rollout.reward_timeout_s",
     ),
     (
-        lambda c: c.rollout and c.rollout.samples == 1 and c.objective.is_online and not c.objective.distills,
-        "objective.name={0.objective.name} compares the answers to a prompt. Set rollout.samples=2 or more",
+        lambda c: c.rollout and c.rollout.num_generations == 1 and c.objective.is_online and not c.objective.distills,
+        "objective.name={0.objective.name} compares the answers to a prompt. Set rollout.num_generations=2 or more",
     ),
     (
         lambda c: c.rollout and not c.objective.is_online and not c.data.eval,

@@ -183,7 +183,7 @@ class ScheduleConfig(BaseConfig):
     """Final learning rate as a fraction of the peak. `inverse_sqrt` never goes below it."""
     power: float = Field(1.0, gt=0)
     """`polynomial`: exponent."""
-    decay_share: float = Field(0.1, gt=0, le=1)
+    decay_ratio: float = Field(0.1, gt=0, le=1)
     """`wsd`: fraction of the steps after the warm-up in which the learning rate decays."""
 
     @model_validator(mode="after")

@@ -90,7 +90,7 @@ def survey(
     table, report = make_table(heads, files, sources)
     # The share of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
     on_bad_row = section.on_bad_row if is_exact or section.sample == 1 else "quarantine"
-    report.check(where, on_bad_row=on_bad_row, max_bad_share=section.max_bad_share if is_exact else 1)
+    report.check(where, on_bad_row=on_bad_row, max_bad_ratio=section.max_bad_ratio if is_exact else 1)
     chosen = np.arange(len(table.lengths))
     scale = 1.0
     if not is_exact:
@@ -103,8 +103,8 @@ def survey(
         if section.max_rows is not None:
             parts = [chosen[table.weights.sources[chosen] == number] for number in range(len(sources))]
             chosen = np.concatenate([part[: ceil(section.max_rows / scale)] for part in parts])
-    if section.eval_share:
-        is_evaluated = select_eval_sequences(table, section.eval_share, seed=seed)
+    if section.eval_ratio:
+        is_evaluated = select_eval_sequences(table, section.eval_ratio, seed=seed)
         chosen = chosen[~is_evaluated[chosen]]
     return Survey(table.take(chosen), report, origin, scale)
 

@@ -28,16 +28,16 @@ class Question:
     """A conversation with turns to answer, or a text to continue.
 
     id: the row's own id, or None. messages: all turns of the row. answers: positions in `messages` at which an answer
-    is generated; the last one can be the length of `messages`. tools: in the template's form. template_kwargs: other
-    variables of the template. reference: correct answers for a judge, from the row's key `reference`. expected: the
-    last answer in the row, or an empty text.
+    is generated; the last one can be the length of `messages`. tools: in the template's form. chat_template_kwargs:
+    other variables of the template. reference: correct answers for a judge, from the row's key `reference`. expected:
+    the last answer in the row, or an empty text.
     """
 
     id: str | int | None
     messages: tuple[Message, ...] = ()
     answers: tuple[int, ...] = ()
     tools: tuple[Any, ...] = ()
-    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    chat_template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     text: str | None = None
     reference: Any = None
     expected: str = ""

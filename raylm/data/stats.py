@@ -23,7 +23,7 @@ _NUM_PROBLEMS = 20
 
 
 def data_stats(section: DataConfig, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
-    """Tokenizes data.train in this process, before data.eval_share applies. Returns DataReport.summary and further
+    """Tokenizes data.train in this process, before data.eval_ratio applies. Returns DataReport.summary and further
     statistics.
 
     percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100 %, also of rows that are too long. padding: unused

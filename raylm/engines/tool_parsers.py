@@ -62,7 +62,7 @@ def parser_of_template(template: str, vocabulary: str) -> str | None:
 
 
 def tool_settings(choice: str, engine: Mapping[str, Any], folder: str) -> dict[str, Any]:
-    """Returns vLLM's arguments for `tool_parser`: none if `engine` has them, or if the model has no chat template.
+    """Returns vLLM's arguments for `tool_call_parser`: none if `engine` has them, or if the model has no chat template.
 
     choice: `auto`, `none`, or the name of a parser. folder: as returned by `tokenizer_folder`.
     """

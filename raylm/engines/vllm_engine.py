@@ -187,7 +187,9 @@ def sampling_params(config: GenerateConfig, key: str | int = "", stop_token_ids:
             stop_token_ids=list(stop_token_ids) or None,
             logprobs=config.logprobs,
             seed=row_seed(config.seed, key) if config.temperature > 0 else None,
-            structured_outputs=StructuredOutputsParams(**config.structured) if config.structured else None,
+            structured_outputs=StructuredOutputsParams(**config.structured_outputs)
+            if config.structured_outputs
+            else None,
             output_kind=RequestOutputKind.FINAL_ONLY,
         )
     except (ValueError, VLLMClientError) as error:

@@ -125,7 +125,7 @@ def _write(
         data=str(asked),
         output=str(written),
         template=(task.data.template or config.template) if task.chat else PLAIN,
-        template_kwargs=config.template_kwargs,
+        chat_template_kwargs=config.chat_template_kwargs,
         max_tokens=task.max_tokens,
         stop=task.stop,
         token_ids=True if task.rewards else None,
@@ -146,7 +146,7 @@ def _cut_answer(row: Line, stop: Sequence[str]) -> Line:
         return row
     kept = answer[: min(ends)]
     thinking = _full_answer(row).rpartition(answer)[0]
-    return {**row, "final_answer": kept, "full_answer": thinking + kept, "finish_reason": "stop"}
+    return {**row, "final_answer": kept, "full_completion": thinking + kept, "finish_reason": "stop"}
 
 
 def _markers_of(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[Markers, ...]:
@@ -155,7 +155,7 @@ def _markers_of(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[M
         return ()
     tokenizer = load_tokenizer(as_folder(exported_model(model)))
     settings = {task.data.template or config.template} - {PLAIN}
-    return reasoning_markers(settings, tokenizer, model, config.template_kwargs)
+    return reasoning_markers(settings, tokenizer, model, config.chat_template_kwargs)
 
 
 def rate(
@@ -235,7 +235,7 @@ def judge(task: TaskConfig, question: Question, row: Line) -> Line:
 
 def _full_answer(row: Line) -> str:
     """Returns the completion with its thinking and all markers."""
-    return str(row.get("full_answer", row["answer"]))
+    return str(row.get("full_completion", row["answer"]))
 
 
 def _normalize(answer: str) -> str | float:

@@ -87,15 +87,17 @@ class Scorer:
         self._tokenizer = source.load()
         self._bos = detect_added_bos(self._tokenizer)
         self._template = (
-            chat_template(config.template, self._tokenizer, source.name, config.template_kwargs) if needs_chat else None
+            chat_template(config.template, self._tokenizer, source.name, config.chat_template_kwargs)
+            if needs_chat
+            else None
         )
-        markers = reasoning_markers([], self._tokenizer, section.path, config.template_kwargs)
+        markers = reasoning_markers([], self._tokenizer, section.path, config.chat_template_kwargs)
         self._completions = CompletionReader(self._tokenizer, markers)
         self._max_seq_len = config.max_seq_len or max_positions(model_config) or MAX_FORWARD_TOKENS
         data = DataConfig(
             train=config.data or "none",
             template=config.template,
-            template_kwargs=config.template_kwargs,
+            chat_template_kwargs=config.chat_template_kwargs,
             role_map=config.role_map,
             system=config.system,
             max_seq_len=self._max_seq_len,

@@ -184,7 +184,7 @@ def _with_data(config: EvaluateConfig) -> EvaluateConfig:
     found = {
         "data": section.eval,
         **{name: getattr(section, name) for name in ("template", "role_map", "system")},
-        "template_kwargs": section.template_options,
+        "chat_template_kwargs": section.template_options,
     }
     return config.model_copy(update={key: value for key, value in found.items() if key not in config.model_fields_set})
 
@@ -271,7 +271,16 @@ def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
 def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
     """Opens the results of a task. Raises RunDirError if they belong to another version of the model or the task."""
     identity = describe(BaseConfig(), [without_secrets(model)], job.files)
-    used = {"limit", "template", "template_kwargs", "role_map", "max_seq_len", "precision", "system", "sample_answers"}
+    used = {
+        "limit",
+        "template",
+        "chat_template_kwargs",
+        "role_map",
+        "max_seq_len",
+        "precision",
+        "system",
+        "sample_answers",
+    }
     # Without defaults, so that results stay valid if a later version has more settings.
     identity["settings"] |= config.model_dump(mode="json", include=used, exclude_defaults=True)
     if templates := identify_templates([config.template]):

@@ -76,7 +76,7 @@ def write_texts(
     options = {
         key: value for key, value in _options(config, task).items() if key not in ("extra_headers", "extra_query")
     }
-    settings = {"model": name, "url": client.url, "template_kwargs": config.template_kwargs, **options}
+    settings = {"model": name, "url": client.url, "chat_template_kwargs": config.chat_template_kwargs, **options}
     # Another model may answer at the address now, also after an interruption.
     identity = {"settings": settings, "input": {"questions": repr(rows)}, "unknown": [name]}
     with ResultLog(output, identity, overwrite=overwrite or not config.resume) as answers:
@@ -108,7 +108,7 @@ def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, ro
 def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
     from raylm.rollouts.agents.environments import in_openai_format
 
-    variables = config.template_kwargs | row.get("chat_template_kwargs", {})
+    variables = config.chat_template_kwargs | row.get("chat_template_kwargs", {})
     variables.pop("strftime_now", None)  # the date of a run, for a function that the server provides itself
     options = {
         "tools": row.get("tools"),

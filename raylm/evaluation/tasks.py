@@ -202,7 +202,7 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
             continue
         messages = [dict(message) for message in found.messages] or [{"role": "user", "content": found.text}]
         prompt: Prompt = messages if found.text is None else found.text
-        options = {"tools": list(found.tools), "chat_template_kwargs": dict(found.template_kwargs)}
+        options = {"tools": list(found.tools), "chat_template_kwargs": dict(found.chat_template_kwargs)}
         arguments = serialize_reward_arguments(loaded, messages, options)
         question = Question(row.number, (prompt,), (), (found.expected,), 0, row=arguments, options=options)
         questions.append(question)

@@ -104,11 +104,13 @@ class Answerer:
         try:
             engine.check(sampling_params(config))
         except Refused as error:
-            where = "structured" if config.structured else "sampling"
+            where = "structured" if config.structured_outputs else "sampling"
             raise ConfigError(where, f"vLLM refuses it: {error}") from None
         names = {template_of(config, file) for file in [*([None] if config.prompts else []), *files]}
-        self._encoders = {name: PromptEncoder(tokenizer, config.model, name, config.template_kwargs) for name in names}
-        markers = reasoning_markers(sorted(names - {PLAIN}), tokenizer, config.model, config.template_kwargs)
+        self._encoders = {
+            name: PromptEncoder(tokenizer, config.model, name, config.chat_template_kwargs) for name in names
+        }
+        markers = reasoning_markers(sorted(names - {PLAIN}), tokenizer, config.model, config.chat_template_kwargs)
         self._completions = CompletionReader(tokenizer, markers)
         self._readers = {number: reader_of(config, file) for number, file in enumerate(files)}
         self._readers[PROMPTS] = reader_of(config, None)
@@ -192,7 +194,7 @@ class Answerer:
                         {
                             "messages": row.history,
                             "tools": list(question.tools),
-                            "chat_template_kwargs": question.template_kwargs,
+                            "chat_template_kwargs": question.chat_template_kwargs,
                         }
                     )
             images = images_of(row.history, "" if file == PROMPTS else self._files[file].path)
@@ -270,7 +272,7 @@ class Answerer:
     def _completion(self, request: Any, output: Any) -> Completion:
         """request, output: vLLM's RequestOutput, and one of its CompletionOutputs."""
         # A required structure starts with the first token, even if the prompt opens thinking.
-        prompt_ids = [] if self._config.structured else request.prompt_token_ids
+        prompt_ids = [] if self._config.structured_outputs else request.prompt_token_ids
         with self._encoding:
             return self._completions.read_output(prompt_ids, output)
 

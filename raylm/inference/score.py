@@ -130,7 +130,7 @@ class ScoreStage:
         section = DataConfig(
             train=config.data,
             template=config.template,
-            template_kwargs=config.template_kwargs,
+            chat_template_kwargs=config.chat_template_kwargs,
             role_map=config.role_map,
         )
         self._files = files

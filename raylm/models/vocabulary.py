@@ -4,7 +4,7 @@ A new row is the mean of the rows of the old tokens for the same text, so a new 
 training. There are no rows without a token, because vLLM could sample them: it uses all `vocab_size` rows and ignores
 `suppress_tokens`. (If it pads the layer itself, it masks the padding.)
 
-The configuration of the model lists the new rows as `"raylm_new_rows": [first, number]`. transformers and vLLM ignore
+The configuration of the model lists the new rows as `"raylm_new_tokens": [first, number]`. transformers and vLLM ignore
 this key. It is also in exports, so a later training can find the rows.
 """
 
@@ -17,7 +17,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_config
 
-NEW_ROWS = "raylm_new_rows"
+NEW_ROWS = "raylm_new_tokens"
 
 
 def new_rows(model_config: Any) -> range | None:

@@ -30,9 +30,9 @@ class PolicyGradientObjective:
     the KL divergence at each token, also for answers of older weights (arXiv:2512.02556, section 3.1).
     """
 
-    metrics: tuple[str, ...] = ("clipped", "sampler_gap", "kl")
-    """clipped: fraction of the tokens whose ratio is limited. sampler_gap: mean absolute difference between the
-    log-probabilities of trainer and engine, in nats. kl: KL divergence from the model before training."""
+    metrics: tuple[str, ...] = ("clipped", "sampling_logp_difference", "kl")
+    """clipped: fraction of the tokens whose ratio is limited. sampling_logp_difference: mean absolute difference
+    between the log-probabilities of trainer and engine, in nats. kl: KL divergence from the model before training."""
 
     def __init__(self, section: ObjectiveConfig, temperature: float) -> None:
         """temperature: the one of the answers. The log-probabilities are those at this temperature."""

@@ -27,7 +27,7 @@ class PairObjective:
       (arXiv:2307.09288, Eq. 2; arXiv:2312.09244, Eq. 2).
     """
 
-    metrics: tuple[str, ...] = ("accuracy", "margin", "chosen_reward", "rejected_reward")
+    metrics: tuple[str, ...] = ("accuracy", "margin", "rewards/chosen", "rewards/rejected")
 
     def __init__(self, section: ObjectiveConfig) -> None:
         self._name = section.name

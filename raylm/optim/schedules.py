@@ -12,7 +12,7 @@ SHAPES: dict[str, Shape] = {
     "linear": lambda progress, section: 1.0 - progress,
     "cosine": lambda progress, section: 0.5 * (1.0 + math.cos(math.pi * progress)),
     "polynomial": lambda progress, section: float((1.0 - progress) ** section.power),
-    "wsd": lambda progress, section: min(1.0, (1.0 - progress) / section.decay_share),  # arXiv:2404.06395, section 4
+    "wsd": lambda progress, section: min(1.0, (1.0 - progress) / section.decay_ratio),  # arXiv:2404.06395, section 4
 }
 """Name -> function of the progress after warm-up (0 to 1). Its value is 0 at the minimum and 1 at the peak learning
 rate."""

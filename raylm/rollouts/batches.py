@@ -51,7 +51,7 @@ def batches_of_step(
         pairs = np.arange(len(rewards))[:, None] * rewards.shape[1] + best_and_worst(rewards)
         groups = last[pairs[has_signal(rewards)]].tolist()
     else:
-        is_used = (counts > 0) & ~rows["program_failed"].fill_null(False).to_numpy()
+        is_used = (counts > 0) & ~rows["agent_failed"].fill_null(False).to_numpy()
         if not config.objective.distills:
             advantages = advantages_of(rewards, config.objective.settings["advantages"]).ravel()
             totals = np.bincount(answer_of, counts, len(first))
@@ -104,7 +104,7 @@ def _weigh(
     assert config.rollout is not None
     settings = config.objective.settings
     number = len(counts)
-    is_masked = is_truncated & settings["mask_truncated"]
+    is_masked = is_truncated & settings["mask_truncated_completions"]
     weights = {
         "tokens": np.full(number, 1 / max(1, counts[~is_masked].sum())),
         "answers": 1 / (number * np.maximum(counts, 1)),

@@ -66,14 +66,14 @@ ROUND_SCHEMA = pa.schema(
         ("reward", pa.float32()),
         ("status", pa.string()),
         ("problem", pa.string()),
-        ("program_failed", pa.bool_()),
+        ("agent_failed", pa.bool_()),
         ("attempt", pa.int32()),
     ]
 )
 """One row per sequence of tokens, usually one per answer. `step`: the step (from 0) that trains on it. `group`: number
 of the prompt in the round. `sample`: number of the answer to the prompt. `place`: file and row of the prompt.
 `log_probs`, `weights_steps`: see Tokens. `rewards`: of each source. `reward`: their weighted sum, NaN without a
-reward. `status`, `problem`: see Score. `program_failed`: the agent or the environment did not finish the
+reward. `status`, `problem`: see Score. `agent_failed`: the agent or the environment did not finish the
 conversation. `attempt`: number of the start of the run that has generated it (runs/attempts.py)."""
 
 
@@ -126,7 +126,7 @@ class RolloutCollector:
             self._engines = Engines(engines)
             markers = collect_reasoning_markers(tokenizer, config.model.path, config.data)
             self._rewards = Rewards(config.rollout, markers, run_dir=folder.parent)
-        max_share = config.rollout.max_unscored_share
+        max_share = config.rollout.max_unscored_ratio
         self._limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)
         self._evaluation_limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)
         self.progress = ""
@@ -144,7 +144,7 @@ class RolloutCollector:
         replay = self._section.replay
         path = (Path(replay) / "rounds" if replay else self._folder) / _file_name(number)
         table = feather.read_table(path) if path.is_file() else ROUND_SCHEMA.empty_table()
-        return table if table.column_names == ROUND_SCHEMA.names else _convert(table, self._section.samples)
+        return table if table.column_names == ROUND_SCHEMA.names else _convert(table, self._section.num_generations)
 
     def make(self, number: int, weights: Weights) -> pa.Table:
         """Generates, rewards and records a round, or the steps that its record lacks. Several threads can make rounds.
@@ -154,7 +154,7 @@ class RolloutCollector:
         if self._section.replay:
             recorded = set(self.recorded(number)["step"].to_pylist())
             count = next(
-                step for step in itertools.count(number * self._section.steps_per_round) if step not in recorded
+                step for step in itertools.count(number * self._section.steps_per_generation) if step not in recorded
             )
             raise CheckpointError(
                 self._section.replay,
@@ -163,8 +163,8 @@ class RolloutCollector:
             )
         with self._timed("weights"):
             self._engines.load(weights)
-        first = number * self._section.steps_per_round
-        steps = range(first, min(first + self._section.steps_per_round, self._plan.num_steps))
+        first = number * self._section.steps_per_generation
+        steps = range(first, min(first + self._section.steps_per_generation, self._plan.num_steps))
         known = self.recorded(number)
         size = self._plan.global_batch_size
         missing = [step for step in steps if step not in known["step"].to_pylist()]
@@ -200,7 +200,7 @@ class RolloutCollector:
         scores = [rating.score for (rating,) in self._rate(prompts, answers, TrainerState(weights.step, num_steps))]
         self._evaluation_limit.check(weights.step, [[score] for score in scores])
         metrics = describe_rewards("eval", [score.reward for score in scores], [score.status for score in scores])
-        return {**metrics, "eval/answer_tokens": float(np.mean([answer.num_tokens for (answer,) in answers]))}
+        return {**metrics, "eval/completions/mean_length": float(np.mean([answer.num_tokens for (answer,) in answers]))}
 
     def close(self) -> None:
         """Ends the processes of engines and rewards."""
@@ -223,7 +223,7 @@ class RolloutCollector:
         with self._timed("generation"):
             groups = self._answer(prompts, keys, weights, self._folder / f"answers-{number:06d}-{digest}.jsonl")
         with self._timed("rewards"):
-            state = TrainerState(number * self._section.steps_per_round, self._plan.num_steps)
+            state = TrainerState(number * self._section.steps_per_generation, self._plan.num_steps)
             ratings = self._rate(prompts, groups, state)
         return [self._to_rows(*group) for group in zip(prompts, groups, ratings, strict=True)]
 
@@ -250,9 +250,9 @@ class RolloutCollector:
     def _answer(
         self, prompts: Sequence[Prompt], keys: Sequence[str] | None, weights: Weights, log: Path | None = None
     ) -> list[list[Answer]]:
-        """Returns `rollout.samples` answers to each prompt or, without keys, the most likely one. Programs have a
-        conversation for each answer. log: file for complete answers, from which a repeated call continues."""
-        samples = self._section.samples if keys else 1
+        """Returns `rollout.num_generations` answers to each prompt or, without keys, the most likely one. Programs have
+        a conversation for each answer. log: file for complete answers, from which a repeated call continues."""
+        samples = self._section.num_generations if keys else 1
         parts = samples if self._section.converses else 1
         requests = [
             Request(prompt, (f"{keys[place]}:{part}" if parts > 1 else keys[place]) if keys else None, samples // parts)
@@ -327,7 +327,7 @@ def _describe(prompt: Prompt, answer: Answer) -> list[dict[str, Any]]:
             "prompt": prompt.row,
             "text": answer.text,
             "is_truncated": answer.is_truncated,
-            "program_failed": bool(answer.outcome and answer.outcome.has_failed),
+            "agent_failed": bool(answer.outcome and answer.outcome.has_failed),
         }
         for tokens in answer.sequences or [Tokens([])]  # of a program that failed at the start
     ]

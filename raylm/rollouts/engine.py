@@ -172,7 +172,7 @@ class RolloutEngine:
         self._stop_token_ids = collect_end_token_ids(self._tokenizer, config.model.path, data)
         self._loaded: Weights | None = None
         self._lock = asyncio.Lock()
-        self._can_sleep = bool(gpu_share and gpu_share < 1 and not self._section.max_age)
+        self._can_sleep = bool(gpu_share and gpu_share < 1 and not self._section.max_staleness)
         self._sleeps = False
         on_gpu = {"gpu_memory_utilization": (gpu_share or 1) * _GPU_MEMORY, "enable_sleep_mode": self._can_sleep}
         options = {
@@ -305,7 +305,7 @@ def seeds_of(request: Request, config: TrainConfig) -> Seeds:
     """
     assert config.rollout is not None
     key = request.key or f"{os.path.basename(request.prompt.place)}:{request.prompt.row}"
-    group = key.rpartition(":")[0] if request.key and config.rollout.samples > 1 else key
+    group = key.rpartition(":")[0] if request.key and config.rollout.num_generations > 1 else key
     return Seeds(
         conversation=row_seed(config.run.seed, f"program {key}") % 2**SEED_BITS,
         group=row_seed(config.run.seed, f"group {group}") % 2**SEED_BITS,

@@ -56,10 +56,10 @@ def set_stale_rounds_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Att
         _remove_stale_steps(file, folder, attempt.first_step, has_new_code=has_new_code)
         for file in sorted(run.rounds.glob("round-*.feather"), reverse=True)
     )
-    steps_per_round = attempt.identity["rollout"]["steps_per_round"]
+    steps_per_generation = attempt.identity["rollout"]["steps_per_generation"]
     for file in run.rounds.glob("answers-*"):
         number = int(file.name.split("-")[1])
-        if has_new_program or number * steps_per_round > attempt.first_step:
+        if has_new_program or number * steps_per_generation > attempt.first_step:
             folder.mkdir(exist_ok=True)
             file.replace(folder / file.name)
     if num_steps:

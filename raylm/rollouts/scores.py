@@ -16,7 +16,7 @@ from raylm.errors import UnscoredError
 _MAX_REWARD = 1e30
 """Larger rewards could be infinite in fp32."""
 _WINDOW = 8
-"""Number of rounds or evaluations to which `rollout.max_unscored_share` applies."""
+"""Number of rounds or evaluations to which `rollout.max_unscored_ratio` applies."""
 
 
 class Status(StrEnum):
@@ -90,7 +90,7 @@ class UnscoredLimit:
     """Stops a run in which too many answers have no reward."""
 
     def __init__(self, max_share: float, *, needs_rewards: bool) -> None:
-        """max_share: `rollout.max_unscored_share`. needs_rewards: if false, only errors count."""
+        """max_share: `rollout.max_unscored_ratio`. needs_rewards: if false, only errors count."""
         self._max_share = max_share
         self._needs_rewards = needs_rewards
         self._shares: dict[int, float] = {}
@@ -111,9 +111,9 @@ class UnscoredLimit:
         allowed = max(self._max_share * _WINDOW, 1 / len(groups)) if self._max_share else 0.0
         if recent > allowed or (len(unscored) == len(scores) and len(groups) > 1):
             raise UnscoredError(
-                f"rollout.max_unscored_share={self._max_share:g}",
+                f"rollout.max_unscored_ratio={self._max_share:g}",
                 f"{len(unscored)} of {len(scores)} answers have no reward. {most_common_problem(unscored)}.",
-                "Fix this, or set rollout.max_unscored_share=1 to skip such answers. Then continue with "
+                "Fix this, or set rollout.max_unscored_ratio=1 to skip such answers. Then continue with "
                 "training.resume=auto.",
             )
 

@@ -17,15 +17,15 @@ from raylm.utils.files import write_whole
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
-_SHARED = ("loss", "accuracy", "margin", "chosen_reward", "rejected_reward", "kl", "teacher_agrees", "loss_tokens")
+_SHARED = ("loss", "accuracy", "margin", "rewards/chosen", "rewards/rejected", "kl", "teacher_agrees", "loss_tokens")
 _REWARDS = ("reward", "unscored", "unscored_no_opinion", "unscored_failed", "unscored_diverged")
-_EVALUATED_ANSWERS = (*(f"eval/{name}" for name in _REWARDS), "eval/answer_tokens")
-_TRAINED_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "train/flat_prompts")
+_EVALUATED_ANSWERS = (*(f"eval/{name}" for name in _REWARDS), "eval/completions/mean_length")
+_TRAINED_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "train/frac_reward_zero_std")
 _ONLINE = (
-    "train/answer_tokens",
-    "train/truncated",
-    "train/clipped",
-    "train/sampler_gap",
+    "train/completions/mean_length",
+    "train/completions/clipped_ratio",
+    "train/clip_ratio",
+    "train/sampling_logp_difference",
     "time/weights_s",
     "time/generation_s",
     "time/rewards_s",

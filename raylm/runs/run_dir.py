@@ -80,7 +80,7 @@ class RunDir:
     """Folder with the rows of each step and their losses (runs/row_log.py)."""
     rounds = _Path("rounds")
     """Folder with the generated answers of online training."""
-    answers = _Path("sample-answers.jsonl")
+    answers = _Path("completions.jsonl")
     """Answers to rows of `data.eval`, before and after the training."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""

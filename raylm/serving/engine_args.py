@@ -67,7 +67,7 @@ def command_line(
         args.speculation, folder, use_gpu=not on_cpu, max_model_len=args.max_model_len, engine=args.engine
     )
     settings |= engine_settings(args, on_cpu=on_cpu)  # its worker extension includes that of speculation
-    settings |= tool_settings(args.tool_parser, args.engine, tokenizer or folder) | args.engine
+    settings |= tool_settings(args.tool_call_parser, args.engine, tokenizer or folder) | args.engine
     settings["allowed_media_domains"] = settings.get("allowed_media_domains") or [NO_DOMAIN]
     return [word for key, value in settings.items() for word in _words(key, value)]
 

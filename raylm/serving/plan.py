@@ -49,7 +49,7 @@ class PlannedModel(BaseConfig):
     """One model, ready for deployment."""
 
     args: ModelArgs
-    """Arguments of its replicas. Paths are absolute, `name` and `max_adapter_rank` are set."""
+    """Arguments of its replicas. Paths are absolute, `name` and `max_lora_rank` are set."""
     deployment: str
     """Name of its Serve deployment."""
     num_gpus: float

@@ -78,7 +78,7 @@ class Replica:
 
         folder = as_folder(args.model)
         tokenizer = tokenizer_folder(folder, args.engine)
-        self._model_may_choose = model_may_choose(args.tool_parser, args.engine, tokenizer)
+        self._model_may_choose = model_may_choose(args.tool_call_parser, args.engine, tokenizer)
         self._namespace = _parse(args, folder, tokenizer)
         try:
             client = build_async_engine_client(self._namespace)

@@ -147,7 +147,7 @@ def check_tools(content: Mapping[str, Any], model_may_choose: bool) -> tuple[str
     if functions and not model_may_choose and _tool_choice(content) == "auto":
         return "tool_choice", (
             "The server does not know how this model writes tool calls. Force a call with tool_choice, or start the "
-            "server with tool_parser=NAME."
+            "server with tool_call_parser=NAME."
         )
     for function in functions if _tool_choice(content) not in ("auto", "none") else ():
         if function.get("strict") is None:

@@ -57,11 +57,11 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
             raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
     for dataset_files in (resolved.train_files, resolved.eval_files):
         build_row_tokenizer(dataset_files, config.data, source, tokenizer)
-    if config.data.template_kwargs:
+    if config.data.chat_template_kwargs:
         template = chat_template(config.data.template, tokenizer, section.path)
-        for name in config.data.template_kwargs.keys() - template.variables:
+        for name in config.data.chat_template_kwargs.keys() - template.variables:
             remedy = nearest(name, sorted(template.variables)) if template.variables else "Remove it."
-            raise DataError("data.template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
+            raise DataError("data.chat_template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
     check_tokenizers(config, model_config, tokenizer, resolved.train_files)
     tokenizer, _ = tokenizer_and_end(config, tokenizer)
     check_embedding(config, tokenizer, model_config, section.path)

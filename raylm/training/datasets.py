@@ -69,12 +69,12 @@ def prepare_data(resolved: ResolvedRun, folder: Path) -> PreparedData:
     if section.window_tokens:
         return _prepare_windows(resolved, folder)
     store, report = _tokenize(resolved, "data.train", folder / "rejected.jsonl")
-    if section.eval_share:
-        chosen = select_eval_sequences(store, section.eval_share, seed=config.run.seed)
+    if section.eval_ratio:
+        chosen = select_eval_sequences(store, section.eval_ratio, seed=config.run.seed)
         if chosen.all():
-            raise DataError("data.eval_share", "leaves no row to train on.", "Lower it, or add data.")
+            raise DataError("data.eval_ratio", "leaves no row to train on.", "Lower it, or add data.")
         num_rows = len(np.unique(store.rows[chosen]))
-        logger.info("data.eval_share: %s for evaluation", counted(num_rows, "row"))
+        logger.info("data.eval_ratio: %s for evaluation", counted(num_rows, "row"))
         if config.objective.spec.rows == SUPERVISED:
             write_held_out(store.take(chosen), folder)
         sets = np.zeros(int(chosen.sum()), np.int32)
@@ -96,7 +96,7 @@ def _tokenize(resolved: ResolvedRun, where: str, rejected: Path) -> "tuple[Token
 
         table, report = tokenize_files(sources, section, resolved.tokenizer, seed=config.run.seed, files=files)
     report.write_rejected(rejected)
-    report.check(where, on_bad_row=section.on_bad_row, max_bad_share=section.max_bad_share)
+    report.check(where, on_bad_row=section.on_bad_row, max_bad_ratio=section.max_bad_ratio)
     report.check_kind(where, config.objective)
     logger.info("%s: %s", where, report.describe())
     return table, report

@@ -60,8 +60,8 @@ def tokenizer_and_end(config: TrainConfig, tokenizer: Any = None) -> tuple[Any, 
         trust_remote_code=section.trust_remote_code,
     )
     data = config.data
-    if data.template != AUTO or data.template_kwargs:
-        template = chat_template(data.template, tokenizer, section.path, data.template_kwargs)
+    if data.template != AUTO or data.chat_template_kwargs:
+        template = chat_template(data.template, tokenizer, section.path, data.chat_template_kwargs)
         tokenizer.chat_template = template.jinja()
     return tokenizer, end_tokens(tokenizer, section.path)
 
@@ -238,7 +238,7 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
             continued = config.lora_or_default.adapter if config.method.adapter else None
             start = log_probs_of(with_adapter(base, Path(continued).expanduser()), prompts) if continued else []
             probe = Probe(prompts, trained, log_probs_of(base, prompts), start)
-            render = prompt_renderer(tokenizer, config.data.template_kwargs)
+            render = prompt_renderer(tokenizer, config.data.chat_template_kwargs)
             probe = with_tokenizer(probe, tokenizer, render, causal.config.get_text_config().vocab_size)
     base_weights = {} if base is None else base.state_dict()
     return TrainedModel(causal, weights, base_weights, probe, max(peaks), config.model.trust_remote_code)

@@ -29,7 +29,9 @@ _SETTINGS: Any = {
     "training": {"method", "global_batch_size", "ema_decay"},
     "rollout": {
         "rewards": {"__all__": {"path", "weight", "num_gpus"}},  # the content of a reward model counts as code
-        **dict.fromkeys(("samples", "max_tokens", "temperature", "environment", "max_turns", "steps_per_round"), True),
+        **dict.fromkeys(
+            ("samples", "max_tokens", "temperature", "environment", "max_turns", "steps_per_generation"), True
+        ),
     },
     **dict.fromkeys(("optimizer", "schedule", "loss"), True),
 }

@@ -70,7 +70,7 @@ _NO_EVALUATION = "it does not evaluate. Call `forward` on your evaluation rows"
 _NO_LENGTH = "its number of steps is unknown. Pass learning_rate to `optimizer_step`"
 _REFUSED = {
     "data.eval": _NO_EVALUATION,
-    "data.eval_share": _NO_EVALUATION,
+    "data.eval_ratio": _NO_EVALUATION,
     "evaluation": _NO_EVALUATION,
     "training.early_stopping_patience": _NO_EVALUATION,
     "training.max_steps": _YOUR_LOOP,
@@ -87,7 +87,7 @@ _UNUSED = (
     "data.shuffle",
     "data.window_tokens",
     "data.on_bad_row",
-    "data.max_bad_share",
+    "data.max_bad_ratio",
     "training.global_batch_size",
     "training.micro_batch_size",
 )

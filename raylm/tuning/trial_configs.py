@@ -40,7 +40,7 @@ TRIALS_FOLDER = "trials"
 def data_key(config: TrainConfig) -> str:
     """Returns a key that is equal for trainings with the same tokenized rows and evaluation blocks."""
     data = config.data.model_dump(mode="json", exclude={"shuffle", "cache"})
-    seed = config.run.seed if config.data.sample < 1 or config.data.eval_share else None
+    seed = config.run.seed if config.data.sample < 1 or config.data.eval_ratio else None
     parts = [data, config.model.path, config.model.revision, config.training.micro_batch_size, seed]
     parts += [config.objective.spec.rows]
     parts += [config.rollout.max_tokens] if config.rollout else []  # which limits prompts
@@ -257,7 +257,7 @@ def _check_metric(metric: str, config: TrainConfig) -> None:
         known += [f"eval/{name}/accuracy" for name in tasks]
     if metric not in known:
         if metric in METRIC_NAMES and metric.startswith("eval/") and not config.data.has_evaluation:
-            remedy = "Set data.eval or data.eval_share, or choose another metric."
+            remedy = "Set data.eval or data.eval_ratio, or choose another metric."
             raise ConfigError("metric", f"{metric} needs data.eval.", remedy)
         raise ConfigError("metric", f"{metric!r} is not a metric of a run.", nearest(metric, known))
 

@@ -12,7 +12,7 @@ logger = logging.getLogger(__name__)
 
 
 def push(model: str, repository: str) -> str:
-    """Uploads a model to the Hugging Face hub. See `raylm.push`."""
+    """Uploads a model to the Hugging Face hub. See `raylm.push_to_hub`."""
     from huggingface_hub import HfApi
 
     folder = local_folder(model)

@@ -84,7 +84,7 @@ def test_a_section_replaces_its_short_form() -> None:
         ("training.num_epochs", "0100", 100),
         ("training.num_epochs", "1e3", 1000),
         (
-            "data.template_kwargs",
+            "data.chat_template_kwargs",
             "{a: '1e5', b: 1e5, c: 'true', d: true}",
             {"a": "1e5", "b": 1e5, "c": "true", "d": True},
         ),
@@ -146,7 +146,9 @@ def test_a_dataset_may_be_named_by_a_number() -> None:
 
 def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
     settings = ["training.method=lora", "lora.rank=4", "data.role_map={bot: assistant}"]
-    config = load_config(TrainConfig, BASE, [*settings, "data.template_kwargs={a: '1e5', b: 'no', c: '1', d: 2.0}"])
+    config = load_config(
+        TrainConfig, BASE, [*settings, "data.chat_template_kwargs={a: '1e5', b: 'no', c: '1', d: 2.0}"]
+    )
     path = tmp_path / "resolved.yaml"
     path.write_text(dump_yaml(config))
     assert load_config(TrainConfig, path) == config

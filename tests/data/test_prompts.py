@@ -84,7 +84,7 @@ def test_questions_keep_the_tools_and_template_variables_of_preferences_and_prom
     tool = {"type": "function", "function": {"name": "f"}}
     for row in ({"prompt": "c", "chosen": "d", "rejected": "e"}, {"prompt": [turn("user", "c")]}):
         question = asked({**row, **more})
-        assert (question.tools, question.template_kwargs) == ((tool,), {"enable_thinking": False})
+        assert (question.tools, question.chat_template_kwargs) == ((tool,), {"enable_thinking": False})
 
 
 def test_the_last_turn_or_each_turn_is_answered() -> None:
@@ -185,7 +185,7 @@ def test_options_of_the_template_reach_the_prompt(tiny_model_dir: Any, caplog: p
     row = asked({"messages": [turn("user", "hello")], "chat_template_kwargs": {"enable_thinking": False}})
     messages = list(row.messages)
     assert loaded.decode(encoder.ids({"messages": messages})) == "hello world"
-    own = {"messages": messages, "chat_template_kwargs": row.template_kwargs}
+    own = {"messages": messages, "chat_template_kwargs": row.chat_template_kwargs}
     assert loaded.decode(encoder.ids(own)) == "hello yes"
 
 

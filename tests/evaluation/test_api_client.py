@@ -133,7 +133,10 @@ def test_an_error_names_its_cause_before_anything_is_written(
 
 
 def test_settings_reach_the_server(script: Script, tmp_path: Path) -> None:
-    settings = {"template_kwargs": {"enable_thinking": False}, "request_options": {"top_k": 1, "extra_body": {"a": 2}}}
+    settings = {
+        "chat_template_kwargs": {"enable_thinking": False},
+        "request_options": {"top_k": 1, "extra_body": {"a": 2}},
+    }
     raylm.evaluate(sums(script, tmp_path) | settings)
     expected = {"chat_template_kwargs": {"enable_thinking": False}, "top_k": 1, "a": 2, "store": False}
     assert all(request.items() >= expected.items() for request in script.requests)
@@ -164,7 +167,7 @@ def test_the_variables_and_tool_calls_of_a_row_reach_the_server(script: Script, 
     script.reply = lambda text: error(401, "Ends the evaluation before the rewards need Ray.")
     settings = {"data": f"{tmp_path}/rows.jsonl", "rewards": f"{tmp_path}/score.py:one", "output": f"{tmp_path}/evals"}
     with pytest.raises(ServingError):
-        raylm.evaluate({"model": f"{script.url}#m", "template_kwargs": {"a": 0, "b": 2}, **settings})
+        raylm.evaluate({"model": f"{script.url}#m", "chat_template_kwargs": {"a": 0, "b": 2}, **settings})
     request = script.requests[0]
     assert request["chat_template_kwargs"] == {"a": 1, "b": 2}
     (sent_call,) = request["messages"][1]["tool_calls"]

@@ -129,7 +129,7 @@ def test_the_system_text_belongs_to_the_rows_without_one(tiny_model_dir: Path, t
 def test_a_run_is_measured_on_the_rows_that_it_held_out(tiny_model_dir: Path, tmp_path: Path) -> None:
     run = tmp_path / "run"
     shutil.copytree(tiny_model_dir, run / "export")
-    (run / "config.yaml").write_text("{model: {path: m}, data: {train: t.json, eval_share: 0.1}}")
+    (run / "config.yaml").write_text("{model: {path: m}, data: {train: t.json, eval_ratio: 0.1}}")
     rows = [{"input_ids": [5, 6, 7, number], "labels": [-100, 6, 7, number]} for number in range(8, 12)]
     (run / "held-out.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     result = raylm.evaluate({"model": str(run), "output": str(tmp_path / "evals")})

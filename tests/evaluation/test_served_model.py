@@ -162,7 +162,7 @@ def test_a_function_gets_the_token_ids_of_a_local_model(
 
 
 @pytest.mark.parametrize(
-    ("owner", "message", "full_answer"),
+    ("owner", "message", "full_completion"),
     [
         ("anyone", {"content": "4", "reasoning_content": "5?"}, "<think>\n5?\n</think>\n\n4"),
         ("vllm", {"content": "5?</think>4"}, "<think>\n5?</think>4"),
@@ -170,7 +170,7 @@ def test_a_function_gets_the_token_ids_of_a_local_model(
     ],
 )
 def test_the_thinking_in_a_response_is_split_from_the_answer(
-    owner: str, message: dict[str, str], full_answer: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    owner: str, message: dict[str, str], full_completion: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Server, "owner", owner)
     monkeypatch.setattr(Server, "message", message)
@@ -179,7 +179,7 @@ def test_the_thinking_in_a_response_is_split_from_the_answer(
     write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
     line = json.loads((tmp_path / "a.jsonl").read_text())
     assert line.get("final_answer", line["answer"]) == "4"
-    assert line.get("full_answer", line["answer"]) == full_answer
+    assert line.get("full_completion", line["answer"]) == full_completion
     assert ("skip_special_tokens" in Server.requests[0]) == (owner == "vllm")
 
 
@@ -190,7 +190,7 @@ def test_thinking_that_was_cut_off_stays_open(url: str, tmp_path: Path, monkeypa
     task = TaskConfig(data="d", prompt="p", chat=True)
     write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
     line = json.loads((tmp_path / "a.jsonl").read_text())
-    assert (line["full_answer"], line["answer"]) == ("<think>\n5, or", "")
+    assert (line["full_completion"], line["answer"]) == ("<think>\n5, or", "")
 
 
 def sums(url: str, folder: Path, **task: Any) -> dict[str, Any]:

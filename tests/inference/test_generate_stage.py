@@ -81,10 +81,10 @@ def test_thinking_that_the_prompt_opens_is_no_answer(tmp_path: Path, tokenizer: 
     template = "Q: {input_text} A: <think>\n"
     texts = {"a.jsonl": json.dumps({"turns": ["hello", "again"]}) + "\n"}
     (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template)
-    assert (line["answer"], line["full_answer"], line["final_answer"]) == ("yes", "<think>\nyes", "")
+    assert (line["answer"], line["full_completion"], line["final_answer"]) == ("yes", "<think>\nyes", "")
     assert line["messages"][1] == {"role": "assistant", "content": ""}
     (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template, structured={"choice": ["yes"]})
-    assert not {"full_answer", "final_answer"} & line.keys()
+    assert not {"full_completion", "final_answer"} & line.keys()
 
 
 def test_half_of_a_surrogate_pair_in_an_id_ends_no_batch(tmp_path: Path, tokenizer: Any) -> None:

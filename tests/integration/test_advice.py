@@ -48,7 +48,7 @@ class Dies(Callback):
 
 @pytest.fixture
 def config(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> TrainConfig:
-    settings = [f"data.train={write_dataset(PAIRS)}", f"training.max_steps={NUM_STEPS}", "metrics.sinks=[]"]
+    settings = [f"data.train={write_dataset(PAIRS)}", f"training.max_steps={NUM_STEPS}", "metrics.report_to=[]"]
     settings += ["checkpoint.interval_steps=2", "checkpoint.asynchronous=false"]
     return make_config(tiny_model_dir, tmp_path / "run", *settings)
 
@@ -133,9 +133,9 @@ def test_too_little_memory(config: TrainConfig, step: int) -> None:
 
 
 def test_a_metric_that_the_evaluation_does_not_have(config: TrainConfig) -> None:
-    config = load_config(TrainConfig, config, {"data.eval_share": 0.2, "training.eval_interval_steps": 3})
+    config = load_config(TrainConfig, config, {"data.eval_ratio": 0.2, "training.eval_interval_steps": 3})
     with pytest.raises(ConfigError, match="is not a metric of this evaluation") as caught:
-        train(config, ["checkpoint.metric=eval/margin"])
+        train(config, ["checkpoint.metric=eval/rewards/margins"])
     follow(caught.value, config, "checkpoint.metric=eval/perplexity")
 
 

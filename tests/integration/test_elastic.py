@@ -32,7 +32,7 @@ def test_a_node_that_goes_shrinks_the_group_and_one_that_comes_lets_it_grow(
         "optimizer.learning_rate": 1e-5,  # hundreds of steps: learnt by heart, losses would amplify rounding
         "schedule.name": "constant",
         "checkpoint.interval_steps": 200,
-        "metrics.sinks": [],
+        "metrics.report_to": [],
         "export.enabled": False,
     }
     elastic = {

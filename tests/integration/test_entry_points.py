@@ -51,7 +51,7 @@ ROWS = {
     "labeled": [{"prompt": f"question {n}", "completion": f"answer {n}", "label": n % 2 == 0} for n in range(12)],
     "prompts": [{"prompt": f"question {n}"} for n in range(12)],
 }
-ONLINE = {"objective.name": "grpo", "rollout.samples": 4, "rollout.max_tokens": 6}
+ONLINE = {"objective.name": "grpo", "rollout.num_generations": 4, "rollout.max_tokens": 6}
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ CONFIGURATIONS = {
     "dpo": Configuration(
         "pairs",
         {"objective.name": "dpo", "training.method": "lora"},
-        train_only={"data.eval_share": 0.2, "training.evals_per_epoch": 1},
+        train_only={"data.eval_ratio": 0.2, "training.evals_per_epoch": 1},
     ),
     "kto": Configuration("labeled", {"objective.name": "kto"}, session_refusal="objective.name=kto: cannot be used"),
     "grpo": Configuration(
@@ -124,7 +124,7 @@ class Case:
             "model.path": "FOLDER/model",
             "data.max_seq_len": 128,
             "training.precision": "fp32",
-            "metrics.sinks": [],
+            "metrics.report_to": [],
         }
         common |= {"optimizer.learning_rate": 1e-2, "cluster.num_workers": num_workers, "cluster.cpus_per_worker": 1}
         self.settings = self._locate(common | self.configuration.settings)

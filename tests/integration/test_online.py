@@ -50,7 +50,7 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         "training": {"max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
         "checkpoint": {"interval_steps": 1, "keep_last": 9},
         "optimizer.learning_rate": 1e-2,
-        "metrics.sinks": [],
+        "metrics.report_to": [],
     }
 
 
@@ -58,7 +58,7 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
     result = in_driver.train(settings)
     run = Path(result.run_dir)
     lines = read_metrics(run)
-    gaps = [line["train/sampler_gap"] for line in lines if "train/sampler_gap" in line]
+    gaps = [line["train/sampling_logp_difference"] for line in lines if "train/sampling_logp_difference" in line]
     assert len(gaps) == 3
     assert max(gaps) < 1e-4  # with the weights of another step: above 0.1
     assert result.metrics["eval/reward"] == -result.metrics["eval/loss"]
@@ -110,7 +110,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
             "temperature": 0.8,
             "agent": f"{tmp_path}/agent.py:solve",
             "samples": 4,
-            "max_unscored_share": 1,
+            "max_unscored_ratio": 1,
         },
         "data.eval": [],
         "data.shuffle": False,
@@ -119,8 +119,8 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
         "run.dir": str(tmp_path / "run"),
     }
     in_driver.train(settings, changed)
-    (line,) = [line for line in read_metrics(tmp_path / "run") if "train/sampler_gap" in line]
-    assert line["train/sampler_gap"] < 1e-4
+    (line,) = [line for line in read_metrics(tmp_path / "run") if "train/sampling_logp_difference" in line]
+    assert line["train/sampling_logp_difference"] < 1e-4
     rows = feather.read_table(tmp_path / "run/rounds/round-000000.feather").to_pylist()
     runs = dict.fromkeys(((row["group"], row["sample"]) for row in rows), 0)
     for row in rows:  # a random model samples control tokens, which its answers lack; then a new sequence begins
@@ -193,7 +193,7 @@ def test_two_workers_share_their_engines(
     (tmp_path / "echo.py").write_text(ENVIRONMENT)
     changed = {
         "objective.name": objective,
-        "rollout": {"steps_per_round": 2, "max_age": 1, "rewards": f"{tmp_path}/echo.py:length"},
+        "rollout": {"steps_per_generation": 2, "max_staleness": 1, "rewards": f"{tmp_path}/echo.py:length"},
         "rollout.num_engines": engines,
         "rollout.environment": f"{tmp_path}/echo.py:Echo",
         "training.method": "lora",

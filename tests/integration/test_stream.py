@@ -103,7 +103,7 @@ def test_copies_of_labeled_answers_in_the_evaluation_data_are_found(
 def test_evaluation_data_from_the_training_files_are_not_trained_on(
     ray_cluster: Any, tiny_model_dir: Path, write_dataset: Any, tmp_path: Path
 ) -> None:
-    settings = [f"data.train={write_dataset(PAIRS[:9])}", "data.eval_share=0.3", "data.packing=false"]
+    settings = [f"data.train={write_dataset(PAIRS[:9])}", "data.eval_ratio=0.3", "data.packing=false"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
     first, again = (prepare_data(resolve(config), tmp_path) for _ in range(2))
     evaluated, repeated = ([sequences for _, _, sequences in _evaluated(data)] for data in (first, again))

@@ -91,7 +91,7 @@ def train(folder: Path, model: str, **rollout: str) -> None:
             "rollout": {"rewards": f"{folder}/programs.py:reward", "samples": 2, "max_tokens": 8, **rollout},
             "run.dir": str(folder / "run"),
             "training": {"max_steps": 1, "global_batch_size": 1, "precision": "fp32"},
-            "metrics.sinks": [],
+            "metrics.report_to": [],
         }
     )
 

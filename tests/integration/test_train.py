@@ -39,7 +39,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
         "run.dir": str(tmp_path / "run"),
         "training": {"num_epochs": 2, "global_batch_size": 4, "precision": "fp32"},
         "optimizer.learning_rate": 1e-2,
-        "metrics.sinks": [],
+        "metrics.report_to": [],
         "cluster.cpus_per_worker": 1,
     }
 
@@ -78,7 +78,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         "lora.rank": 4,
         "optimizer.learning_rate": 1e-3,
         "checkpoint.interval_steps": 3,
-        "metrics.sinks": [],
+        "metrics.report_to": [],
         "cluster.cpus_per_worker": 1,
     }
 
@@ -271,7 +271,7 @@ def test_a_start_that_is_refused_leaves_the_earlier_run_as_it_is(
 def test_a_run_with_the_current_date_in_its_template_resumes_the_next_day(
     settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`data.eval_share` selects the same rows, and the prompts show the day of the first start."""
+    """`data.eval_ratio` selects the same rows, and the prompts show the day of the first start."""
     template = build_tiny_model(tmp_path / "model") / "chat_template.jinja"
     template.write_text("{{ strftime_now('%d %b %Y') }}\n" + template.read_text())
 
@@ -280,7 +280,7 @@ def test_a_run_with_the_current_date_in_its_template_resumes_the_next_day(
         monkeypatch.setattr("raylm.config.data.datetime", SimpleNamespace(date=today), raising=False)
         clock = SimpleNamespace(now=lambda: datetime(2026, 12, day, 9))
         monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", clock)
-        changes = {"model.path": str(tmp_path / "model"), "data.eval_share": 0.2, "data.cache": False}
+        changes = {"model.path": str(tmp_path / "model"), "data.eval_ratio": 0.2, "data.cache": False}
         return in_driver.train(settings, {**changes, **{f"training.{name}": value for name, value in training.items()}})
 
     train(23, max_steps=1)
@@ -295,7 +295,7 @@ def test_resuming_extends_a_run_and_refuses_another(
     test."""
     for name, value in (("TIMEOUT", "2"), ("MAX_RETRIES", "0")):
         monkeypatch.setenv(f"MLFLOW_HTTP_REQUEST_{name}", value)
-    resume = {"run.dir": one.run_dir, "training.resume": "auto", "metrics.sinks": ["mlflow"]}
+    resume = {"run.dir": one.run_dir, "training.resume": "auto", "metrics.report_to": ["mlflow"]}
     resume["metrics.mlflow.tracking_uri"] = "http://127.0.0.1:9"
     with pytest.raises(CheckpointError, match=r"was made with lora\.rank=4, the configuration says 8"):
         in_driver.train(watched, {**resume, "lora.rank": 8})

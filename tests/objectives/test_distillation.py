@@ -67,7 +67,10 @@ def test_a_model_learns_the_distribution_of_its_teacher(tiny_model_dir: Path, tm
         (["objective.name=distill"], "Set objective.teacher to a larger model"),
         (["objective.name=grpo", "objective.teacher=x", "rollout.rewards=r.py:f"], "Set objective.kl_weight, or"),
         (["objective.name=grpo", "rollout.max_tokens=8"], "Set rollout.rewards=file.py:function"),
-        (["objective.name=grpo", "rollout.rewards=r.py:f", "rollout.samples=1"], "Set rollout.samples=2 or more"),
+        (
+            ["objective.name=grpo", "rollout.rewards=r.py:f", "rollout.num_generations=1"],
+            "Set rollout.num_generations=2 or more",
+        ),
         (["objective.name=online_distill", "objective.teacher=x", "data.eval=x.json"], "needs rewards"),
     ],
 )

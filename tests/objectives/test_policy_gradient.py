@@ -103,7 +103,7 @@ def test_the_gradient_of_the_kl_term_is_that_of_the_divergence_at_each_token() -
     objective = PolicyGradientObjective(ObjectiveConfig(name="grpo", kl_weight=1.0), temperature=1.0)
     loss, *metrics = objective(policy, policy.hidden(), batch_of_all(samples))
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
-    assert dict(zip(objective.metrics, metrics, strict=True))["sampler_gap"] < 1e-5
+    assert dict(zip(objective.metrics, metrics, strict=True))["sampling_logp_difference"] < 1e-5
 
 
 @pytest.mark.parametrize(
@@ -266,7 +266,7 @@ def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
 
 def test_distillation_skips_failed_conversations_but_not_failed_rewards() -> None:
     rows = [
-        row | {"status": "failed", "program_failed": row["sample"] == 1} for row in make_round([[NAN] * 3]).to_pylist()
+        row | {"status": "failed", "agent_failed": row["sample"] == 1} for row in make_round([[NAN] * 3]).to_pylist()
     ]
     config = config_of("online_distill", "objective.teacher=t")
     [batch] = batches_of_step(pa.Table.from_pylist(rows, ROUND_SCHEMA), 0, config, rank=0, world_size=1)

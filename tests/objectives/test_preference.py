@@ -194,7 +194,9 @@ def test_a_resumed_run_is_bit_equal_and_computes_no_reference_again(
     config = make_config(tiny_model_dir, tmp_path / "straight", *settings)
     lines = run_in_process(config, ROWS)
     assert lines[0]["train/loss"] == pytest.approx(math.log(2), abs=1e-4)
-    assert {"train/accuracy", "train/margin", "train/chosen_reward", "train/rejected_reward"} <= lines[-1].keys()
+    assert {"train/accuracy", "train/rewards/margins", "train/rewards/chosen", "train/rewards/rejected"} <= lines[
+        -1
+    ].keys()
     expected = read_checkpoint(list_checkpoints(tmp_path / "straight/checkpoints")[-1])
 
     config = make_config(tiny_model_dir, tmp_path / "killed", *settings)

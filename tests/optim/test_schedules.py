@@ -13,8 +13,8 @@ from raylm.optim.schedules import compute_learning_rate_factor
         ({"name": "cosine"}, [0.5, 1.0, 1.0, 0.868198, 0.55, 0.231802]),
         ({"name": "polynomial", "power": 2.0}, [0.5, 1.0, 1.0, 0.60625, 0.325, 0.15625]),
         ({"name": "polynomial", "power": 1.0}, [0.5, 1.0, 1.0, 0.775, 0.55, 0.325]),
-        ({"name": "wsd", "decay_share": 0.5}, [0.5, 1.0, 1.0, 1.0, 1.0, 0.55]),
-        ({"name": "wsd", "decay_share": 1.0}, [0.5, 1.0, 1.0, 0.775, 0.55, 0.325]),
+        ({"name": "wsd", "decay_ratio": 0.5}, [0.5, 1.0, 1.0, 1.0, 1.0, 0.55]),
+        ({"name": "wsd", "decay_ratio": 1.0}, [0.5, 1.0, 1.0, 0.775, 0.55, 0.325]),
         ({"name": "inverse_sqrt"}, [0.5, 1.0, 0.816497, 0.707107, 0.632456, 0.577350]),
         ({"name": "inverse_sqrt", "min_ratio": 0.7}, [0.5, 1.0, 0.816497, 0.707107, 0.7, 0.7]),
     ],
@@ -34,7 +34,7 @@ def test_a_warm_up_can_be_a_fraction_of_the_steps() -> None:
 
 
 def test_wsd_decays_to_its_minimum() -> None:
-    section = ScheduleConfig(name="wsd", warmup_steps=100, decay_share=0.1)
+    section = ScheduleConfig(name="wsd", warmup_steps=100, decay_ratio=0.1)
     factors = [compute_learning_rate_factor(section, step, 1100) for step in range(1100)]
     assert factors[99:1001] == pytest.approx([1.0] * 902)
     assert factors[1050] == pytest.approx(0.5)

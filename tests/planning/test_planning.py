@@ -179,7 +179,7 @@ def test_lisa_holds_the_state_of_what_learns(make_plan: Any) -> None:
 @pytest.mark.slow
 def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_path: Path) -> None:
     options = ["training.global_batch_size=4", "training.num_epochs=2", "schedule.warmup_steps=3"]
-    options += ["data.max_seq_len=64", "export.enabled=false", "metrics.sinks=[]"]
+    options += ["data.max_seq_len=64", "export.enabled=false", "metrics.report_to=[]"]
     plan = make_plan(*options)
     assert not (tmp_path / "run").exists()
     result = in_driver.train(
@@ -228,7 +228,7 @@ def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: py
 
 def test_rows_for_evaluation_are_not_trained_on(make_plan: Any) -> None:
     every = make_plan().sequences
-    assert make_plan("data.eval_share=0.25").sequences == every - round(0.25 * every)
+    assert make_plan("data.eval_ratio=0.25").sequences == every - round(0.25 * every)
 
 
 def test_time_and_room(make_plan: Any) -> None:
@@ -263,7 +263,7 @@ def test_what_would_stop_a_run_stops_its_plan(make_plan: Any, tmp_path: Path) ->
     with pytest.raises(ConfigError, match="is not an optimizer"):
         make_plan("optimizer.name=adamv")
     with pytest.raises(ConfigError, match=r"'eval/los' is not a metric of this run. Did you mean eval/loss"):
-        make_plan("data.eval_share=0.5", "checkpoint.metric=eval/los")
+        make_plan("data.eval_ratio=0.5", "checkpoint.metric=eval/los")
     with pytest.raises(ConfigError, match="is an address"):
         make_plan("run.dir=s3://bucket/run")
     with pytest.raises(ConfigError, match="memory_gib"):

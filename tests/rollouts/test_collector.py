@@ -196,7 +196,7 @@ def test_the_reward_of_a_program_is_another_source(functions: Path) -> None:
 def online_config(model: Path, folder: Path, functions: Path, *overrides: str) -> TrainConfig:
     rows = [{"prompt": f"who are you {number}?"} for number in range(8)]
     (folder / "prompts.json").write_text(json.dumps(rows))
-    rollout = (f"rollout.rewards={functions}:thinks", "rollout.samples=2", "rollout.max_tokens=8")
+    rollout = (f"rollout.rewards={functions}:thinks", "rollout.num_generations=2", "rollout.max_tokens=8")
     template = "data.template='Question: {input_text} Answer: <think>\n'"
     data = (f"data.train={folder}/prompts.json", "data.max_seq_len=128", template, "training.global_batch_size=2")
     return make_config(model, folder / "run", "objective.name=grpo", *rollout, *data, *overrides)
@@ -252,7 +252,7 @@ def test_a_longer_run_adds_the_missing_steps_to_a_round(tiny_model_dir: Path, fu
     rounds = tmp_path / "run/rounds"
     rounds.mkdir(parents=True)
     for num_steps in (3, 4):
-        settings = ("rollout.steps_per_round=2", f"training.max_steps={num_steps}")
+        settings = ("rollout.steps_per_generation=2", f"training.max_steps={num_steps}")
         config = online_config(tiny_model_dir, tmp_path, functions, *settings)
         maker, _ = make_rounds(config)
         job = WorkerJob(config, RunDir(tmp_path / "run"), num_steps, (4,), {"setting": 1}, None)
@@ -322,7 +322,7 @@ ENDS = {
 def test_a_repaired_program_repeats_only_the_conversations_without_a_reward(
     tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str
 ) -> None:
-    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "rollout.max_unscored_share=0")
+    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "rollout.max_unscored_ratio=0")
     maker, _ = make_conversations(config, lambda key: ENDS[status] if key.endswith(":1") else Outcome(0.0))
     with pytest.raises(ConfigError, match=r"2 of 4 answers have no reward\. rollout\.agent r.* Fix this"):
         train(config, maker)
@@ -339,9 +339,9 @@ def test_without_a_limit_a_run_ends_although_no_answer_has_a_reward(
 ) -> None:
     settings = (*AGENT, f"objective.name={objective}", "data.eval=e.json")
     config = online_config(tiny_model_dir, tmp_path, functions, *settings)
-    with pytest.raises(ConfigError, match=r"set rollout\.max_unscored_share=1"):
+    with pytest.raises(ConfigError, match=r"set rollout\.max_unscored_ratio=1"):
         train(config, make_conversations(config, lambda key: ENDS[status])[0])
-    config = online_config(tiny_model_dir, tmp_path, functions, *settings, "rollout.max_unscored_share=1")
+    config = online_config(tiny_model_dir, tmp_path, functions, *settings, "rollout.max_unscored_ratio=1")
     lines = train(config, make_conversations(config, lambda key: ENDS[status])[0])
     assert values_of(lines, f"train/unscored_{status}") == [1, 1]
     assert values_of(lines, f"eval/unscored_{status}") == [1]
@@ -382,10 +382,10 @@ def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functi
 
 def test_distillation_needs_no_reward_of_a_program(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
     settings = ("objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "data.eval=e.json")
-    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, *settings, "rollout.max_unscored_share=0")
+    config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, *settings, "rollout.max_unscored_ratio=0")
     lines = train(config, make_conversations(config, lambda key: Outcome(None))[0])
     assert values_of(lines, "train/loss_tokens") == [8, 8]
-    assert values_of(lines, "eval/answer_tokens") == [2]
+    assert values_of(lines, "eval/completions/mean_length") == [2]
 
 
 def test_rating_is_progress(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ def attempt(
     identity = {
         "optimizer": OptimizerConfig(learning_rate=rate).model_dump(mode="json"),
         "schedule": ScheduleConfig(name=schedule).model_dump(mode="json"),
-        "rollout": {"steps_per_round": 2},
+        "rollout": {"steps_per_generation": 2},
     }
     return Attempt(
         7, first_step, num_steps, {}, identity, {key.replace("_", "."): value for key, value in code.items()}

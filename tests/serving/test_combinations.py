@@ -117,7 +117,7 @@ def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **set
         "run.dir": str(folder / run),
         "training": {"max_steps": 60, "global_batch_size": 2, "precision": "fp32", **settings},
         "optimizer.learning_rate": 5e-3,
-        "metrics.sinks": [],
+        "metrics.report_to": [],
     }
     in_driver.train(config)
 
@@ -270,7 +270,7 @@ def check_record(cell: Cell) -> None:
         "run.dir": str(cell.output / "run"),
         "training": {"max_steps": 1, "global_batch_size": 1, "precision": "fp32"},
         "export.enabled": False,
-        "metrics.sinks": [],
+        "metrics.report_to": [],
     }
     assert in_driver.train(config).data.used == 2
 

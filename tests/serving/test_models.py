@@ -61,8 +61,8 @@ def test_an_entrys_own_adapters_replace_the_shared_ones() -> None:
 
 
 def test_an_entry_that_does_not_fit_to_its_defaults_is_named() -> None:
-    entries = [{"model": "a"}, {"model": "b", "tool_parser": "hermes"}]
-    with pytest.raises(ConfigError, match=r"models.1 .*tool_parser excludes engine.tool_call_parser"):
+    entries = [{"model": "a"}, {"model": "b", "tool_call_parser": "hermes"}]
+    with pytest.raises(ConfigError, match=r"models.1 .*tool_call_parser excludes engine.tool_call_parser"):
         split_models(args(*entries, engine={"tool_call_parser": "llama3_json"}))
 
 

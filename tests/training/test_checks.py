@@ -75,8 +75,8 @@ def test_an_unknown_variable_of_the_template_is_an_error(write_dataset: Any, tmp
             make_config(base, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", "export.enabled=true", *settings)
         )
 
-    check("data.template_kwargs={enable_thinking: false}")
+    check("data.chat_template_kwargs={enable_thinking: false}")
     with pytest.raises(DataError, match=r"has no variable 'enable_thinkng'\. Did you mean enable_thinking\?"):
-        check("data.template_kwargs={enable_thinkng: false}")
+        check("data.chat_template_kwargs={enable_thinkng: false}")
     with pytest.raises(DataError, match=r"the template chatml has no variable 'enable_thinking'\. Remove it\."):
-        check("data.template_kwargs={enable_thinking: false}", "data.template=chatml")
+        check("data.chat_template_kwargs={enable_thinking: false}", "data.template=chatml")

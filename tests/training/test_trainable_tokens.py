@@ -40,7 +40,7 @@ def extended_model(folder: Path, *, tied: bool = True) -> Path:
 def rows_with_new_tokens(model: Path) -> Rows:
     """Rows in which every third token is new."""
     rows = Rows()
-    first, number = json.loads((model / "config.json").read_text())["raylm_new_rows"]
+    first, number = json.loads((model / "config.json").read_text())["raylm_new_tokens"]
     for ids in rows.ids:
         ids[::3] = first + ids[::3] % number
     return rows
@@ -71,7 +71,7 @@ def test_only_the_new_rows_change_also_under_weight_decay(tmp_path: Path, tied: 
     after = _weights(run / "export")
     assert before.keys() == after.keys()
     assert (HEAD in after) is not tied
-    first, number = json.loads((run / "export" / "config.json").read_text())["raylm_new_rows"]
+    first, number = json.loads((run / "export" / "config.json").read_text())["raylm_new_tokens"]
     for name, tensor in before.items():
         if name not in (EMBEDDING, HEAD):
             assert torch.equal(after[name], tensor), name
@@ -95,7 +95,7 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
     run_in_process(config, rows)
     plan = make_plan(config, rows)
     reference = AutoModelForCausalLM.from_pretrained(model)
-    first, _ = json.loads((model / "config.json").read_text())["raylm_new_rows"]
+    first, _ = json.loads((model / "config.json").read_text())["raylm_new_tokens"]
     weights = {EMBEDDING: reference.model.embed_tokens.weight.data, HEAD: reference.lm_head.weight.data}
     names = [EMBEDDING] if tied else [EMBEDDING, HEAD]
     parts = {name: torch.nn.Parameter(weights[name][first:].clone()) for name in names}
@@ -135,7 +135,7 @@ def test_lora_trains_and_saves_the_new_rows(tmp_path: Path, tied: bool) -> None:
     run_in_process(_config(model, run, "lora", "lora.rank=4"), rows)
     base = _weights(model)
     exported = _weights(run / "export")
-    first, number = json.loads((model / "config.json").read_text())["raylm_new_rows"]
+    first, number = json.loads((model / "config.json").read_text())["raylm_new_tokens"]
     for name in (EMBEDDING, HEAD) if not tied else (EMBEDDING,):
         assert torch.equal(exported[name][:first], base[name][:first])
         assert (exported[name][first:] != base[name][first:]).any(1).all()
@@ -187,6 +187,6 @@ def test_an_output_layer_with_a_bias_is_refused() -> None:
     from transformers import PhiConfig, PhiForCausalLM
 
     settings = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    model = PhiForCausalLM(PhiConfig(vocab_size=20, raylm_new_rows=[18, 2], **settings))
+    model = PhiForCausalLM(PhiConfig(vocab_size=20, raylm_new_tokens=[18, 2], **settings))
     with pytest.raises(ModelError, match="its output layer has a bias"):
         add_new_rows(model)

@@ -99,7 +99,7 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
 
 
 def test_a_new_repository_is_private_and_has_the_files_of_the_model(run: Path, hub: dict[str, Any]) -> None:
-    assert raylm.push(run, "org/tiny").endswith("org/tiny")
+    assert raylm.push_to_hub(run, "org/tiny").endswith("org/tiny")
     assert hub["create"]["visibility"] == "private"
     assert {"config.json", "model.safetensors", "tokenizer.json"} <= hub["uploaded"]
     assert "notes.txt" not in hub["uploaded"]
@@ -112,11 +112,11 @@ def test_the_code_of_a_model_is_published_with_it_and_other_code_is_not(run: Pat
     sources = {"configuration_toy": "", "modeling_toy": "from .layers_toy import Layer\n", "layers_toy": "", "mine": ""}
     for name, source in sources.items():
         (run / "export" / f"{name}.py").write_text(source)
-    raylm.push(run, "org/tiny")
+    raylm.push_to_hub(run, "org/tiny")
     code = {name for name in hub["uploaded"] if name.endswith(".py")}
     assert code == {"configuration_toy.py", "modeling_toy.py", "layers_toy.py"}
 
 
 def test_a_failed_upload_says_what_to_do(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ModelError, match="HF_TOKEN"):
-        raylm.push(run, "not a name")
+        raylm.push_to_hub(run, "not a name")

@@ -1,4 +1,4 @@
-"""Selects evaluation rows from the training data (`data.eval_share`).
+"""Selects evaluation rows from the training data (`data.eval_ratio`).
 
 Rows are selected by a hash of their prompt, not by their index. So copies of a row and all answers to a prompt are
 either used for training or for evaluation, and the order of files does not matter.

@@ -158,7 +158,7 @@ def _find_window(folder: Path, step: int) -> Position:
 def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
     """Yields the windows of a run from `start` on. Needs Ray.
 
-    Raises DataError for rows that stop a run (`data.on_bad_row`, `data.max_bad_share`), for unused content, and for
+    Raises DataError for rows that stop a run (`data.on_bad_row`, `data.max_bad_ratio`), for unused content, and for
     rows of another kind.
     """
     section = data.section
@@ -183,7 +183,7 @@ def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
 def _check_total(data: WindowedData) -> None:
     """Raises DataError if too many of the rows that were read so far cannot be used."""
     total = data.summary()
-    problem = describe_bad_share(total["used"], total["rejected"], data.section.max_bad_share)
+    problem = describe_bad_share(total["used"], total["rejected"], data.section.max_bad_ratio)
     if problem or not total["used"]:
         raise DataError("data.train", problem or "no row can be used.", f"See {data.folder / REJECTED_FILE}.")
 

@@ -137,7 +137,7 @@ def _answer_message(row: Mapping[str, Any]) -> dict[str, Any]:
         return {"role": "assistant", "content": row["answer"]}
     if not row["final_answer"].strip():
         raise UnusedRow("no_answer", "has thinking, but no answer after it.")
-    text = row.get("full_answer") or row["answer"]
+    text = row.get("full_completion") or row["answer"]
     reasoning = split_reasoning(text).reasoning
     if reasoning is None or text.lstrip().startswith("<think>"):
         return {"role": "assistant", "content": text}

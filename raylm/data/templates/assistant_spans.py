@@ -196,7 +196,7 @@ class AnswerRenderer:
                 if options:
                     raise RowProblem(
                         "has thinking, but its prompt asks for an answer without thinking.",
-                        "Remove the thinking, or change data.template_kwargs or the row's chat_template_kwargs.",
+                        "Remove the thinking, or change data.chat_template_kwargs or the row's chat_template_kwargs.",
                     )
                 return full  # by default: Hunyuan 3
         if not answer.get(

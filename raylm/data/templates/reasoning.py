@@ -125,7 +125,7 @@ def close_reasoning(prompt: str, markers: Sequence[Markers] = ()) -> str:
 
 def answer_fields(text: str, completion: Completion) -> dict[str, str]:
     """Returns the keys of a completion in a file of answers (docs/generate.md). text: as the engine has returned it."""
-    variants = {"full_answer": completion.text, "final_answer": completion.answer}
+    variants = {"full_completion": completion.text, "final_answer": completion.answer}
     return {"answer": text} | {key: variant for key, variant in variants.items() if variant != text}
 
 

@@ -45,7 +45,7 @@ def chat_template(
     setting: str, tokenizer: Any, name: str, options: Mapping[str, Any] = MappingProxyType({})
 ) -> ChatTemplate:
     """Returns the chat template for a `data.template` setting. name: name of the model, for messages. options: as
-    `data.template_kwargs`.
+    `data.chat_template_kwargs`.
 
     Raises ConfigError and DataError if the template is invalid or unknown, ModelError if it does not fit the tokenizer.
     """
@@ -88,7 +88,7 @@ def prompt_renderer(
     tokenizer: Any, options: Mapping[str, Any] = MappingProxyType({})
 ) -> Callable[[Any, str], str | None] | None:
     """Returns a function from messages and a day (2026-12-24) to the prompt in the tokenizer's own template, or to None
-    if it rejects them. Returns None without a template. options: as `data.template_kwargs`."""
+    if it rejects them. Returns None without a template. options: as `data.chat_template_kwargs`."""
     if not tokenizer.chat_template:
         return None
     template = chat_template(AUTO, tokenizer, tokenizer.name_or_path, options)

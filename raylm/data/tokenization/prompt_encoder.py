@@ -26,7 +26,7 @@ class PromptEncoder:
         self, tokenizer: Any, name: str, template: str = AUTO, options: Mapping[str, Any] = MappingProxyType({})
     ) -> None:
         """tokenizer: a transformers fast tokenizer. name: name of the model, for messages. template: as
-        `data.template`, or `none` for plain text only. options: as `data.template_kwargs`. Raises DataError and
+        `data.template`, or `none` for plain text only. options: as `data.chat_template_kwargs`. Raises DataError and
         ModelError."""
         self._template = None if template == PLAIN else chat_template(template, tokenizer, name, options)
         self._bos = detect_added_bos(tokenizer)

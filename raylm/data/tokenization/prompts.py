@@ -109,7 +109,7 @@ class PromptReader:
         row = reader.load(text)
         question = reader.question(row, form)
         messages = [dict(message) for message in question.messages]
-        options = {"tools": list(question.tools), "chat_template_kwargs": question.template_kwargs}
+        options = {"tools": list(question.tools), "chat_template_kwargs": question.chat_template_kwargs}
         if isinstance(row.get("prompt"), str) and self._encoders[file].is_rendered(row["prompt"]):
             raise RowProblem("has a prompt that already has the chat template.", "Write the prompt as messages.")
         ids = self._encoders[file].ids({"messages": messages, **options})

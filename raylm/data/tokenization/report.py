@@ -63,7 +63,7 @@ class SourceReport:
 class DataReport:
     """Counts of all tokenized datasets.
 
-    sequences: more than `used` if rows are split. for_evaluation: used rows that `data.eval_share` holds out. omitted:
+    sequences: more than `used` if rows are split. for_evaluation: used rows that `data.eval_ratio` holds out. omitted:
     parts of used rows that are not trained, such as an unknown key of messages -> number of rows. kinds: used sequences
     by kind (ROW_KINDS). unused_content: of each file whose detected format leaves content unused.
     """
@@ -90,7 +90,7 @@ class DataReport:
         """Reason -> number of rows, in order of first appearance."""
         return dict(Counter(row.reason for row in self.rejected))
 
-    def check(self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_share: float) -> None:
+    def check(self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_ratio: float) -> None:
         """Raises DataError for unused content, for the first malformed row or file, if too many rows are rejected,
         or if none is left.
 
@@ -103,7 +103,7 @@ class DataReport:
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
             raise DataError(where, f"no row can be used{detail}.", first)
-        if problem := describe_bad_share(self.used, self.rejected_by_reason, max_bad_share):
+        if problem := describe_bad_share(self.used, self.rejected_by_reason, max_bad_ratio):
             raise DataError(where, problem, first)
         if skipped := [row for row in bad_rows if row.reason.startswith(RECORDED)]:
             count_text = counted(len(skipped), "recorded row")
@@ -171,7 +171,7 @@ class DataReport:
                 file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
 
-def describe_bad_share(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_share: float) -> str:
+def describe_bad_share(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_ratio: float) -> str:
     """Returns the problem if too many rows are rejected, else "". Blank and recorded rows are not bad."""
     counts = {
         reason: count
@@ -180,10 +180,10 @@ def describe_bad_share(num_used: int, rejected_by_reason: Mapping[str, int], max
     }
     num_bad = sum(counts.values())
     num_rows = num_used + num_bad
-    if num_bad <= max_bad_share * num_rows:
+    if num_bad <= max_bad_ratio * num_rows:
         return ""
     reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
-    return f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than data.max_bad_share={max_bad_share}."
+    return f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than data.max_bad_ratio={max_bad_ratio}."
 
 
 def make_table(

@@ -34,12 +34,14 @@ def add_lora(model: Any, section: LoraConfig, *, seed: int, vision_tower: bool =
     from transformers.pytorch_utils import Conv1D
 
     rows = new_rows(model.config)
-    if rows and not section.new_rows:
-        logger.warning("lora.new_rows=false: the %d tokens that are new to this model will not be learned", len(rows))
+    if rows and not section.trainable_tokens:
+        logger.warning(
+            "lora.trainable_tokens=false: the %d tokens that are new to this model will not be learned", len(rows)
+        )
     check_lora(model, section, vision_tower=vision_tower)
     is_scorer = model.get_output_embeddings() is None  # a reward model: PEFT also trains and saves its score head
     targets = _linear_modules(model) if section.target_modules == "all-linear" else list(section.target_modules)
-    token_ids = sorted({*section.trainable_token_indices, *(rows if rows and section.new_rows else ())})
+    token_ids = sorted({*section.trainable_token_indices, *(rows if rows and section.trainable_tokens else ())})
     trained = dict.fromkeys(_trainable_row_layers(model), token_ids) if token_ids else None
     adapted = peft.get_peft_model(
         model,
@@ -137,7 +139,7 @@ def _trainable_row_layers(model: Any) -> list[str]:
         raise ModelError(
             model.name_or_path,
             "its output layer has a bias, so single rows cannot be trained.",
-            "Set training.method=full, or lora.new_rows=false without lora.trainable_token_indices.",
+            "Set training.method=full, or lora.trainable_tokens=false without lora.trainable_token_indices.",
         )
     return row_layers(model)
 

@@ -211,7 +211,7 @@ def check_servable(
         raise ModelError(
             where,
             f"its rank {rank} is above the {max_rank} that the server was started with.",
-            f"Start it with max_adapter_rank={rank}, or merge the adapter.",
+            f"Start it with max_lora_rank={rank}, or merge the adapter.",
         )
     return rank
 

@@ -199,11 +199,15 @@ def _draw_curves(metrics: Sequence[dict[str, Any]]) -> Any:
     metrics."""
     panels = {
         "reward": ["train/reward", "eval/reward"],
-        "length of answers (tokens)": ["train/answer_tokens", "eval/answer_tokens"],
-        "fraction of answers or prompts": ["train/truncated", "train/unscored", "train/flat_prompts"],
+        "length of answers (tokens)": ["train/completions/mean_length", "eval/completions/mean_length"],
+        "fraction of answers or prompts": [
+            "train/completions/clipped_ratio",
+            "train/unscored",
+            "train/frac_reward_zero_std",
+        ],
         "accuracy": ["train/accuracy", "eval/accuracy"],
         "loss": ["train/loss", "eval/loss", *dataset_losses(metrics)],
-        "rewards": ["train/chosen_reward", "train/rejected_reward", "eval/chosen_reward", "eval/rejected_reward"],
+        "rewards": ["train/rewards/chosen", "train/rewards/rejected", "eval/rewards/chosen", "eval/rewards/rejected"],
         "learning rate": ["train/learning_rate"],
         "gradient norm (before clipping)": ["train/grad_norm"],
         "tokens per second": ["train/tokens_per_second"],

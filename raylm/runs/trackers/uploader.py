@@ -53,26 +53,30 @@ class Tracker(Protocol):
 
 
 def tracker_class(name: str) -> type[Tracker]:
-    """Returns the class for a name in `metrics.sinks`."""
+    """Returns the class for a name in `metrics.report_to`."""
     return importlib.import_module(f"raylm.runs.trackers.{name}").Tracker
 
 
 def check_sinks(section: MetricsConfig) -> None:
     """Raises ConfigError if the package of a tracker is not installed, or if W&B has no API key."""
-    packages: list[str] = [*section.sinks]
+    packages: list[str] = [*section.report_to]
     if "mlflow" in packages and not re.match(r"https?://|databricks", tracking_uri(section) or ""):
         packages += ["sqlalchemy", "alembic"]  # MLflow's client needs them to write a database
     for name in packages:
         if find_spec(name) is None:
             raise ConfigError(
-                "metrics.sinks", f"{name} is not installed.", "Install it: pip install 'raylm[tracking]'."
+                "metrics.report_to", f"{name} is not installed.", "Install it: pip install 'raylm[tracking]'."
             )
-    if "wandb" in section.sinks and section.wandb_or_default.mode == "online" and not os.environ.get("WANDB_API_KEY"):
+    if (
+        "wandb" in section.report_to
+        and section.wandb_or_default.mode == "online"
+        and not os.environ.get("WANDB_API_KEY")
+    ):
         import wandb
 
         if not wandb.api.api_key:
             raise ConfigError(
-                "metrics.sinks",
+                "metrics.report_to",
                 "wandb has no API key.",
                 "Set WANDB_API_KEY, call `wandb login`, or set metrics.wandb.mode=offline.",
             )
@@ -80,7 +84,7 @@ def check_sinks(section: MetricsConfig) -> None:
 
 @contextmanager
 def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
-    """Sends metrics to the trackers in `metrics.sinks` while the block runs."""
+    """Sends metrics to the trackers in `metrics.report_to` while the block runs."""
     followers = follow_run(config, run_dir)
     status = "failed"
     try:
@@ -93,8 +97,8 @@ def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
 
 
 def follow_run(config: TrainConfig, run_dir: Path) -> list["Follower"]:
-    """Starts one thread per tracker in `metrics.sinks`. Each sends metrics until `Follower.end` is called."""
-    return [Follower(name, config, run_dir) for name in config.metrics.sinks]
+    """Starts one thread per tracker in `metrics.report_to`. Each sends metrics until `Follower.end` is called."""
+    return [Follower(name, config, run_dir) for name in config.metrics.report_to]
 
 
 def wait_for(followers: Sequence["Follower"]) -> None:
@@ -104,7 +108,7 @@ def wait_for(followers: Sequence["Follower"]) -> None:
         follower.join(max(0.0, deadline - time.monotonic()))
         if follower.is_alive() or follower.problem:
             effect = "To send them, continue the run with training.resume=auto"
-            logger.warning("metrics.sinks: %s lacks metrics of %s. %s", follower.sink, follower.run_dir, effect)
+            logger.warning("metrics.report_to: %s lacks metrics of %s. %s", follower.sink, follower.run_dir, effect)
 
 
 class Follower(threading.Thread):
@@ -159,7 +163,7 @@ class Follower(threading.Thread):
                 if not self.problem:
                     self.problem = without_secrets(f"{type(error).__name__}: {first_line(error)}")[:300]
                     effect = "Training continues; missing metrics are sent once it works again"
-                    logger.warning("metrics.sinks: %s failed: %s. %s", self.sink, self.problem, effect)
+                    logger.warning("metrics.report_to: %s failed: %s. %s", self.sink, self.problem, effect)
                 pause = RETRY_S
 
     def _send(self, lines: Sequence[dict[str, Any]]) -> None:

@@ -23,7 +23,7 @@ CPU_EXTENSION = "raylm.engines.patches.cpu_lora.CorrectedWorker"
 _READERS = 16
 _ENGINE_KEYS = {
     "enable_lora": "Remove it: adapter and adapters set it.",
-    "max_lora_rank": "Set max_adapter_rank instead.",
+    "max_lora_rank": "Set max_lora_rank instead.",
     "lora_modules": "Put these adapters into the folder of `adapters`.",
     "worker_extension_cls": "Remove it: without a GPU, adapters need their own.",
 }
@@ -49,7 +49,7 @@ def resolve_adapters(args: ModelArgs) -> Survey:
     """Checks the adapters.
 
     A single `adapter` that cannot be served is an error. In `adapters` it is a warning, and the others are served,
-    unless none has the shapes of the model. `max_adapter_rank` is set to the rank that engines reserve memory for, so
+    unless none has the shapes of the model. `max_lora_rank` is set to the rank that engines reserve memory for, so
     that all replicas use the same. Raises ConfigError, ModelError and ServingError.
     """
     root = open_adapters(args)
@@ -61,7 +61,7 @@ def resolve_adapters(args: ModelArgs) -> Survey:
     check_base(as_folder(args.model), args.engine)
     check_not_merged(args.adapter or "", as_folder(args.model))
     linear = linear_shapes(as_folder(args.model))
-    limit = servable_rank(args.max_adapter_rank) if args.max_adapter_rank else None
+    limit = servable_rank(args.max_lora_rank) if args.max_lora_rank else None
 
     def check(name: str, shapes: dict[str, Shape] | None = linear) -> int | ModelError:
         try:
@@ -96,15 +96,15 @@ def resolve_adapters(args: ModelArgs) -> Survey:
         for name, result, probe in zip(names, results, probes, strict=True)
         if isinstance(result, int)
     }
-    return Survey({"max_adapter_rank": limit or servable_rank(highest)}, accepted)
+    return Survey({"max_lora_rank": limit or servable_rank(highest)}, accepted)
 
 
 def engine_settings(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:
     """Returns vLLM's arguments for the adapters. `args` must contain the settings of `resolve_adapters`."""
     if args.adapter is None and args.adapters is None:
         return {}
-    rank = servable_rank(args.max_adapter_rank or DEFAULT_RANK)
-    count = 1 if args.adapter is not None else args.max_adapters
+    rank = servable_rank(args.max_lora_rank or DEFAULT_RANK)
+    count = 1 if args.adapter is not None else args.max_loras
     # A single adapter gets a second slot, because a new version is loaded while requests still use the old one.
     slots = count + 1 if args.adapter is not None else count
     settings = {"enable_lora": True, "max_loras": slots, "max_cpu_loras": slots, "max_lora_rank": rank}

@@ -65,7 +65,7 @@ async def serve_adapters(
         return None
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))
     linear = await asyncio.to_thread(linear_shapes, as_folder(args.model))
-    max_rank = args.max_adapter_rank or DEFAULT_RANK
+    max_rank = args.max_lora_rank or DEFAULT_RANK
     pool = AdapterPool(root, engine, Path(folder), linear=linear, max_rank=max_rank, verify=check.check_adapter)
     if args.adapter is not None:
         [name] = root.names()

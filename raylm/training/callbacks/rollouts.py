@@ -140,7 +140,7 @@ class Rollouts(RatedAnswers):
 
     def __init__(self, section: RolloutConfig, start: "Callable[[], RolloutCollector] | None") -> None:
         """start: see RatedAnswers."""
-        super().__init__(start, section.max_age)
+        super().__init__(start, section.max_staleness)
         self._section = section
         self._number = -1
         self._round = pa.table({})
@@ -156,11 +156,11 @@ class Rollouts(RatedAnswers):
 
     def before_step(self, run: Run) -> None:
         """See Callback."""
-        number = run.step // self._section.steps_per_round
-        size = self._section.steps_per_round
+        number = run.step // self._section.steps_per_generation
+        size = self._section.steps_per_generation
         if number != self._number:
             run.show("generating answers")
-            end = min(number + self._section.max_age, (run.job.num_steps - 1) // size) + 1
+            end = min(number + self._section.max_staleness, (run.job.num_steps - 1) // size) + 1
             for ahead in range(number, end):
                 if ahead not in self._started:
                     self._started[ahead] = self._start_round(run, ahead)
@@ -176,17 +176,17 @@ class Rollouts(RatedAnswers):
         rows = self._round.filter(pc.equal(self._round["step"], run.step - 1))
         has_rewards = bool(self._section.rewards) or self._section.converses
         run.log(describe_answers(rows, has_rewards=has_rewards))
-        is_first = run.step - 1 == self._number * self._section.steps_per_round
+        is_first = run.step - 1 == self._number * self._section.steps_per_generation
         if self._maker and is_first:
             former = self._seconds
             self._seconds = dict(self._maker.seconds)
             run.log({f"time/{phase}_s": total - former.get(phase, 0.0) for phase, total in self._seconds.items()})
-            if not self._section.max_age and result.metrics.get("sampler_gap", 0.0) > _MAX_GAP:
+            if not self._section.max_staleness and result.metrics.get("sampling_logp_difference", 0.0) > _MAX_GAP:
                 logger.warning(
                     "step %d: trainer and engine differ by %.2f nats per token on the same weights, so the gradients "
                     "are inaccurate. Set rollout.engine.dtype to the precision of the training.",
                     run.step,
-                    result.metrics["sampler_gap"],
+                    result.metrics["sampling_logp_difference"],
                 )
 
     def evaluate(self, run: Run) -> dict[str, float]:
@@ -196,7 +196,7 @@ class Rollouts(RatedAnswers):
 
     def _start_round(self, run: Run, number: int) -> "Future[pa.Table]":
         """Starts to read or generate a round. Called by all ranks, because all have a part of the weights."""
-        last_step = min((number + 1) * self._section.steps_per_round, run.job.num_steps) - 1
+        last_step = min((number + 1) * self._section.steps_per_generation, run.job.num_steps) - 1
         recorded = self._maker.recorded(number) if self._maker else None
         if run.strategy.broadcast(recorded is not None and last_step in recorded["step"].to_pylist()):
             return self._submit(lambda _: recorded)
@@ -210,8 +210,8 @@ def describe_answers(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, f
     answer_of, first = number_answers(rows)
     counts = [(np.asarray(steps.values) >= 0).sum() for steps in rows["weights_steps"]]
     metrics = {
-        "train/answer_tokens": float(np.bincount(answer_of, counts).mean()),
-        "train/truncated": float(np.asarray(rows["is_truncated"])[first].mean()),
+        "train/completions/mean_length": float(np.bincount(answer_of, counts).mean()),
+        "train/completions/clipped_ratio": float(np.asarray(rows["is_truncated"])[first].mean()),
     }
     if not has_rewards:
         return metrics
@@ -221,5 +221,5 @@ def describe_answers(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, f
         by_prompt = rewards.reshape(len(pc.unique(rows["group"])), -1)
         is_scored = np.isfinite(by_prompt).any(1)
         metrics["train/reward_std"] = float(np.nanstd(rewards))
-        metrics["train/flat_prompts"] = 1.0 - float(has_signal(by_prompt[is_scored]).mean())
+        metrics["train/frac_reward_zero_std"] = 1.0 - float(has_signal(by_prompt[is_scored]).mean())
     return metrics

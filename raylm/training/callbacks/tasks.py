@@ -41,7 +41,7 @@ class TaskScores(Evaluation):
             model=run.config.model.path,
             tasks=tuple(self._tasks),
             template=data.template,
-            template_kwargs=data.template_options,
+            chat_template_kwargs=data.template_options,
         )
         self._scorer = Scorer(settings, [])
         needs_chat = any(task.chat for task, _ in self._tasks.values())

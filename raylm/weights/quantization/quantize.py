@@ -204,7 +204,7 @@ def _measure_baseline(folder: Path, section: DataConfig | None, data: str | None
         model=str(folder),
         data=[dataset],
         template=section.template,
-        template_kwargs=section.template_options,
+        chat_template_kwargs=section.template_options,
         role_map=section.role_map,
         system=section.system,
     )

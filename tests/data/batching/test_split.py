@@ -62,7 +62,7 @@ def test_all_answers_to_a_prompt_are_on_the_same_side(tiny_model_dir: Path, tmp_
     prompts = [_answers(kind, "a" * number) for number in range(1, 101)]
     rows = [*(first for first, _ in prompts), *(second for _, second in reversed(prompts))]
     (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    section = DataConfig.model_validate({"train": str(tmp_path / "a.jsonl"), "eval_share": 0.2, "cache": False})
+    section = DataConfig.model_validate({"train": str(tmp_path / "a.jsonl"), "eval_ratio": 0.2, "cache": False})
     found = survey(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train")
     _, counts = np.unique(found.table.lengths, return_counts=True)
     assert counts.tolist() == [2] * 80

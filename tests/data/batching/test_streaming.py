@@ -151,7 +151,7 @@ def test_a_run_takes_the_steps_of_its_windows(data: WindowedData, tiny_model_dir
         "run": {"dir": str(tmp_path / "trained"), "seed": data.seed},
         "training": {"global_batch_size": 2, "precision": "fp32", "max_steps": 8},
         "cluster.cpus_per_worker": 1,
-        "metrics.sinks": [],
+        "metrics.report_to": [],
         "export.enabled": False,
     }
     result = in_driver.train(config)
@@ -225,7 +225,7 @@ def test_windows_without_usable_rows(data: WindowedData) -> None:
         _steps(data)
     path.write_text("{broken\n" * 80)
     (data.folder / streaming.WINDOWS_FILE).unlink()
-    with pytest.raises(DataError, match=r"rows are rejected \(malformed \d+\), more than data.max_bad_share=0.2"):
+    with pytest.raises(DataError, match=r"rows are rejected \(malformed \d+\), more than data.max_bad_ratio=0.2"):
         _steps(replace(data, section=section))
 
 

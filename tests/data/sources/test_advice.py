@@ -147,7 +147,7 @@ def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> l
         reader = PromptReader(files, section, source, max_tokens=4096, use=use)
     blocks = [reader.table(raw) for raw in read_files(range(len(files)), files, section, seed=0)]
     _, report = make_table(blocks, files, section.train, use)
-    report.check("data.train", on_bad_row="error", max_bad_share=0)
+    report.check("data.train", on_bad_row="error", max_bad_ratio=0)
     return [tokenizer.decode(ids) for block in blocks for ids in block["input_ids"].to_pylist()]
 
 

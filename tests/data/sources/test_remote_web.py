@@ -96,7 +96,7 @@ def test_a_file_that_cannot_be_read_stops_the_run_behind_a_bad_row_too() -> None
     bad = (RejectedRow("a", 0, "malformed", "is bad."), RejectedRow("a", -1, "malformed", "cannot be read: gone."))
     report = DataReport(used=8, rejected=bad, tokens=1, loss_tokens=1)
     with pytest.raises(DataError, match="cannot be read: gone"):
-        report.check("data.train", on_bad_row="quarantine", max_bad_share=1)
+        report.check("data.train", on_bad_row="quarantine", max_bad_ratio=1)
 
 
 def test_another_web_file_has_another_fingerprint(web: Any) -> None:
@@ -126,7 +126,7 @@ def test_what_could_not_be_read_is_not_cached(
     source = store_module.TokenizerSource(str(tiny_model_dir), "tiny")
     _, report = store_module.tokenize_files(section.train, section, source)
     with pytest.raises(DataError, match=r"a\.jsonl: cannot be read: the server closed the connection"):
-        report.check("data.train", on_bad_row="quarantine", max_bad_share=1)
+        report.check("data.train", on_bad_row="quarantine", max_bad_ratio=1)
     handler.cut.clear()
     _, report = store_module.tokenize_files(section.train, section, source)
     assert (report.used, report.rejected) == (20, ())

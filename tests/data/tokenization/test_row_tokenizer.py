@@ -50,7 +50,7 @@ def _with_date(tokenizer: Any) -> Any:
 
 
 def test_a_run_of_several_days_has_the_same_tokens_every_day(tokenizer: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`data.eval_share` selects rows by their tokens, and a resumed run compares them."""
+    """`data.eval_ratio` selects rows by their tokens, and a resumed run compares them."""
     section = DataConfig(train=["a.json"])
     files = [SourceFile("a.json")]
     source = TokenizerSource("m", "m")
@@ -124,10 +124,10 @@ def test_answers_of_generate_are_trained(tokenizer: Any) -> None:
 @pytest.mark.parametrize(
     ("keys", "answer"),
     [
-        ({"answer": "sohi", "full_answer": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
+        ({"answer": "sohi", "full_completion": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
         ({"answer": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
-        ({"answer": "so</think>hi", "full_answer": "<think>so</think>hi"}, {"content": "<think>so</think>hi"}),
-        ({"answer": "finalhi", "full_answer": "hi"}, {"content": "hi"}),
+        ({"answer": "so</think>hi", "full_completion": "<think>so</think>hi"}, {"content": "<think>so</think>hi"}),
+        ({"answer": "finalhi", "full_completion": "hi"}, {"content": "hi"}),
     ],
 )
 def test_the_thinking_in_answers_of_generate_stays_separate(keys: dict[str, str], answer: dict[str, str]) -> None:

@@ -17,9 +17,9 @@ data:
     revision: null
     streaming: true
   eval: []
-  eval_share: null
+  eval_ratio: null
   template: auto
-  template_kwargs: {}
+  chat_template_kwargs: {}
   loss_on: assistant
   max_seq_len: 64
   truncation: drop
@@ -30,7 +30,7 @@ data:
   max_rows: null
   sample: 1.0
   on_bad_row: error
-  max_bad_share: 0.2
+  max_bad_ratio: 0.2
   window_tokens: null
   cache: true
 run:
@@ -73,7 +73,7 @@ schedule:
   warmup_steps: 0
   min_ratio: 0.0
   power: 1.0
-  decay_share: 0.1
+  decay_ratio: 0.1
   rise_share: 0.3
   start_ratio: 0.04
 objective:
@@ -94,7 +94,7 @@ objective:
   clip_high: null
   keep_clipped: null
   kl_weight: null
-  mask_truncated: null
+  mask_truncated_completions: null
   overlong_tokens: null
   refill: null
 rollout: null

@@ -53,7 +53,7 @@ def test_names_and_bits_are_those_of_transformers(
     AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "base")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
     if method != "full":
-        model.config.raylm_new_rows = [290, 10]
+        model.config.raylm_new_tokens = [290, 10]
         model = add_lora(model, LoraConfig(rank=2, **METHODS[method]), seed=0)
         for parameter in model.parameters():
             if parameter.requires_grad:

@@ -254,8 +254,11 @@ def test_the_summary_says_how_the_loss_has_changed(losses: list[float], text: st
     ("keys", "titles"),
     [
         (["train/learning_rate", "train/loss"], ["loss", "learning rate"]),
-        (["train/loss", "train/chosen_reward", "train/accuracy"], ["accuracy", "loss", "rewards"]),
-        (["train/loss", "train/answer_tokens", "train/reward"], ["reward", "length of answers (tokens)", "loss"]),
+        (["train/loss", "train/rewards/chosen", "train/accuracy"], ["accuracy", "loss", "rewards"]),
+        (
+            ["train/loss", "train/completions/mean_length", "train/reward"],
+            ["reward", "length of answers (tokens)", "loss"],
+        ),
     ],
 )
 def test_the_main_curves_of_an_objective_come_first(keys: list[str], titles: list[str]) -> None:

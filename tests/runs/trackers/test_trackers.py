@@ -108,7 +108,7 @@ def test_tensorboard_gets_each_figure_once_over_sessions(tmp_path: Path) -> None
 @pytest.mark.integration
 def test_wandb_offline_goes_on_with_the_same_run(tmp_path: Path) -> None:
     settings = [
-        "metrics.sinks=[wandb]",
+        "metrics.report_to=[wandb]",
         "metrics.wandb.mode=offline",
         "metrics.project=shapes",
         "metrics.run_name=first try",
@@ -139,7 +139,7 @@ def test_wandb_offline_goes_on_with_the_same_run(tmp_path: Path) -> None:
 
 def test_mlflow_writes_a_database_of_the_run(tmp_path: Path) -> None:
     settings = [
-        "metrics.sinks=[mlflow]",
+        "metrics.report_to=[mlflow]",
         "metrics.run_name=one",
         "metrics.group=g",
         "metrics.tags=[baseline, team=nlp]",
@@ -181,7 +181,7 @@ def test_a_restarted_worker_sends_nothing_twice(tmp_path: Path) -> None:
 
 
 def test_a_run_without_steps_leaves_nothing_in_trackers(tmp_path: Path) -> None:
-    config = make_run(tmp_path, "metrics.sinks=[mlflow, wandb, tensorboard]", "metrics.wandb.mode=offline")
+    config = make_run(tmp_path, "metrics.report_to=[mlflow, wandb, tensorboard]", "metrics.wandb.mode=offline")
     with send_metrics(config, tmp_path):
         pass
     assert {path.name for path in tmp_path.iterdir()} - {"home"} == {".raylm-run", "config.yaml", "ranks"}
@@ -198,7 +198,7 @@ def test_no_secret_is_written(
     monkeypatch.setattr(sys, "argv", ["train.py", f"--token={SECRET}"])
     caplog.set_level(logging.DEBUG, "raylm")
     run_dir = tmp_path / "runs" / "one"
-    sinks = "metrics.sinks=[mlflow, wandb, tensorboard]"
+    sinks = "metrics.report_to=[mlflow, wandb, tensorboard]"
     works = make_run(run_dir, sinks, "metrics.wandb.mode=offline", f"data.train=https://host/a.json?signature={SECRET}")
     with send_metrics(works, run_dir):
         take_steps(run_dir, 0, 3)
@@ -208,7 +208,7 @@ def test_no_secret_is_written(
     monkeypatch.setattr("raylm.runs.trackers.wandb.INIT_TIMEOUT_S", 2.0)
     monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", f"http://me:{SECRET}@127.0.0.1:9")
-    fails = make_run(run_dir, "metrics.sinks=[mlflow, wandb]", "training.resume=auto", "metrics.project=other")
+    fails = make_run(run_dir, "metrics.report_to=[mlflow, wandb]", "training.resume=auto", "metrics.project=other")
     with send_metrics(fails, run_dir):
         take_steps(run_dir, 3, 5)
     assert {name for name in ("mlflow", "wandb") if f"{name} lacks metrics" in caplog.text} == {"mlflow", "wandb"}
@@ -217,7 +217,7 @@ def test_no_secret_is_written(
     said = capfd.readouterr()
     assert SECRET not in caplog.text + said.out + said.err
     with pytest.raises(ConfigError) as refused:
-        make_run(tmp_path / "two", "metrics.sinks=[mlflow]", f"metrics.mlflow.tracking_uri=http://me:{SECRET}@host")
+        make_run(tmp_path / "two", "metrics.report_to=[mlflow]", f"metrics.mlflow.tracking_uri=http://me:{SECRET}@host")
     assert "contains credentials" in str(refused.value)
     assert SECRET not in str(refused.value)
     assert not (tmp_path / "two").exists()
@@ -234,17 +234,17 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
         base = {"model": {"path": "m"}, "data": {"train": "d"}}
         return load_config(TrainConfig, base, overrides).metrics
 
-    check_sinks(section("metrics.sinks=[tensorboard, wandb, mlflow]", "metrics.wandb.mode=offline"))
+    check_sinks(section("metrics.report_to=[tensorboard, wandb, mlflow]", "metrics.wandb.mode=offline"))
     with pytest.raises(ConfigError, match=r"wandb has no API key\. Set WANDB_API_KEY, call `wandb login`, or set"):
-        check_sinks(section("metrics.sinks=[wandb]"))
+        check_sinks(section("metrics.report_to=[wandb]"))
     real = importlib.util.find_spec
     monkeypatch.setattr(uploader, "find_spec", lambda name: None if name in ("wandb", "sqlalchemy") else real(name))
     with pytest.raises(ConfigError, match=r"wandb is not installed\. Install it: pip install 'raylm\[tracking\]'"):
-        check_sinks(section("metrics.sinks=[wandb]"))
+        check_sinks(section("metrics.report_to=[wandb]"))
     with pytest.raises(ConfigError, match=r"sqlalchemy is not installed\. Install it"):
-        check_sinks(section("metrics.sinks=[mlflow]"))
-    check_sinks(section("metrics.sinks=[mlflow]", "metrics.mlflow.tracking_uri=https://tracking.example"))
-    settings = {"model.path": "m", "data.train": "d", "run.dir": str(tmp_path / "run"), "metrics.sinks": ["wandb"]}
+        check_sinks(section("metrics.report_to=[mlflow]"))
+    check_sinks(section("metrics.report_to=[mlflow]", "metrics.mlflow.tracking_uri=https://tracking.example"))
+    settings = {"model.path": "m", "data.train": "d", "run.dir": str(tmp_path / "run"), "metrics.report_to": ["wandb"]}
     with pytest.raises(ConfigError, match="wandb is not installed"):
         raylm.train(settings)
     assert not (tmp_path / "run").exists()
@@ -253,9 +253,9 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("metrics.sinks=[comet]", "metrics.sinks.0='comet' is not valid"),
-        ("metrics.sinks=[wandb, wandb]", "metrics.sinks: has a duplicate entry"),
-        ("metrics.wandb.mode=offline", r"section metrics.wandb needs wandb in metrics.sinks. Add it"),
+        ("metrics.report_to=[comet]", "metrics.report_to.0='comet' is not valid"),
+        ("metrics.report_to=[wandb, wandb]", "metrics.report_to: has a duplicate entry"),
+        ("metrics.wandb.mode=offline", r"section metrics.wandb needs wandb in metrics.report_to. Add it"),
         ("metrics.tensorboard=false", "unknown key metrics.tensorboard"),
         ("metrics.project=a/b", "the name of a project cannot contain '/'"),
     ],

@@ -67,7 +67,7 @@ def test_what_a_sink_refuses_it_gets_later(
     assert unreliable.ends == ["finished"]
     (message,) = caplog.messages
     assert message == (
-        "metrics.sinks: tensorboard failed: ConnectionError: http://host is away. "
+        "metrics.report_to: tensorboard failed: ConnectionError: http://host is away. "
         "Training continues; missing metrics are sent once it works again"
     )
 
@@ -80,7 +80,7 @@ def test_a_resumed_run_sends_what_a_tracker_lacks(
     with send_metrics(config, tmp_path):
         take_steps(tmp_path, 0, 3)
     assert unreliable.ends == []
-    assert f"metrics.sinks: tensorboard lacks metrics of {tmp_path}. To send them, continue" in caplog.text
+    assert f"metrics.report_to: tensorboard lacks metrics of {tmp_path}. To send them, continue" in caplog.text
     unreliable.refusals = 0
     for _ in range(2):
         with send_metrics(config, tmp_path):
@@ -134,7 +134,7 @@ def test_a_server_that_goes_away_and_comes_back_misses_nothing(
     monkeypatch.setattr(uploader, "RETRY_S", 0.5)
     uri = f"http://127.0.0.1:{port}"
     run_dir = tmp_path / "run"
-    config = make_run(run_dir, "metrics.sinks=[mlflow]", f"metrics.mlflow.tracking_uri={uri}")
+    config = make_run(run_dir, "metrics.report_to=[mlflow]", f"metrics.mlflow.tracking_uri={uri}")
     server = _mlflow_server(tmp_path, port)
     try:
         with send_metrics(config, run_dir):
@@ -155,7 +155,7 @@ def test_a_server_that_goes_away_and_comes_back_misses_nothing(
     times = {line["step"]: line["time"] for line in read_metrics(run_dir)}
     assert [point.timestamp for point in points] == [round(times[step] * 1000) for step in range(1, 9)]
     (message,) = caplog.messages
-    assert message.startswith("metrics.sinks: mlflow failed: MlflowException: API request to")
+    assert message.startswith("metrics.report_to: mlflow failed: MlflowException: API request to")
 
 
 def _mlflow_server(folder: Path, port: int) -> subprocess.Popen[bytes]:

@@ -28,11 +28,11 @@ from tests.serving.lora.support import edit_config
 
 def test_room_is_made_for_the_highest_rank_that_is_there(adapter_root: Path, served_model_dir: Path) -> None:
     args = ServeArgs(model=str(served_model_dir), adapters=str(adapter_root))
-    assert resolve_adapters(args).settings == {"max_adapter_rank": 16}
+    assert resolve_adapters(args).settings == {"max_lora_rank": 16}
     shutil.rmtree(adapter_root / "two")
-    assert resolve_adapters(args).settings["max_adapter_rank"] == 8
+    assert resolve_adapters(args).settings["max_lora_rank"] == 8
     shutil.rmtree(adapter_root / "one")
-    assert resolve_adapters(args).settings["max_adapter_rank"] == 64
+    assert resolve_adapters(args).settings["max_lora_rank"] == 64
     assert [servable_rank(rank) for rank in (1, 2, 65, 512, 513)] == [1, 8, 128, 512, None]
 
 
@@ -40,9 +40,9 @@ def test_a_refused_adapter_is_a_warning_and_the_others_go_on(
     adapter_root: Path, served_model_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     edit_config(use_dora=True)(adapter_root / "one")
-    args = ServeArgs(model=str(served_model_dir), adapters=str(adapter_root), max_adapter_rank=8)
+    args = ServeArgs(model=str(served_model_dir), adapters=str(adapter_root), max_lora_rank=8)
     with caplog.at_level(logging.WARNING):
-        assert resolve_adapters(args).settings["max_adapter_rank"] == 8
+        assert resolve_adapters(args).settings["max_lora_rank"] == 8
     assert "adapter one: uses DoRA" in caplog.text
     assert "adapter two: its rank 12 is above the 8 that the server was started with" in caplog.text
 
@@ -68,7 +68,7 @@ def test_a_later_export_of_the_single_adapter_does_not_prevent_a_restart(
 
 
 def test_the_engine_is_told_ranks_and_numbers(served_model_dir: Path) -> None:
-    args = ServeArgs(model="/m", adapters="/a", max_adapters=3, max_adapter_rank=12)
+    args = ServeArgs(model="/m", adapters="/a", max_loras=3, max_lora_rank=12)
     settings = {"enable_lora": True, "max_loras": 3, "max_cpu_loras": 3, "max_lora_rank": 16}
     assert engine_settings(args, on_cpu=False) == settings
     assert engine_settings(args, on_cpu=True) == {**settings, "worker_extension_cls": CPU_EXTENSION}
@@ -76,7 +76,7 @@ def test_the_engine_is_told_ranks_and_numbers(served_model_dir: Path) -> None:
     assert words[words.index("--enable-lora") :][:7] == [
         *("--enable-lora", "--max-loras", "3", "--max-cpu-loras", "3", "--max-lora-rank", "16")
     ]
-    assert engine_settings(ServeArgs(model="/m", adapter="/a", max_adapter_rank=8), on_cpu=False)["max_loras"] == 2
+    assert engine_settings(ServeArgs(model="/m", adapter="/a", max_lora_rank=8), on_cpu=False)["max_loras"] == 2
     assert engine_settings(ServeArgs(model="/m"), on_cpu=True) == {}
 
 

@@ -91,7 +91,7 @@ def root(made: Path, base: Path, tmp_path_factory: pytest.TempPathFactory) -> Pa
 @pytest.fixture(scope="module")
 def server(vllm: VllmPrograms, base: Path, root: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     folder = tmp_path_factory.mktemp("server")
-    options = settings_of(folder, f"model={base}", f"adapters={root}", "max_adapters=2", "max_adapter_rank=8")
+    options = settings_of(folder, f"model={base}", f"adapters={root}", "max_loras=2", "max_lora_rank=8")
     with replica_process(vllm, options, folder, VLLM_ALLOW_RUNTIME_LORA_UPDATING="1") as found:
         yield found
 

@@ -97,7 +97,7 @@ def test_a_bucket_is_a_root(bucket: Any, two_versions: Path, served_model_dir: P
         bucket.upload_file(str(two_versions / "v2" / file), f"roots/secret/{file}")
     assert AdapterRoot("s3://data/roots/a").names() == ["one"]
     args = ServeArgs(model=str(served_model_dir), adapters="s3://data/roots/a/")
-    assert resolve_adapters(args).settings["max_adapter_rank"] == 8
+    assert resolve_adapters(args).settings["max_lora_rank"] == 8
     pool, _ = pool_of("s3://data/roots/a", tmp_path, served_model_dir)
     first = asyncio.run(pool.get("one"))
     assert asyncio.run(pool.get("one")) is first
@@ -108,4 +108,4 @@ def test_a_bucket_is_a_root(bucket: Any, two_versions: Path, served_model_dir: P
         with pytest.raises(UnknownAdapterError):
             asyncio.run(pool.get(name))
     single = ServeArgs(model=str(served_model_dir), adapter="s3://data/roots/secret")
-    assert resolve_adapters(single).settings["max_adapter_rank"] == 16
+    assert resolve_adapters(single).settings["max_lora_rank"] == 16

@@ -28,7 +28,7 @@ def test_the_report_has_answers_before_and_after_the_training(
     config = make_config(tiny_model_dir, tmp_path / "run", *settings)
     rows = kind(seed=1)
     run_in_process(config, kind(), evaluation=lambda: [rows.batch(range(12)), rows.batch(range(12, 24))])
-    lines = [json.loads(text) for text in (tmp_path / "run/sample-answers.jsonl").read_text().splitlines()]
+    lines = [json.loads(text) for text in (tmp_path / "run/completions.jsonl").read_text().splitlines()]
     assert [line["step"] for line in lines] == [0] * 5 + [3] * 5
     assert lines[0]["question"] == lines[5]["question"]
     assert lines[0]["answer"] != lines[5]["answer"]
@@ -47,7 +47,7 @@ class Rater:
 
     def evaluate(self, weights: Weights, num_steps: int) -> dict[str, float]:
         """The reward falls with each evaluation."""
-        return {"eval/reward": -float(read_meta(weights.folder).step), "eval/answer_tokens": 4.0}
+        return {"eval/reward": -float(read_meta(weights.folder).step), "eval/completions/mean_length": 4.0}
 
     def close(self) -> None:
         """Nothing to do."""

@@ -94,7 +94,7 @@ def train_online(
 
 
 def online_config(model: Path, run_dir: Path, recorded: Path, *overrides: str) -> TrainConfig:
-    rollout = [f"rollout.{item}" for item in ("rewards=r.py:f", "samples=3", "max_tokens=8", "steps_per_round=2")]
+    rollout = [f"rollout.{item}" for item in ("rewards=r.py:f", "samples=3", "max_tokens=8", "steps_per_generation=2")]
     settings = [*rollout, f"rollout.replay={recorded}", f"training.global_batch_size={PROMPTS}", "training.max_steps=4"]
     return make_config(model, run_dir, "objective.name=grpo", *settings, "optimizer.learning_rate=1e-3", *overrides)
 
@@ -203,13 +203,13 @@ def test_each_metric_can_select_a_checkpoint(
 def test_only_runs_that_generate_answers_have_their_metrics(tiny_model_dir: Path, tmp_path: Path) -> None:
     def select(*settings: str) -> list[str]:
         known = metrics_of(make_config(tiny_model_dir, tmp_path, *settings))
-        return [name for name in ("train/reward", "eval/answer_tokens", "eval/perplexity") if name in known]
+        return [name for name in ("train/reward", "eval/completions/mean_length", "eval/perplexity") if name in known]
 
     agent = ("rollout.agent=a.py:solve", "rollout.max_tokens=8")
     assert select("data.eval=e.json") == ["eval/perplexity"]
-    assert select("data.eval=e.json", *agent) == ["eval/answer_tokens", "eval/perplexity"]
+    assert select("data.eval=e.json", *agent) == ["eval/completions/mean_length", "eval/perplexity"]
     assert select("objective.name=grpo", *agent) == ["train/reward"]
-    assert select("objective.name=grpo", "data.eval=e.json", *agent) == ["train/reward", "eval/answer_tokens"]
+    assert select("objective.name=grpo", "data.eval=e.json", *agent) == ["train/reward", "eval/completions/mean_length"]
 
 
 @pytest.mark.parametrize("attention", ["segments", "sdpa"])

@@ -296,8 +296,8 @@ def test_patience_needs_evaluations() -> None:
     base["training.eval_interval_steps"] = 5
     with pytest.raises(ConfigError, match=r"eval_on_start need data\.eval"):
         load_config(TrainConfig, {}, base)
-    load_config(TrainConfig, {}, base | {"data.eval_share": 0.05})
+    load_config(TrainConfig, {}, base | {"data.eval_ratio": 0.05})
     with pytest.raises(ConfigError, match=r"need data\.eval"):
-        load_config(TrainConfig, {}, base | {"data.eval_share": 0})
-    with pytest.raises(ConfigError, match=r"eval_share excludes eval"):
-        load_config(TrainConfig, {}, base | {"data.eval_share": 0.05, "data.eval": "e.json"})
+        load_config(TrainConfig, {}, base | {"data.eval_ratio": 0})
+    with pytest.raises(ConfigError, match=r"eval_ratio excludes eval"):
+        load_config(TrainConfig, {}, base | {"data.eval_ratio": 0.05, "data.eval": "e.json"})
