@@ -166,8 +166,7 @@ def rate(
     markers: Sequence[Markers],
 ) -> list[Line]:
     """Returns the reward of each text, from the sources in `rewards`. Raises ConfigError if no text has one."""
-    from raylm.rollouts.rewards import Group
-    from raylm.rollouts.rewards import Rewards as Scorers
+    from raylm.rollouts.rewards import CombinedRewards, Group
 
     # Two models must get the same arguments, and a server returns no ids.
     has_ids = not any(is_address(model) for model in (config.model, config.against) if model)
@@ -177,7 +176,7 @@ def rate(
         if not text.get("error")
     }
     with ray_session(config.cluster_address, num_cpus=os.cpu_count() or 1):
-        rewards = Scorers(RolloutConfig(rewards=task.rewards), markers)
+        rewards = CombinedRewards(RolloutConfig(rewards=task.rewards), markers)
         try:
             scores = [rating.score for (rating,) in rewards.score(list(groups.values()))]
         finally:

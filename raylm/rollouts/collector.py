@@ -40,7 +40,7 @@ from raylm.rollouts.advantages import has_signal, penalize_length
 from raylm.rollouts.agents.runner import Outcome
 from raylm.rollouts.agents.server import Tokens
 from raylm.rollouts.engine import Answer, Engines, Prompt, Request, Weights
-from raylm.rollouts.rewards import Group, Rating, Rewards, TrainerState, score_of
+from raylm.rollouts.rewards import CombinedRewards, Group, Rating, TrainerState, score_of
 from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_rewards
 from raylm.utils.files import write_whole
 from raylm.utils.formatting import counted
@@ -125,7 +125,7 @@ class RolloutCollector:
             tokenizer = locate_tokenizer(config.model).load()
             self._engines = Engines(engines)
             markers = collect_reasoning_markers(tokenizer, config.model.path, config.data)
-            self._rewards = Rewards(config.rollout, markers, run_dir=folder.parent)
+            self._rewards = CombinedRewards(config.rollout, markers, run_dir=folder.parent)
         max_share = config.rollout.max_unscored_ratio
         self._limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)
         self._evaluation_limit = UnscoredLimit(max_share, needs_rewards=config.objective.needs_rewards)

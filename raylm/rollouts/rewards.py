@@ -389,7 +389,7 @@ class Scorers:
         return [Score(Status.FAILED, problem=problem)] * len(group.answers)
 
 
-class Rewards:
+class CombinedRewards:
     """The weighted sum of all reward sources."""
 
     def __init__(self, section: RolloutConfig, markers: Sequence[Markers] = (), *, run_dir: Path | None = None) -> None:

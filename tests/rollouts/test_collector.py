@@ -31,7 +31,7 @@ from raylm.rollouts.engine import (
     Weights,
     start_engines,
 )
-from raylm.rollouts.rewards import Group, Rewards
+from raylm.rollouts.rewards import CombinedRewards, Group
 from raylm.runs.checkpoints.layout import newest_checkpoint, read_meta
 from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
@@ -103,7 +103,7 @@ def functions(tmp_path: Path) -> Path:
 
 def score(source: str, *texts: str, **settings: Any) -> list[float]:
     """Returns the rewards of prompts with one answer each."""
-    rewards = Rewards(RolloutConfig(rewards=source, **settings))
+    rewards = CombinedRewards(RolloutConfig(rewards=source, **settings))
     try:
         return [rating.score.reward for (rating,) in rewards.score([Group(ROW, [text]) for text in texts])]
     finally:
@@ -121,7 +121,7 @@ def test_calls_that_wait_run_in_parallel(functions: Path) -> None:
 
 def test_a_failed_call_costs_only_its_answers(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The second source rates all answers, which must not hide the failures of the first."""
-    rewards = Rewards(RolloutConfig(rewards=[f"{functions}:faulty", f"{functions}:thinks"], reward_timeout_s=2))
+    rewards = CombinedRewards(RolloutConfig(rewards=[f"{functions}:faulty", f"{functions}:thinks"], reward_timeout_s=2))
     progress: list[str] = []
     ratings = rewards.score([Group(ROW, [text]) for text in ("crash", "hang", "raise", "fine")], None, progress.append)
     rewards.close()
@@ -159,7 +159,7 @@ def test_a_source_that_cannot_be_loaded_is_tried_once_per_round(tmp_path: Path, 
     (tmp_path / "unloadable.py").write_text(UNLOADABLE)
     (tmp_path / "fault").write_text(fault)
     groups = [Group(ROW, ["a"])] * 3
-    with closing(Rewards(RolloutConfig(rewards=f"{tmp_path}/unloadable.py:rate"))) as rewards:
+    with closing(CombinedRewards(RolloutConfig(rewards=f"{tmp_path}/unloadable.py:rate"))) as rewards:
         for (rating,) in rewards.score(groups):
             assert cause in rating.score.problem
         assert (tmp_path / "loads").read_text() == "."
@@ -174,7 +174,7 @@ def test_a_further_process_that_cannot_be_loaded_costs_no_answers(tmp_path: Path
 
 
 def test_warnings_of_a_source_reach_the_driver(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with closing(Rewards(RolloutConfig(rewards=f"{functions}:warns"), run_dir=functions.parent)) as rewards:
+    with closing(CombinedRewards(RolloutConfig(rewards=f"{functions}:warns"), run_dir=functions.parent)) as rewards:
         rewards.score([Group(ROW, ["a"])])
     event = json.loads(functions.with_name("events.jsonl").read_text())
     log = WorkerLog()
@@ -185,7 +185,7 @@ def test_warnings_of_a_source_reach_the_driver(functions: Path, caplog: pytest.L
 
 def test_the_reward_of_a_program_is_another_source(functions: Path) -> None:
     """The function would raise an error for the conversation that has failed, and so fail the others."""
-    rewards = Rewards(RolloutConfig(rewards=f"{functions}:faulty", agent="a.py:solve"))
+    rewards = CombinedRewards(RolloutConfig(rewards=f"{functions}:faulty", agent="a.py:solve"))
     outcomes = [Outcome(None, "raised KeyError", has_failed=True), Outcome(2.0), Outcome(None), Outcome(NAN)]
     (ratings,) = rewards.score([Group(ROW, ["raise", "a", "b", "c"], outcomes=outcomes)])
     rewards.close()
