@@ -22,7 +22,7 @@ from raylm.evaluation.tasks import Question
 from raylm.inference.generate import run_generation
 from raylm.models.folder import as_folder, exported_model
 from raylm.models.tokenizer import load_tokenizer
-from raylm.rollouts.scores import Score, Status, most_common_problem
+from raylm.rollouts.scores import Score, Status, find_most_common_problem
 from raylm.utils.cluster import ray_session
 from raylm.utils.files import write_whole
 
@@ -79,7 +79,7 @@ def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> PromptUs
 
     Returns the columns that the functions get.
     """
-    from raylm.rollouts.rewards import check_arguments, check_rewards, prompt_use
+    from raylm.rollouts.rewards import check_reward_arguments, check_rewards, find_prompt_use
 
     section = RolloutConfig(rewards=rewards)
     unavailable = {"trainer_state": "only a training has it"}
@@ -87,10 +87,10 @@ def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> PromptUs
         unavailable["completion_ids"] = "a server returns no token ids"
     try:
         check_rewards(section)
-        check_arguments(section, row, unavailable)
+        check_reward_arguments(section, row, unavailable)
     except ConfigError as error:
         raise ConfigError("rewards", error.problem, error.remedy) from None
-    return prompt_use(section)
+    return find_prompt_use(section)
 
 
 def _rows_of(questions: Sequence[Question]) -> list[Line]:
@@ -166,12 +166,12 @@ def rate(
     markers: Sequence[Markers],
 ) -> list[Line]:
     """Returns the reward of each text, from the sources in `rewards`. Raises ConfigError if no text has one."""
-    from raylm.rollouts.rewards import CombinedRewards, Group
+    from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
 
     # Two models must get the same arguments, and a server returns no ids.
     has_ids = not any(is_address(model) for model in (config.model, config.against) if model)
     groups = {
-        place: Group(question.row, [_full_answer(text)], [text["token_ids"]] if has_ids else None)
+        place: RolloutGroup(question.row, [_full_answer(text)], [text["token_ids"]] if has_ids else None)
         for place, (question, text) in enumerate(zip(questions, texts, strict=True))
         if not text.get("error")
     }
@@ -182,7 +182,7 @@ def rate(
         finally:
             rewards.close()
     if scores and all(score.status != Status.SCORED for score in scores):
-        problem = f"no answer has a reward. {most_common_problem(scores)}."
+        problem = f"no answer has a reward. {find_most_common_problem(scores)}."
         raise ConfigError("rewards", problem, "Fix this, and run the same command again.")
     by_place = dict(zip(groups, scores, strict=True))
     return [_rated(question, texts[place], by_place.get(place)) for place, question in enumerate(questions)]

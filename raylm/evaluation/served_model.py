@@ -106,7 +106,7 @@ def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, ro
 
 
 def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
-    from raylm.rollouts.agents.environments import in_openai_format
+    from raylm.rollouts.agents.environments import to_openai_format
 
     variables = config.chat_template_kwargs | row.get("chat_template_kwargs", {})
     variables.pop("strftime_now", None)  # the date of a run, for a function that the server provides itself
@@ -117,7 +117,7 @@ def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskCo
         "skip_special_tokens": False if client.is_vllm else None,
         **_options(config, task),
     }
-    messages = in_openai_format(row.get("messages") or [{"role": "user", "content": row["prompt"]}])
+    messages = to_openai_format(row.get("messages") or [{"role": "user", "content": row["prompt"]}])
     choice = client.complete(name, messages, options)
     message = choice.message
     reasoning = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)

@@ -26,7 +26,7 @@ def has_signal(rewards: np.ndarray) -> np.ndarray:
     return np.asarray(highest - lowest > 1e-6)
 
 
-def advantages_of(rewards: np.ndarray, how: str) -> np.ndarray:
+def compute_advantages(rewards: np.ndarray, how: str) -> np.ndarray:
     """Returns the advantages. how: see `ObjectiveConfig.advantages`. Answers without a reward get 0."""
     known = np.isfinite(rewards)
     counts = known.sum(1, keepdims=True)
@@ -46,7 +46,7 @@ def advantages_of(rewards: np.ndarray, how: str) -> np.ndarray:
     return np.where(has_signal(rewards)[:, None], advantages, 0.0)
 
 
-def best_and_worst(rewards: np.ndarray) -> np.ndarray:
+def select_best_and_worst(rewards: np.ndarray) -> np.ndarray:
     """Returns the positions of the answers with the highest and the lowest reward for each prompt, (prompts, 2)."""
     known = np.isfinite(rewards)
     return np.stack([np.where(known, rewards, -np.inf).argmax(1), np.where(known, rewards, np.inf).argmin(1)], axis=1)

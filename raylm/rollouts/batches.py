@@ -14,10 +14,10 @@ from raylm.data.batching.batch import PackedBatch, RolloutInputs, collate, make_
 from raylm.data.batching.packing import pack_best_fit
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.objectives.shared_prefix import count_common_prefix
-from raylm.rollouts.advantages import advantages_of, best_and_worst, has_signal
+from raylm.rollouts.advantages import compute_advantages, has_signal, select_best_and_worst
 
 
-def batches_of_step(
+def build_step_batches(
     table: pa.Table, step: int, config: TrainConfig, *, rank: int, world_size: int, shares_prompts: bool = False
 ) -> list[PackedBatch]:
     """Returns a rank's micro-batches of a step. All ranks get the same number.
@@ -41,19 +41,19 @@ def batches_of_step(
         repeated = (len(members) - 1) * count_common_prefix(members) if shares_prompts else 0
         return sum(map(len, members)) - repeated
 
-    answer_of, first = number_answers(rows)
+    answer_of, first = index_rollouts(rows)
     rewards = rows["reward"].to_numpy()[first].reshape(len(pc.unique(rows["group"])), -1)  # (prompts, samples)
     counts = np.array([int(mask.sum()) for mask in masks])
     capacity = config.row_tokens * config.training.micro_batch_size
     advantages = None
     if is_pairs:
         last = np.append(first[1:], rows.num_rows) - 1  # the sequence with the end of each answer
-        pairs = np.arange(len(rewards))[:, None] * rewards.shape[1] + best_and_worst(rewards)
+        pairs = np.arange(len(rewards))[:, None] * rewards.shape[1] + select_best_and_worst(rewards)
         groups = last[pairs[has_signal(rewards)]].tolist()
     else:
         is_used = (counts > 0) & ~rows["agent_failed"].fill_null(False).to_numpy()
         if not config.objective.distills:
-            advantages = advantages_of(rewards, config.objective.settings["advantages"]).ravel()
+            advantages = compute_advantages(rewards, config.objective.settings["advantages"]).ravel()
             totals = np.bincount(answer_of, counts, len(first))
             is_truncated = rows["is_truncated"].to_numpy()[first]
             weights, is_trained = _weigh(rewards.ravel(), advantages, totals, is_truncated, config)
@@ -85,7 +85,7 @@ def batches_of_step(
     return [*own, *(make_empty_batch() for _ in range(max(1, -(-len(batches) // world_size)) - len(own)))]
 
 
-def number_answers(rows: pa.Table) -> tuple[np.ndarray, np.ndarray]:
+def index_rollouts(rows: pa.Table) -> tuple[np.ndarray, np.ndarray]:
     """Returns the number of the answer of each row of ROUND_SCHEMA, (rows,), and the first row of each answer,
     (answers,)."""
     keys = np.stack([rows["group"].to_numpy(), rows["sample"].to_numpy()])

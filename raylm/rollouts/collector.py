@@ -6,7 +6,7 @@ The steps of a round:
 rank 0. 2. `Engines.answer` (engine.py) samples answers to the prompts. With an agent or an environment, a program
 (rollouts/agents/runner.py) talks to the model at an endpoint that records the tokens (rollouts/agents/server.py). 3.
 `Rewards.score` (rewards.py) rates the answers. 4. `make` writes them to `rounds/` in the run directory. 5.
-`batches_of_step` (batches.py) converts them to the micro-batches of each step, on all ranks.
+`build_step_batches` (batches.py) converts them to the micro-batches of each step, on all ranks.
 
 A resumed run reads the file, so it repeats its steps exactly and generates no answer twice. The cost is about 12 bytes
 per token on disk. Each answer is written to a file `answers-…` as soon as it is complete, until the round is, so
@@ -37,10 +37,10 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.errors import CheckpointError
 from raylm.objectives.load import locate_tokenizer
 from raylm.rollouts.advantages import has_signal, penalize_length
-from raylm.rollouts.agents.runner import Outcome
-from raylm.rollouts.agents.server import Tokens
-from raylm.rollouts.engine import Answer, Engines, Prompt, Request, Weights
-from raylm.rollouts.rewards import CombinedRewards, Group, Rating, TrainerState, score_of
+from raylm.rollouts.agents.runner import AgentOutcome
+from raylm.rollouts.agents.server import RolloutSequence
+from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest
+from raylm.rollouts.rewards import CombinedRewards, CombinedScore, RolloutGroup, TrainerState, score_outcome
 from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_rewards
 from raylm.utils.files import write_whole
 from raylm.utils.formatting import counted
@@ -85,7 +85,7 @@ class _Sampled:
     scores: list[Score]
 
 
-def read_prompts_at(table: TokenTable, indices: Sequence[int]) -> list[Prompt]:
+def fetch_prompts(table: TokenTable, indices: Sequence[int]) -> list[Prompt]:
     """Returns prompts of a dataset by index."""
     import ray
 
@@ -123,7 +123,7 @@ class RolloutCollector:
         self._attempt = attempt
         if engines:
             tokenizer = locate_tokenizer(config.model).load()
-            self._engines = Engines(engines)
+            self._engines = EnginePool(engines)
             markers = collect_reasoning_markers(tokenizer, config.model.path, config.data)
             self._rewards = CombinedRewards(config.rollout, markers, run_dir=folder.parent)
         max_share = config.rollout.max_unscored_ratio
@@ -146,7 +146,7 @@ class RolloutCollector:
         table = feather.read_table(path) if path.is_file() else ROUND_SCHEMA.empty_table()
         return table if table.column_names == ROUND_SCHEMA.names else _convert(table, self._section.num_generations)
 
-    def make(self, number: int, weights: Weights) -> pa.Table:
+    def make(self, number: int, weights: PolicyWeights) -> pa.Table:
         """Generates, rewards and records a round, or the steps that its record lacks. Several threads can make rounds.
 
         Raises ConfigError if too many answers have no reward, and CheckpointError with `rollout.replay`.
@@ -189,12 +189,12 @@ class RolloutCollector:
             path.unlink()
         return table
 
-    def evaluate(self, weights: Weights, num_steps: int) -> dict[str, float]:
+    def evaluate(self, weights: PolicyWeights, num_steps: int) -> dict[str, float]:
         """Returns the mean reward and length of the most likely answers to the evaluation prompts, and the fractions
         without a reward. num_steps: of the run. Raises ConfigError if too many answers have no reward."""
         assert self._evaluation is not None
         self._engines.load(weights)
-        prompts = read_prompts_at(self._evaluation, range(len(self._evaluation.lengths)))
+        prompts = fetch_prompts(self._evaluation, range(len(self._evaluation.lengths)))
         answers = self._answer(prompts, None, weights)
         self._engines.rest()
         scores = [rating.score for (rating,) in self._rate(prompts, answers, TrainerState(weights.step, num_steps))]
@@ -216,9 +216,11 @@ class RolloutCollector:
         finally:
             self.seconds[phase] = self.seconds.get(phase, 0.0) + time.perf_counter() - began
 
-    def _sample(self, indices: Sequence[int], keys: Sequence[str], weights: Weights, number: int) -> list[_Sampled]:
+    def _sample(
+        self, indices: Sequence[int], keys: Sequence[str], weights: PolicyWeights, number: int
+    ) -> list[_Sampled]:
         """Returns the answers to prompts of a round with their rewards. keys: see Request."""
-        prompts = read_prompts_at(self._prompts, indices)
+        prompts = fetch_prompts(self._prompts, indices)
         digest = hashlib.blake2b(repr((indices, keys)).encode(), digest_size=8).hexdigest()
         with self._timed("generation"):
             groups = self._answer(prompts, keys, weights, self._folder / f"answers-{number:06d}-{digest}.jsonl")
@@ -227,11 +229,11 @@ class RolloutCollector:
             ratings = self._rate(prompts, groups, state)
         return [self._to_rows(*group) for group in zip(prompts, groups, ratings, strict=True)]
 
-    def _to_rows(self, prompt: Prompt, answers: Sequence[Answer], ratings: Sequence[Rating]) -> _Sampled:
+    def _to_rows(self, prompt: Prompt, answers: Sequence[Rollout], ratings: Sequence[CombinedScore]) -> _Sampled:
         """Converts the rated answers to a prompt to rows. Their rewards include the penalty for long answers."""
         rewards = penalize_length(
             np.array([rating.score.reward for rating in ratings]),
-            np.array([longest_answer(answer) for answer in answers]),
+            np.array([count_longest_turn(answer) for answer in answers]),
             max_tokens=self._section.max_tokens,
             overlong_tokens=self._settings.get("overlong_tokens", 0),
         )
@@ -248,14 +250,16 @@ class RolloutCollector:
         return _Sampled(rows, [rating.score for rating in ratings])
 
     def _answer(
-        self, prompts: Sequence[Prompt], keys: Sequence[str] | None, weights: Weights, log: Path | None = None
-    ) -> list[list[Answer]]:
+        self, prompts: Sequence[Prompt], keys: Sequence[str] | None, weights: PolicyWeights, log: Path | None = None
+    ) -> list[list[Rollout]]:
         """Returns `rollout.num_generations` answers to each prompt or, without keys, the most likely one. Programs have
         a conversation for each answer. log: file for complete answers, from which a repeated call continues."""
         samples = self._section.num_generations if keys else 1
         parts = samples if self._section.converses else 1
         requests = [
-            Request(prompt, (f"{keys[place]}:{part}" if parts > 1 else keys[place]) if keys else None, samples // parts)
+            RolloutRequest(
+                prompt, (f"{keys[place]}:{part}" if parts > 1 else keys[place]) if keys else None, samples // parts
+            )
             for place, prompt in enumerate(prompts)
             for part in range(parts)
         ]
@@ -273,19 +277,19 @@ class RolloutCollector:
             [answer for part in range(parts) for answer in found[place * parts + part]] for place in range(len(prompts))
         ]
 
-    def _must_repeat(self, answer: Answer) -> bool:
+    def _must_repeat(self, answer: Rollout) -> bool:
         """Whether a program has left its conversation without a reward, so that rating it again cannot help."""
         if answer.outcome is None:
             return False
-        score = score_of(answer.outcome)
+        score = score_outcome(answer.outcome)
         is_only_source = self._config.objective.needs_rewards and not self._section.rewards
         return score.is_error or (is_only_source and score.status == Status.NO_OPINION)
 
     def _rate(
-        self, prompts: Sequence[Prompt], answers: Sequence[Sequence[Answer]], state: TrainerState
-    ) -> list[list[Rating]]:
+        self, prompts: Sequence[Prompt], answers: Sequence[Sequence[Rollout]], state: TrainerState
+    ) -> list[list[CombinedScore]]:
         groups = [
-            Group(
+            RolloutGroup(
                 prompt.row,
                 [answer.turns or answer.text for answer in group],
                 [_sampled_ids(answer) for answer in group],
@@ -298,7 +302,7 @@ class RolloutCollector:
     def _set_progress(self, progress: str) -> None:
         self.progress = progress
 
-    def _refill(self, groups: list[_Sampled], number: int, weights: Weights) -> None:
+    def _refill(self, groups: list[_Sampled], number: int, weights: PolicyWeights) -> None:
         """Replaces groups with equal rewards by those of other prompts. Source: DAPO, arXiv:2503.14476, section 3.2."""
         draw = np.random.default_rng([self._config.run.seed, number])
         scores = [group.scores for group in groups]  # also of the groups that are replaced
@@ -315,7 +319,7 @@ class RolloutCollector:
                 groups[place] = group
 
 
-def _describe(prompt: Prompt, answer: Answer) -> list[dict[str, Any]]:
+def _describe(prompt: Prompt, answer: Rollout) -> list[dict[str, Any]]:
     """Returns the part of ROUND_SCHEMA that an answer determines."""
     return [
         {
@@ -329,11 +333,11 @@ def _describe(prompt: Prompt, answer: Answer) -> list[dict[str, Any]]:
             "is_truncated": answer.is_truncated,
             "agent_failed": bool(answer.outcome and answer.outcome.has_failed),
         }
-        for tokens in answer.sequences or [Tokens([])]  # of a program that failed at the start
+        for tokens in answer.sequences or [RolloutSequence([])]  # of a program that failed at the start
     ]
 
 
-def _sampled_ids(answer: Answer) -> list[int]:
+def _sampled_ids(answer: Rollout) -> list[int]:
     """Returns the tokens that the model has sampled, without the replies of a program."""
     return [
         token
@@ -343,13 +347,13 @@ def _sampled_ids(answer: Answer) -> list[int]:
     ]
 
 
-def longest_answer(answer: Answer) -> int:
+def count_longest_turn(answer: Rollout) -> int:
     """Returns the largest number of tokens that the model has sampled at a time."""
     steps = [np.concatenate([[-1], tokens.weights_steps, [-1]]) for tokens in answer.sequences]
     return max((int(np.diff(np.flatnonzero(one < 0)).max()) - 1 for one in steps), default=0)
 
 
-def _read_answers(log: Path) -> dict[int, list[Answer]]:
+def _read_answers(log: Path) -> dict[int, list[Rollout]]:
     """Returns the complete answers of a file by their places. A kill can leave an incomplete line."""
     found = {}
     for line in log.read_text().split("\n")[1:] if log.is_file() else ():
@@ -358,7 +362,9 @@ def _read_answers(log: Path) -> dict[int, list[Answer]]:
         except ValueError:
             continue
         found[place] = [
-            Answer([Tokens(*one) for one in tokens], text, is_truncated, turns, outcome and Outcome(*outcome))
+            Rollout(
+                [RolloutSequence(*one) for one in tokens], text, is_truncated, turns, outcome and AgentOutcome(*outcome)
+            )
             for tokens, text, is_truncated, turns, outcome in answers
         ]
     return found

@@ -16,8 +16,8 @@ from raylm.config.train import TrainConfig
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.tokenization.prompts import collect_end_token_ids, collect_reasoning_markers
 from raylm.engines.vllm_engine import engine_environment, load_engine, model_options, row_seed
-from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, Outcome, Programs, Seeds
-from raylm.rollouts.agents.server import Conversation, Endpoint, Tokens, start_endpoint
+from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, AgentOutcome, AgentRunner, Seeds
+from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.cluster import results_of
 
@@ -40,7 +40,7 @@ class Prompt(NamedTuple):
     row: str
 
 
-class Answer(NamedTuple):
+class Rollout(NamedTuple):
     """An answer to a prompt, or a whole conversation.
 
     sequences: its tokens, several if a program has changed what was said before. is_truncated: an answer has
@@ -48,11 +48,11 @@ class Answer(NamedTuple):
     program has talked to the model. outcome: how this program ended.
     """
 
-    sequences: list[Tokens]
+    sequences: list[RolloutSequence]
     text: str
     is_truncated: bool
     turns: list[dict[str, Any]] | None = None
-    outcome: Outcome | None = None
+    outcome: AgentOutcome | None = None
 
     @property
     def num_tokens(self) -> int:
@@ -60,14 +60,14 @@ class Answer(NamedTuple):
         return sum(step >= 0 for tokens in self.sequences for step in tokens.weights_steps)
 
 
-class Weights(NamedTuple):
+class PolicyWeights(NamedTuple):
     """The weights after a step. folder: a checkpoint; later ones have greater names."""
 
     step: int
     folder: Path
 
 
-def place_for_weights(rounds: Path, num_bytes: int) -> Path:
+def choose_weights_folder(rounds: Path, num_bytes: int) -> Path:
     """Returns where trainer and engines exchange weights: in shared memory if Ray has one node and there is space for
     num_bytes, else in the run directory. rounds: folder there."""
     import ray
@@ -78,7 +78,7 @@ def place_for_weights(rounds: Path, num_bytes: int) -> Path:
     return memory / "raylm-weights" if is_alone and has_space else rounds / "weights"
 
 
-class Request(NamedTuple):
+class RolloutRequest(NamedTuple):
     """What an engine answers at a time. key: identifies it; the seed of an answer depends on its key only. None:
     returns the most likely answers. samples: number of answers. max_tokens: limit below `rollout.max_tokens`."""
 
@@ -114,7 +114,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_share: float, run_d
     return [actor.remote(config, gpu_share=share, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
 
 
-class Engines:
+class EnginePool:
     """Distributes work to the engines of a run."""
 
     progress = ""
@@ -132,7 +132,7 @@ class Engines:
         """See RolloutEngine."""
         return results_of([actor.start.remote() for actor in self._actors])[0]
 
-    def load(self, weights: Weights) -> None:
+    def load(self, weights: PolicyWeights) -> None:
         """See RolloutEngine."""
         results_of([actor.load.remote(weights) for actor in self._actors])
 
@@ -140,7 +140,7 @@ class Engines:
         """See RolloutEngine."""
         results_of([actor.rest.remote() for actor in self._actors])
 
-    def answer(self, weights: Weights, requests: Sequence[Request]) -> Iterator[tuple[int, list[Answer]]]:
+    def answer(self, weights: PolicyWeights, requests: Sequence[RolloutRequest]) -> Iterator[tuple[int, list[Rollout]]]:
         """Yields the place of each request and its answers as soon as they are complete. Answers to the same prompt
         come from the same engine, which has its states."""
         import ray
@@ -170,7 +170,7 @@ class RolloutEngine:
         source = locate_tokenizer(config.model)
         self._tokenizer = source.load()
         self._stop_token_ids = collect_end_token_ids(self._tokenizer, config.model.path, data)
-        self._loaded: Weights | None = None
+        self._loaded: PolicyWeights | None = None
         self._lock = asyncio.Lock()
         self._can_sleep = bool(gpu_share and gpu_share < 1 and not self._section.max_staleness)
         self._sleeps = False
@@ -192,15 +192,15 @@ class RolloutEngine:
             options=model_options(config.model, options),
             asynchronous=True,
         )
-        self._programs = Programs(self._section) if self._section.converses else None
-        self._endpoint: Endpoint | None = None
+        self._programs = AgentRunner(self._section) if self._section.converses else None
+        self._endpoint: AgentServer | None = None
 
     async def start(self) -> Any:
         """Returns the data type of the weights. Like any call, waits until the engine has started."""
         await self.rest()
         return self._engine.model_config.dtype
 
-    async def load(self, weights: Weights) -> None:
+    async def load(self, weights: PolicyWeights) -> None:
         """Replaces the weights, if these are newer. Running requests continue with them: their states are computed
         again."""
         from vllm.distributed.weight_transfer.base import WeightTransferInitRequest, WeightTransferUpdateRequest
@@ -229,7 +229,7 @@ class RolloutEngine:
                 await self._engine.sleep()
                 self._sleeps = True
 
-    async def answer(self, weights: Weights, request: Request) -> list[Answer]:
+    async def answer(self, weights: PolicyWeights, request: RolloutRequest) -> list[Rollout]:
         """Answers a prompt, or lets the program of the run talk to the model. weights: see `load`; an engine that has
         replaced a lost one does not have them."""
         await self.load(weights)
@@ -246,7 +246,7 @@ class RolloutEngine:
         markers = collect_reasoning_markers(self._tokenizer, self._config.model.path, self._config.data)
         return CompletionReader(self._tokenizer, markers)
 
-    async def _sample(self, request: Request) -> list[Answer]:
+    async def _sample(self, request: RolloutRequest) -> list[Rollout]:
         from vllm.sampling_params import RequestOutputKind, SamplingParams
 
         limits: Any = {"n": request.samples, "max_tokens": request.max_tokens}
@@ -257,29 +257,31 @@ class RolloutEngine:
         answers = []
         for one in sorted(outputs[-1].outputs, key=lambda one: one.index):
             text = self._reader.read_output(ids, one).text
-            answers.append(Answer([Tokens(ids).answered(one)], text, one.finish_reason == "length"))
+            answers.append(Rollout([RolloutSequence(ids).answered(one)], text, one.finish_reason == "length"))
         return answers
 
-    async def _converse(self, request: Request, programs: Programs) -> list[Answer]:
+    async def _converse(self, request: RolloutRequest, programs: AgentRunner) -> list[Rollout]:
         async with self._lock:
-            self._endpoint = self._endpoint or await start_endpoint(self._engine, self._tokenizer, self._config.data)
+            self._endpoint = self._endpoint or await start_agent_server(
+                self._engine, self._tokenizer, self._config.data
+            )
         key = request.key
         sampling = self._sampling
-        conversation = Conversation(
+        conversation = ConversationRecorder(
             self._tokenizer,
             lambda given, call: sampling(given, key and f"{key}:{call}"),
             self._reader,
             max_tokens=self._section.max_tokens,
         )
         with self._endpoint.serving(conversation) as address:
-            outcome = await programs.run(request.prompt.row, address, seeds_of(request, self._config))
+            outcome = await programs.run(request.prompt.row, address, derive_seeds(request, self._config))
         is_truncated = conversation.is_truncated or conversation.is_full or LIMIT_REACHED in outcome.problem
         if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no answer was awaited
             reason = outcome.problem and f": {outcome.problem}"
-            outcome = Outcome(None, f"has not got an answer of the model{reason}", has_failed=True)
+            outcome = AgentOutcome(None, f"has not got an answer of the model{reason}", has_failed=True)
         # Only an agent knows its prompt.
         text = "\n".join(map(describe_message, conversation.messages if self._section.agent else conversation.turns))
-        return [Answer(conversation.sequences, text, is_truncated, conversation.turns, outcome)]
+        return [Rollout(conversation.sequences, text, is_truncated, conversation.turns, outcome)]
 
     def _sampling(self, given: Any, key: str | None) -> Any:
         """Returns the parameters of a request. Other samplers than that of the temperature would make the probabilities
@@ -298,7 +300,7 @@ class RolloutEngine:
         )
 
 
-def seeds_of(request: Request, config: TrainConfig) -> Seeds:
+def derive_seeds(request: RolloutRequest, config: TrainConfig) -> Seeds:
     """Returns the seeds of a conversation. The keys of the conversations about one prompt are `GROUP:SAMPLE`.
 
     The seeds of an evaluation depend on the row and its place in its file, so each evaluation has the same tasks.

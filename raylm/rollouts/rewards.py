@@ -32,7 +32,7 @@ from raylm.data.templates.reasoning import Markers, split_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.data.tokenization.pipeline import build_row_tokenizer
 from raylm.errors import ConfigError, RaylmError, first_line
-from raylm.rollouts.agents.runner import LoadedProgram, Outcome, load_program
+from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, inspect_agent
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.imports import describe_error, load_function
@@ -54,7 +54,7 @@ Answers = Sequence[str | list[dict[str, Any]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class RolloutGroup:
     """The answers to a prompt.
 
     row: the prompt, see data/tokenization/prompts.py. token_ids: the sampled tokens of each answer, None if they are
@@ -64,7 +64,7 @@ class Group:
     row: str
     answers: Answers
     token_ids: Sequence[list[int]] | None = None
-    outcomes: Sequence[Outcome] = ()
+    outcomes: Sequence[AgentOutcome] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,14 +79,14 @@ class TrainerState:
 
 
 @dataclass(frozen=True, slots=True)
-class Rating:
+class CombinedScore:
     """The score of an answer, and the reward of each source: NaN if it gave none. A program is the last source."""
 
     score: Score
     by_source: list[float]
 
 
-def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> LoadedProgram:
+def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> AgentInfo:
     """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head.
 
     needs_rewards: see `ObjectiveConfig.needs_rewards`.
@@ -102,14 +102,14 @@ def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> Load
             load_function(source.path)
         else:
             check_model_use(make_reward_model_use(source))
-    program = load_program(section) if section.converses else LoadedProgram()
+    program = inspect_agent(section) if section.converses else AgentInfo()
     if needs_rewards and program.lacks_reward and not section.rewards:
         problem = "has no method get_reward, and rollout.rewards is not set, so answers have no reward."
         raise ConfigError("rollout.environment", f"{section.environment} {problem}")
     return program
 
 
-def check_arguments(section: RolloutConfig, row: str, unavailable: Mapping[str, str] | None = None) -> None:
+def check_reward_arguments(section: RolloutConfig, row: str, unavailable: Mapping[str, str] | None = None) -> None:
     """Raises ConfigError for a reward function that needs an argument that it would not get. Warns if an argument of
     TRL keeps its default value.
 
@@ -136,10 +136,10 @@ def check_arguments(section: RolloutConfig, row: str, unavailable: Mapping[str, 
                 logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
 
 
-def prompt_use(section: RolloutConfig, *, program_ignores_columns: bool = False) -> PromptUse:
+def find_prompt_use(section: RolloutConfig, *, program_ignores_columns: bool = False) -> PromptUse:
     """Returns which columns of the dataset the reward functions, the environment or the agent get.
 
-    program_ignores_columns: see `LoadedProgram.ignores_columns`.
+    program_ignores_columns: see `AgentInfo.ignores_columns`.
     """
     if section.converses and not program_ignores_columns:
         return PromptUse(None)
@@ -159,7 +159,7 @@ class FunctionScorer:
         parameters = inspect.signature(self._function).parameters.values()
         self._names = None if any(one.kind == one.VAR_KEYWORD for one in parameters) else {p.name for p in parameters}
 
-    def score(self, group: Group, state: TrainerState | None = None) -> list[Score]:
+    def score(self, group: RolloutGroup, state: TrainerState | None = None) -> list[Score]:
         """Returns the score of each answer to a prompt. state: None outside of a training."""
         count = len(group.answers)
         try:
@@ -173,7 +173,7 @@ class FunctionScorer:
             problem = describe_error(error)
         return [Score(Status.FAILED, problem=problem)] * count
 
-    def _call(self, group: Group, state: TrainerState | None) -> Any:
+    def _call(self, group: RolloutGroup, state: TrainerState | None) -> Any:
         loaded: Mapping[str, Any] = json.loads(group.row)
         answers = group.answers
         prompt = loaded["prompt"]
@@ -229,7 +229,7 @@ class ModelScorer:
         self._encoder = BoundedEncoder(tokenizer, self._model.max_seq_len)
         self._markers = markers
 
-    def score(self, group: Group, state: TrainerState | None = None) -> list[Score]:
+    def score(self, group: RolloutGroup, state: TrainerState | None = None) -> list[Score]:
         """See FunctionScorer."""
         loaded = json.loads(group.row)
         prompt = loaded["prompt"]
@@ -269,7 +269,7 @@ class _ScorerActor:
             return f"{describe_error(error)} while it was loaded"
         return ""
 
-    def score(self, group: Group, state: TrainerState | None) -> list[Score]:
+    def score(self, group: RolloutGroup, state: TrainerState | None) -> list[Score]:
         """See FunctionScorer."""
         return self._scorer.score(group, state)
 
@@ -294,7 +294,7 @@ class _Process:
             ray.kill(self.actor)
 
 
-class Scorers:
+class ScorerPool:
     """The processes of a reward source. If it cannot be loaded, the next call of `score` tries again."""
 
     def __init__(
@@ -311,7 +311,7 @@ class Scorers:
         self._start()
 
     def score(
-        self, groups: Sequence[Group], state: TrainerState | None, on_call: Callable[[], None]
+        self, groups: Sequence[RolloutGroup], state: TrainerState | None, on_call: Callable[[], None]
     ) -> list[list[Score]]:
         """Returns the result of FunctionScorer.score for each group. on_call: called after each group."""
         import ray
@@ -363,7 +363,7 @@ class Scorers:
                     return process
                 self._processes.remove(process)
 
-    def _rate(self, group: Group, state: TrainerState | None) -> list[Score]:
+    def _rate(self, group: RolloutGroup, state: TrainerState | None) -> list[Score]:
         """Makes a call in a free process. If it crashes or takes too long, its answers have failed."""
         import ray
 
@@ -396,15 +396,15 @@ class CombinedRewards:
         """markers: of the thinking of the model that has answered (data/templates/reasoning.py). run_dir: gets the
         warnings of the sources' processes."""
         self._section = section
-        self._scorers = [Scorers(source, section.reward_timeout_s, markers, run_dir) for source in section.rewards]
+        self._scorers = [ScorerPool(source, section.reward_timeout_s, markers, run_dir) for source in section.rewards]
         self._program = "rollout.agent" if section.agent else "rollout.environment"
 
     def score(
         self,
-        groups: Sequence[Group],
+        groups: Sequence[RolloutGroup],
         state: TrainerState | None = None,
         on_progress: Callable[[str], None] = lambda progress: None,
-    ) -> list[list[Rating]]:
+    ) -> list[list[CombinedScore]]:
         """Returns the rating of each answer of each group, and logs the errors. The reward of a program is another
         source. Conversations that have failed are not passed to the other sources.
 
@@ -431,7 +431,9 @@ class CombinedRewards:
         for scorers in self._scorers:
             scorers.close()
 
-    def _combine(self, group: Group, by_source: Sequence[Sequence[Score]], problems: Counter[str]) -> list[Rating]:
+    def _combine(
+        self, group: RolloutGroup, by_source: Sequence[Sequence[Score]], problems: Counter[str]
+    ) -> list[CombinedScore]:
         """Returns the ratings of a group. by_source: for each source, the scores of the answers that have not failed.
         problems: gets the number of answers with each problem."""
         weights = [source.weight for source in self._section.rewards] + ([1.0] if group.outcomes else [])
@@ -443,16 +445,16 @@ class CombinedRewards:
             else:
                 scores = [next(source) for source in remaining]
             if outcome:
-                scores.append(_name_source(score_of(outcome), self._program))
+                scores.append(_name_source(score_outcome(outcome), self._program))
             if outcome and outcome.problem and not outcome.has_failed:  # such as a tool that raised an error
                 problems[f"{self._program}: {outcome.problem}"] += 1
             total = add_scores(scores, weights)
             problems.update({score.problem for score in (*scores, total) if score.is_error})
-            ratings.append(Rating(total, [score.reward for score in scores]))
+            ratings.append(CombinedScore(total, [score.reward for score in scores]))
         return ratings
 
 
-def score_of(outcome: Outcome) -> Score:
+def score_outcome(outcome: AgentOutcome) -> Score:
     """Returns the score that a program has given its conversation."""
     return Score(Status.FAILED, problem=outcome.problem) if outcome.has_failed else read_score(outcome.reward)
 
@@ -461,10 +463,10 @@ def _name_source(score: Score, name: str) -> Score:
     return score if score.status == Status.SCORED else replace(score, problem=f"{name} {score.problem}")
 
 
-def _drop_failed(group: Group) -> Group:
+def _drop_failed(group: RolloutGroup) -> RolloutGroup:
     """Removes the conversations that have failed. A function may raise an error for them, which would fail all."""
     if not group.outcomes:
         return group
     is_kept = [not outcome.has_failed for outcome in group.outcomes]
     token_ids = group.token_ids and list(itertools.compress(group.token_ids, is_kept))
-    return Group(group.row, list(itertools.compress(group.answers, is_kept)), token_ids)
+    return RolloutGroup(group.row, list(itertools.compress(group.answers, is_kept)), token_ids)

@@ -112,7 +112,7 @@ class UnscoredLimit:
         if recent > allowed or (len(unscored) == len(scores) and len(groups) > 1):
             raise UnscoredError(
                 f"rollout.max_unscored_ratio={self._max_share:g}",
-                f"{len(unscored)} of {len(scores)} answers have no reward. {most_common_problem(unscored)}.",
+                f"{len(unscored)} of {len(scores)} answers have no reward. {find_most_common_problem(unscored)}.",
                 "Fix this, or set rollout.max_unscored_ratio=1 to skip such answers. Then continue with "
                 "training.resume=auto.",
             )
@@ -121,7 +121,7 @@ class UnscoredLimit:
         return score.is_error or (self._needs_rewards and score.status == Status.NO_OPINION)
 
 
-def most_common_problem(scores: Sequence[Score]) -> str:
+def find_most_common_problem(scores: Sequence[Score]) -> str:
     """Returns the most common error of some scores without a reward. Without errors, returns the most common reason."""
     errors = [score for score in scores if score.is_error]
     return Counter(score.problem for score in errors or scores).most_common(1)[0][0]

@@ -30,7 +30,7 @@ if current_platform.is_cpu():
 
 class TrainedWeights(WeightTransferEngine[Any, Any]):
     """Loads the weights in a worker. Trainer and engine exchange them in files, which are in shared memory if there is
-    one node (`place_for_weights`).
+    one node (`choose_weights_folder`).
 
     vLLM's own classes copy from GPU to GPU. They need full weights on the trainer's GPU, in the names of the model's
     files, and another group of processes after each lost engine.

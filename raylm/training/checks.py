@@ -50,9 +50,9 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     source = resolved.tokenizer
     tokenizer = source.load()
     if has_tools:
-        from raylm.rollouts.agents.server import template_and_parser
+        from raylm.rollouts.agents.server import resolve_template_and_parser
 
-        if template_and_parser(tokenizer, config.data)[1] is None:
+        if resolve_template_and_parser(tokenizer, config.data)[1] is None:
             problem = "has tools, but the chat template does not show them, or writes calls in an unknown format."
             raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
     for dataset_files in (resolved.train_files, resolved.eval_files):

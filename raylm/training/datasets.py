@@ -107,18 +107,18 @@ def _read_prompts(
 ) -> "tuple[TokenTable, DataReport]":
     """Reads the rows of datasets as prompts. Raises ConfigError if they lack an argument of a reward function."""
     from raylm.data.tokenization.prompts import read_prompts
-    from raylm.rollouts.collector import read_prompts_at
-    from raylm.rollouts.rewards import check_arguments, prompt_use
+    from raylm.rollouts.collector import fetch_prompts
+    from raylm.rollouts.rewards import check_reward_arguments, find_prompt_use
 
     config = resolved.config
     assert config.rollout is not None
     limit = config.data.max_seq_len - config.rollout.max_tokens
-    use = prompt_use(config.rollout, program_ignores_columns=resolved.program_ignores_columns)
+    use = find_prompt_use(config.rollout, program_ignores_columns=resolved.program_ignores_columns)
     table, report = read_prompts(
         sources, config.data, resolved.tokenizer, max_tokens=limit, seed=config.run.seed, files=files, use=use
     )
     if len(table.lengths):
-        check_arguments(config.rollout, read_prompts_at(table, [0])[0].row)
+        check_reward_arguments(config.rollout, fetch_prompts(table, [0])[0].row)
     return table, report
 
 

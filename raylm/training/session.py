@@ -49,7 +49,7 @@ from raylm.utils.formatting import join_names
 from raylm.utils.imports import pickle_for_workers
 
 if TYPE_CHECKING:
-    from raylm.rollouts.engine import Answer
+    from raylm.rollouts.engine import Rollout
     from raylm.training.worker.session import Loss, PackResult
 
 logger = logging.getLogger(__name__)
@@ -236,7 +236,7 @@ class Session:
         prompts: questions, rows of any dataset format, or token ids. max_tokens: maximum length of an answer. samples:
         number of answers to each prompt. greedy: return the most likely answer.
         """
-        from raylm.rollouts.engine import Prompt, Request
+        from raylm.rollouts.engine import Prompt, RolloutRequest
 
         if self._config.method.quantized:
             problem = "the engines would answer with the original weights."
@@ -245,7 +245,7 @@ class Session:
         for ids in map(self._prompt, prompts):
             self._num_samples += 1  # the seed of an answer depends on it
             key = None if greedy else str(self._num_samples)
-            requests.append(Request(Prompt("", ids, json.dumps(ids)), key, samples, max_tokens))
+            requests.append(RolloutRequest(Prompt("", ids, json.dumps(ids)), key, samples, max_tokens))
         answers = self._call("sample", requests=requests)[0]
         return [[_sample_of(answer) for answer in some] for some in answers]
 
@@ -462,7 +462,7 @@ def _add(results: "Sequence[PackResult]") -> "PackResult":
     return replace(results[0], sums=sums, log_probs=[], **counts)
 
 
-def _sample_of(answer: "Answer") -> Sample:
+def _sample_of(answer: "Rollout") -> Sample:
     (tokens,) = answer.sequences
     labels = [IGNORE_INDEX] * len(tokens.prompt_ids) + list(tokens.token_ids)
     row = {"input_ids": [*tokens.prompt_ids, *tokens.token_ids], "labels": labels}

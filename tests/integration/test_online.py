@@ -19,7 +19,7 @@ import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.rollouts.engine import Prompt, Request, Weights, start_engines
+from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest, start_engines
 from raylm.runs.checkpoints.layout import sha256_of
 from raylm.runs.metrics import read_events, read_metrics
 from tests import in_driver
@@ -215,15 +215,15 @@ def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
     in_driver.train(settings, {"run.dir": str(tmp_path / "run"), "data.eval": []})
     config = load_config(TrainConfig, settings, {"rollout.max_tokens": 200, "data.max_seq_len": 256})
     (engine,) = start_engines(config, use_gpu=False, gpu_share=1.0, run_dir=tmp_path)
-    first = Weights(0, tmp_path / "run/checkpoints/step-00000001")
+    first = PolicyWeights(0, tmp_path / "run/checkpoints/step-00000001")
     ray.get(engine.load.remote(first))
-    answering = engine.answer.remote(first, Request(Prompt("", [5, 6, 7], "{}"), "key", 64))
+    answering = engine.answer.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 64))
     step = 0
     while not ray.wait([answering], timeout=0)[0]:
         step += 1
         newer = tmp_path / f"step-{step + 1:08d}"
         newer.symlink_to(first.folder)
-        ray.get(engine.load.remote(Weights(step, newer)))
+        ray.get(engine.load.remote(PolicyWeights(step, newer)))
     answers = ray.get(answering)
     steps = [answer.sequences[0].weights_steps for answer in answers]
     assert all(one == sorted(one) for one in steps)
@@ -231,7 +231,7 @@ def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
     assert all(len(one) == 200 for answer, one in zip(answers, steps, strict=True) if answer.is_truncated)
 
     def answer_once() -> list[int]:
-        (answer,) = ray.get(engine.answer.remote(first, Request(Prompt("", [5, 6, 7], "{}"), "key", 1)))
+        (answer,) = ray.get(engine.answer.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 1)))
         return answer.sequences[0].token_ids
 
     before = answer_once()

@@ -14,7 +14,7 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model
-from raylm.rollouts.rewards import Group, ModelScorer
+from raylm.rollouts.rewards import ModelScorer, RolloutGroup
 from raylm.training.checks import check_run
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model, build_tokenizer
@@ -148,7 +148,7 @@ def test_the_answers_of_a_pair_share_a_row_also_without_packing(tmp_path: Path) 
 
 def test_a_reward_model_does_not_rate_conversations_beyond_its_context(tmp_path: Path) -> None:
     scorer = ModelScorer(RewardConfig(path=str(build_model(tmp_path, "reward"))), use_gpu=False)
-    short, long = scorer.score(Group(PROMPT, ["yes", "z" * 300]), None)
+    short, long = scorer.score(RolloutGroup(PROMPT, ["yes", "z" * 300]), None)
     assert (short.status, long.status) == ("scored", "failed")
 
 
@@ -182,7 +182,7 @@ def test_each_model_needs_its_own_permission_to_run_code(
         check("reward", reward)
     check("reward", f"[{{path: {reward}, trust_remote_code: true}}]")
     scorer = ModelScorer(RewardConfig(path=str(reward), trust_remote_code=True), use_gpu=False)
-    assert scorer.score(Group(PROMPT, ["yes"]), None)[0].reward == 0
+    assert scorer.score(RolloutGroup(PROMPT, ["yes"]), None)[0].reward == 0
 
 
 def test_teacher_and_reward_model_have_their_own_revisions(
@@ -198,7 +198,7 @@ def test_teacher_and_reward_model_have_their_own_revisions(
     check("teacher", "team/teacher", revision)
     assert distill(tiny_model_dir, "team/teacher", tmp_path / "run", revision) == pytest.approx(0, abs=1e-5)
     scorer = ModelScorer(RewardConfig(path="team/reward", revision=commit), use_gpu=False)
-    assert scorer.score(Group(PROMPT, ["yes"]), None)[0].reward == 0
+    assert scorer.score(RolloutGroup(PROMPT, ["yes"]), None)[0].reward == 0
     with pytest.raises(ModelError, match=r"Check objective\.teacher"):
         check("teacher", "team/teacher")
     with pytest.raises(ConfigError, match=r"teacher_revision needs objective\.teacher"):

@@ -21,7 +21,7 @@ from raylm.data.schema import IGNORE_INDEX
 from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.shared_prefix import share_prompts
-from raylm.rollouts.batches import batches_of_step
+from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.collector import ROUND_SCHEMA
 
 VOCABULARY = 6
@@ -176,7 +176,7 @@ NAN = math.nan
 )
 def test_weights_average_over_all_answers_of_a_step(name: str, expected: list[float]) -> None:
     table = make_round([[1, 0, 0], [1, 1, 1], [NAN, 1, 1]])
-    [batch] = batches_of_step(table, 0, config_of(name), rank=0, world_size=1)
+    [batch] = build_step_batches(table, 0, config_of(name), rank=0, world_size=1)
     assert batch.samples is not None
     assert batch.group_sizes == (3,)  # the others have no gradient
     torch.testing.assert_close(batch.samples.weights / batch.loss_tokens, torch.tensor(expected))
@@ -189,7 +189,7 @@ def test_weights_average_over_all_answers_of_a_step(name: str, expected: list[fl
     [("dr_grpo", [2 / 3, -1 / 3, -1 / 3]), ("rloo", [1, -1 / 2, -1 / 2]), ("grpo", [1.1545, -0.5773, -0.5773])],
 )
 def test_a_replayed_round_has_the_advantages_of_the_new_objective(name: str, expected: list[float]) -> None:
-    [batch] = batches_of_step(make_round([[1, 0, 0]]), 0, config_of(name), rank=0, world_size=1)
+    [batch] = build_step_batches(make_round([[1, 0, 0]]), 0, config_of(name), rank=0, world_size=1)
     assert batch.samples is not None
     assert batch.samples.advantages[[0, 1, 3]].tolist() == pytest.approx(expected, abs=1e-4)
 
@@ -198,7 +198,7 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
     """The second one has another prompt, because an agent has shortened its history."""
     table = make_round([[1, 0, 0]])
     more = table.slice(2, 1).to_pylist()[0] | {"prompt_ids": [10, 11, 12], "weights_steps": [0, -1, 0]}
-    [batch] = batches_of_step(
+    [batch] = build_step_batches(
         pa.concat_tables([table, pa.Table.from_pylist([more], ROUND_SCHEMA)]),
         0,
         config_of("grpo"),
@@ -214,14 +214,14 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
 
 def test_truncated_answers_can_be_masked() -> None:
     table = make_round([[1, 0, 0]], truncated=(0, 2))
-    [batch] = batches_of_step(table, 0, config_of("dapo"), rank=0, world_size=1)
+    [batch] = build_step_batches(table, 0, config_of("dapo"), rank=0, world_size=1)
     assert batch.samples is not None
     torch.testing.assert_close(batch.samples.weights / batch.loss_tokens, torch.full((3,), 1 / 3))
 
 
 def test_online_dpo_gets_the_best_and_the_worst_answer() -> None:
     table = make_round([[0.5, 0, 1], [1, 1, 1], [NAN, 0, 1]])
-    [batch] = batches_of_step(table, 0, config_of("online_dpo"), rank=0, world_size=1, shares_prompts=True)
+    [batch] = build_step_batches(table, 0, config_of("online_dpo"), rank=0, world_size=1, shares_prompts=True)
     chosen = [ids.tolist() for ids in batch.input_ids[0].split(batch.seq_lengths.tolist())]
     first = [10, 11]
     last = [10, 11, 12, 13]
@@ -233,7 +233,7 @@ def test_online_dpo_gets_the_best_and_the_worst_answer() -> None:
 def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None:
     table = make_round([[1, 0, 0], [1, 0, 0], [0, 0, 1]])
     ranks = [
-        batches_of_step(table, 0, config_of("grpo"), rank=rank, world_size=world_size) for rank in range(world_size)
+        build_step_batches(table, 0, config_of("grpo"), rank=rank, world_size=world_size) for rank in range(world_size)
     ]
     assert len({len(batches) for batches in ranks}) == 1
     assert sum(batch.loss_tokens for batches in ranks for batch in batches) == 18
@@ -259,7 +259,7 @@ def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
     ]
     config = config_of(name, *["objective.teacher=t"] * (name == "online_distill"))
     table = pa.Table.from_pylist(rows, ROUND_SCHEMA)
-    batches = batches_of_step(table, 0, config, rank=0, world_size=1, shares_prompts=shares_prompts)
+    batches = build_step_batches(table, 0, config, rank=0, world_size=1, shares_prompts=shares_prompts)
     computed = [share_prompts(batch).batch if shares_prompts else batch for batch in batches]
     assert sorted(batch.num_tokens for batch in computed) == expected
 
@@ -269,12 +269,12 @@ def test_distillation_skips_failed_conversations_but_not_failed_rewards() -> Non
         row | {"status": "failed", "agent_failed": row["sample"] == 1} for row in make_round([[NAN] * 3]).to_pylist()
     ]
     config = config_of("online_distill", "objective.teacher=t")
-    [batch] = batches_of_step(pa.Table.from_pylist(rows, ROUND_SCHEMA), 0, config, rank=0, world_size=1)
+    [batch] = build_step_batches(pa.Table.from_pylist(rows, ROUND_SCHEMA), 0, config, rank=0, world_size=1)
     assert batch.seq_lengths.tolist() == [3, 5]
 
 
 def test_a_step_without_differences_has_no_labels() -> None:
-    [batch] = batches_of_step(make_round([[1, 1, 1]]), 0, config_of("grpo"), rank=0, world_size=1)
+    [batch] = build_step_batches(make_round([[1, 1, 1]]), 0, config_of("grpo"), rank=0, world_size=1)
     assert batch.loss_tokens == 0
     policy = TinyPolicy(0)
     result = make_objective(config_of("grpo"))(policy, policy.states[:1], replace(batch))

@@ -19,19 +19,19 @@ from raylm.config.train import TrainConfig
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.data.tokenization.prompts import read_prompts
 from raylm.errors import ConfigError
-from raylm.rollouts.agents.runner import Outcome
-from raylm.rollouts.agents.server import Endpoint, Tokens
+from raylm.rollouts.agents.runner import AgentOutcome
+from raylm.rollouts.agents.server import AgentServer, RolloutSequence
 from raylm.rollouts.collector import RolloutCollector
 from raylm.rollouts.engine import (
-    Answer,
-    Engines,
+    EnginePool,
+    PolicyWeights,
     Prompt,
-    Request,
+    Rollout,
     RolloutEngine,
-    Weights,
+    RolloutRequest,
     start_engines,
 )
-from raylm.rollouts.rewards import CombinedRewards, Group
+from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
 from raylm.runs.checkpoints.layout import newest_checkpoint, read_meta
 from raylm.runs.metrics import metrics_of, read_metrics
 from raylm.runs.run_dir import RunDir
@@ -105,7 +105,7 @@ def score(source: str, *texts: str, **settings: Any) -> list[float]:
     """Returns the rewards of prompts with one answer each."""
     rewards = CombinedRewards(RolloutConfig(rewards=source, **settings))
     try:
-        return [rating.score.reward for (rating,) in rewards.score([Group(ROW, [text]) for text in texts])]
+        return [rating.score.reward for (rating,) in rewards.score([RolloutGroup(ROW, [text]) for text in texts])]
     finally:
         rewards.close()
 
@@ -123,7 +123,9 @@ def test_a_failed_call_costs_only_its_answers(functions: Path, caplog: pytest.Lo
     """The second source rates all answers, which must not hide the failures of the first."""
     rewards = CombinedRewards(RolloutConfig(rewards=[f"{functions}:faulty", f"{functions}:thinks"], reward_timeout_s=2))
     progress: list[str] = []
-    ratings = rewards.score([Group(ROW, [text]) for text in ("crash", "hang", "raise", "fine")], None, progress.append)
+    ratings = rewards.score(
+        [RolloutGroup(ROW, [text]) for text in ("crash", "hang", "raise", "fine")], None, progress.append
+    )
     rewards.close()
     assert [rating.score.status for (rating,) in ratings] == ["failed", "failed", "failed", "scored"]
     np.testing.assert_array_equal([rating.by_source for (rating,) in ratings], [*[[NAN, 0]] * 3, [1, 0]])
@@ -158,7 +160,7 @@ def rate(completions):
 def test_a_source_that_cannot_be_loaded_is_tried_once_per_round(tmp_path: Path, fault: str, cause: str) -> None:
     (tmp_path / "unloadable.py").write_text(UNLOADABLE)
     (tmp_path / "fault").write_text(fault)
-    groups = [Group(ROW, ["a"])] * 3
+    groups = [RolloutGroup(ROW, ["a"])] * 3
     with closing(CombinedRewards(RolloutConfig(rewards=f"{tmp_path}/unloadable.py:rate"))) as rewards:
         for (rating,) in rewards.score(groups):
             assert cause in rating.score.problem
@@ -175,7 +177,7 @@ def test_a_further_process_that_cannot_be_loaded_costs_no_answers(tmp_path: Path
 
 def test_warnings_of_a_source_reach_the_driver(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
     with closing(CombinedRewards(RolloutConfig(rewards=f"{functions}:warns"), run_dir=functions.parent)) as rewards:
-        rewards.score([Group(ROW, ["a"])])
+        rewards.score([RolloutGroup(ROW, ["a"])])
     event = json.loads(functions.with_name("events.jsonl").read_text())
     log = WorkerLog()
     log.show(event)
@@ -186,8 +188,13 @@ def test_warnings_of_a_source_reach_the_driver(functions: Path, caplog: pytest.L
 def test_the_reward_of_a_program_is_another_source(functions: Path) -> None:
     """The function would raise an error for the conversation that has failed, and so fail the others."""
     rewards = CombinedRewards(RolloutConfig(rewards=f"{functions}:faulty", agent="a.py:solve"))
-    outcomes = [Outcome(None, "raised KeyError", has_failed=True), Outcome(2.0), Outcome(None), Outcome(NAN)]
-    (ratings,) = rewards.score([Group(ROW, ["raise", "a", "b", "c"], outcomes=outcomes)])
+    outcomes = [
+        AgentOutcome(None, "raised KeyError", has_failed=True),
+        AgentOutcome(2.0),
+        AgentOutcome(None),
+        AgentOutcome(NAN),
+    ]
+    (ratings,) = rewards.score([RolloutGroup(ROW, ["raise", "a", "b", "c"], outcomes=outcomes)])
     rewards.close()
     assert [rating.score.status for rating in ratings] == ["failed", "scored", "scored", "diverged"]
     np.testing.assert_array_equal([rating.score.reward for rating in ratings], [NAN, 3, 1, NAN])
@@ -215,10 +222,10 @@ def make_rounds(config: TrainConfig) -> tuple[RolloutCollector, Any]:
             self.answer = SimpleNamespace(remote=self._answer)
             self.__ray_terminate__ = SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda: None))
 
-        def _answer(self, weights: Weights, request: Request) -> Any:
+        def _answer(self, weights: PolicyWeights, request: RolloutRequest) -> Any:
             self.asked.append(str(request.key))
-            tokens = Tokens(request.prompt.ids, [5, 6, 7], [-5.0, -5.0, -5.0], [0] * 3)
-            return ray.put([Answer([tokens], text, False) for text in ("<think>two and two</think>4", "4")])
+            tokens = RolloutSequence(request.prompt.ids, [5, 6, 7], [-5.0, -5.0, -5.0], [0] * 3)
+            return ray.put([Rollout([tokens], text, False) for text in ("<think>two and two</think>4", "4")])
 
     source = TokenizerSource(config.model.path, "tiny")
     table, _ = read_prompts(config.data.train, config.data, source, max_tokens=100, seed=0)
@@ -229,7 +236,7 @@ def make_rounds(config: TrainConfig) -> tuple[RolloutCollector, Any]:
 
 def test_a_round_has_the_answers_and_their_rewards(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
     maker, _ = make_rounds(online_config(tiny_model_dir, tmp_path, functions))
-    table = maker.make(0, Weights(0, tmp_path))
+    table = maker.make(0, PolicyWeights(0, tmp_path))
     maker.close()
     assert table["reward"].to_pylist() == [1, 0, 1, 0]
     assert table["answer_ids"].to_pylist() == [[5, 6, 7]] * 4
@@ -239,9 +246,9 @@ def test_answers_are_kept_if_the_rewards_fail(tiny_model_dir: Path, functions: P
     maker, engine = make_rounds(online_config(tiny_model_dir, tmp_path, functions))
     (tmp_path / "broken").touch()
     with pytest.raises(ConfigError, match="the judge does not answer"):
-        maker.make(0, Weights(0, tmp_path))
+        maker.make(0, PolicyWeights(0, tmp_path))
     (tmp_path / "broken").unlink()
-    table = maker.make(0, Weights(0, tmp_path))
+    table = maker.make(0, PolicyWeights(0, tmp_path))
     maker.close()
     assert table["reward"].null_count == 0
     assert len(engine.asked) == 2  # prompts
@@ -273,11 +280,11 @@ def test_complete_answers_are_kept_if_the_engine_fails(tiny_model_dir: Path, fun
 
     engine.answer.remote = lambda *request: ray.remote(lose).remote() if engine.asked else answer(*request)
     with pytest.raises(RuntimeError, match="the engine is lost"):
-        maker.make(0, Weights(0, tmp_path))
+        maker.make(0, PolicyWeights(0, tmp_path))
     engine.answer.remote = answer
     (log,) = (tmp_path / "run/rounds").glob("answers-*")
     log.write_text(log.read_text() + '\n[1, [[["a')
-    table = maker.make(0, Weights(0, tmp_path))
+    table = maker.make(0, PolicyWeights(0, tmp_path))
     maker.close()
     assert (table.num_rows, len(engine.asked)) == (4, 2)
 
@@ -295,16 +302,16 @@ def values_of(lines: list[dict[str, Any]], name: str) -> list[float]:
     return [line[name] for line in lines if name in line]
 
 
-def make_conversations(config: TrainConfig, end: Callable[[str], Outcome]) -> tuple[RolloutCollector, list[str]]:
+def make_conversations(config: TrainConfig, end: Callable[[str], AgentOutcome]) -> tuple[RolloutCollector, list[str]]:
     """Returns a maker of rounds with a program, and the keys of its conversations. end: key -> outcome."""
     import ray
 
     maker, engine = make_rounds(config)
 
-    def converse(weights: Weights, request: Request) -> Any:
+    def converse(weights: PolicyWeights, request: RolloutRequest) -> Any:
         engine.asked.append(str(request.key))
-        tokens = Tokens(request.prompt.ids, [5, 6, 7], [-5.0, 0.0, -5.0], [0, -1, 0])
-        return ray.put([Answer([tokens], "4", False, None, end(str(request.key)))])
+        tokens = RolloutSequence(request.prompt.ids, [5, 6, 7], [-5.0, 0.0, -5.0], [0, -1, 0])
+        return ray.put([Rollout([tokens], "4", False, None, end(str(request.key)))])
 
     engine.answer.remote = converse
     return maker, engine.asked
@@ -312,9 +319,9 @@ def make_conversations(config: TrainConfig, end: Callable[[str], Outcome]) -> tu
 
 AGENT = ("rollout.rewards=[]", "rollout.agent=a.py:solve")
 ENDS = {
-    "failed": Outcome(None, "raised ConnectionError", has_failed=True),
-    "diverged": Outcome(NAN),
-    "no_opinion": Outcome(None),
+    "failed": AgentOutcome(None, "raised ConnectionError", has_failed=True),
+    "diverged": AgentOutcome(NAN),
+    "no_opinion": AgentOutcome(None),
 }
 
 
@@ -323,10 +330,10 @@ def test_a_repaired_program_repeats_only_the_conversations_without_a_reward(
     tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str
 ) -> None:
     config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "rollout.max_unscored_ratio=0")
-    maker, _ = make_conversations(config, lambda key: ENDS[status] if key.endswith(":1") else Outcome(0.0))
+    maker, _ = make_conversations(config, lambda key: ENDS[status] if key.endswith(":1") else AgentOutcome(0.0))
     with pytest.raises(ConfigError, match=r"2 of 4 answers have no reward\. rollout\.agent r.* Fix this"):
         train(config, maker)
-    maker, keys = make_conversations(config, lambda key: Outcome(1.0))
+    maker, keys = make_conversations(config, lambda key: AgentOutcome(1.0))
     assert values_of(train(config, maker), "train/reward") == [0.5, 1.0]
     assert [key[-2:] for key in keys if key.startswith("0:")] == [":1", ":1"]
 
@@ -355,11 +362,11 @@ def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
     tiny_model_dir: Path, functions: Path, tmp_path: Path
 ) -> None:
     config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "data.eval=e.json")
-    maker, _ = make_conversations(config, lambda key: ENDS["failed"] if key == "None" else Outcome(1.0))
+    maker, _ = make_conversations(config, lambda key: ENDS["failed"] if key == "None" else AgentOutcome(1.0))
     with pytest.raises(ConfigError, match="8 of 8 answers have no reward"):
         train(config, maker)
     assert (tmp_path / "run/checkpoints/step-00000002").is_dir(), "else repaired code would make all rounds again"
-    maker, keys = make_conversations(config, lambda key: Outcome(2.0))
+    maker, keys = make_conversations(config, lambda key: AgentOutcome(2.0))
     assert values_of(train(config, maker), "eval/reward") == [2]
     assert keys == ["None"] * 8
     assert read_meta(tmp_path / "run/checkpoints/step-00000002").score == -2
@@ -373,7 +380,7 @@ def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functi
     for state, problem in (("failed", "raised ConnectionError: the judge is down"), ("diverged", "returned inf")):
         (tmp_path / "judge").write_text(state)
         with pytest.raises(ConfigError, match=rf"4 of 4 answers have no reward\. .*judges\.py:judge {problem}"):
-            maker.make(0, Weights(0, tmp_path))
+            maker.make(0, PolicyWeights(0, tmp_path))
     (tmp_path / "judge").write_text("no_opinion")
     lines = train(config, maker)
     assert values_of(lines, "train/reward") == [18, 18 + 1 / 2]  # the sum of the ids, and the part of the run
@@ -383,7 +390,7 @@ def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functi
 def test_distillation_needs_no_reward_of_a_program(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
     settings = ("objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "data.eval=e.json")
     config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, *settings, "rollout.max_unscored_ratio=0")
-    lines = train(config, make_conversations(config, lambda key: Outcome(None))[0])
+    lines = train(config, make_conversations(config, lambda key: AgentOutcome(None))[0])
     assert values_of(lines, "train/loss_tokens") == [8, 8]
     assert values_of(lines, "eval/completions/mean_length") == [2]
 
@@ -392,8 +399,8 @@ def test_rating_is_progress(tiny_model_dir: Path, functions: Path, tmp_path: Pat
     """`RatedAnswers` reports each change to the heartbeat. The ids of a conversation are those that were sampled."""
     settings = ("rollout.agent=a.py:solve", f"rollout.rewards={functions}:by_tokens")
     config = online_config(tiny_model_dir, tmp_path, functions, *settings)
-    maker, _ = make_conversations(config, lambda key: Outcome(None))
-    table = maker.make(0, Weights(0, tmp_path))
+    maker, _ = make_conversations(config, lambda key: AgentOutcome(None))
+    table = maker.make(0, PolicyWeights(0, tmp_path))
     maker.close()
     assert maker.progress.startswith("rewards ")
     assert table["reward"].to_pylist() == [12] * 4
@@ -410,11 +417,13 @@ def test_a_conversation_without_an_answer_says_why(tokenizer: Any) -> None:
             settings = ("objective.name=grpo", "rollout.agent=true", "rollout.max_tokens=8")
             self._config = make_config(Path("model"), Path("run"), *settings)
             self._lock = asyncio.Lock()
-            self._endpoint = Endpoint(None, 0)
+            self._endpoint = AgentServer(None, 0)
 
-    programs = AsyncMock(**{"run.return_value": Outcome(1.0, "has reached data.max_seq_len")})
-    (answer,) = asyncio.run(Engine()._converse(Request(Prompt("", [], ""), "a", 1), programs))
-    assert answer.outcome == Outcome(None, "has not got an answer of the model: has reached data.max_seq_len", True)
+    programs = AsyncMock(**{"run.return_value": AgentOutcome(1.0, "has reached data.max_seq_len")})
+    (answer,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "a", 1), programs))
+    assert answer.outcome == AgentOutcome(
+        None, "has not got an answer of the model: has reached data.max_seq_len", True
+    )
 
 
 def test_a_lost_engine_is_replaced(
@@ -432,21 +441,21 @@ def test_a_lost_engine_is_replaced(
             self._engine = SimpleNamespace(errored=True)
             self._programs = None
 
-        async def load(self, weights: Weights) -> None:
+        async def load(self, weights: PolicyWeights) -> None:
             pass
 
-        async def _sample(self, request: Request) -> list[Answer]:
+        async def _sample(self, request: RolloutRequest) -> list[Rollout]:
             if not (tmp_path / "lost").exists():
                 (tmp_path / "lost").touch()
                 raise RuntimeError("the process of the engine has ended")
-            return [Answer([], str(request.key), False)]
+            return [Rollout([], str(request.key), False)]
 
     monkeypatch.delattr(RolloutEngine, "_reader")  # the class is pickled by value, and a cached property has a lock
     monkeypatch.setattr("raylm.rollouts.engine.RolloutEngine", Engine)
     config = online_config(tiny_model_dir, tmp_path, functions)
-    engines = Engines(start_engines(config, use_gpu=False, gpu_share=1.0, run_dir=tmp_path))
-    requests = [Request(Prompt("", [], ""), key, 1) for key in ("a", "b")]
-    assert sorted(answer.text for _, (answer,) in engines.answer(Weights(0, tmp_path), requests)) == ["a", "b"]
+    engines = EnginePool(start_engines(config, use_gpu=False, gpu_share=1.0, run_dir=tmp_path))
+    requests = [RolloutRequest(Prompt("", [], ""), key, 1) for key in ("a", "b")]
+    assert sorted(answer.text for _, (answer,) in engines.answer(PolicyWeights(0, tmp_path), requests)) == ["a", "b"]
     engines.close()
     WorkerLog().show(json.loads((tmp_path / "events.jsonl").read_text().splitlines()[0]))
     assert "engine: the engine is lost" in caplog.text

@@ -23,13 +23,13 @@ from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.row_tokenizer import RAW_SCHEMA
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
-from raylm.rollouts.advantages import advantages_of, best_and_worst, has_signal, penalize_length
+from raylm.rollouts.advantages import compute_advantages, has_signal, penalize_length, select_best_and_worst
 from raylm.rollouts.rewards import (
     FunctionScorer,
-    Group,
     ModelScorer,
+    RolloutGroup,
     TrainerState,
-    check_arguments,
+    check_reward_arguments,
     check_rewards,
     load_function,
 )
@@ -48,12 +48,12 @@ REWARDS = np.array([[1.0, 0.0, 0.5, 0.5], [2.0, 2.0, 2.0, 2.0], [NAN, 3.0, 1.0, 
     ],
 )
 def test_advantages(how: str, expected: list[list[float]]) -> None:
-    np.testing.assert_allclose(advantages_of(REWARDS, how), expected, atol=1e-4)
+    np.testing.assert_allclose(compute_advantages(REWARDS, how), expected, atol=1e-4)
 
 
 def test_prompts_without_a_difference_have_no_signal() -> None:
     assert has_signal(REWARDS).tolist() == [True, False, True, False]
-    assert best_and_worst(REWARDS[[0, 2]]).tolist() == [[0, 1], [1, 2]]
+    assert select_best_and_worst(REWARDS[[0, 2]]).tolist() == [[0, 1], [1, 2]]
 
 
 def test_long_answers_lose_up_to_one() -> None:
@@ -106,16 +106,16 @@ def row(prompt: Any, **columns: Any) -> str:
     return json.dumps({"prompt": prompt, "columns": columns})
 
 
-def rate(scorer: FunctionScorer | ModelScorer, group: Group, state: TrainerState | None = None) -> list[float]:
+def rate(scorer: FunctionScorer | ModelScorer, group: RolloutGroup, state: TrainerState | None = None) -> list[float]:
     return [score.reward for score in scorer.score(group, state)]
 
 
 def test_functions_get_lists_and_the_columns_of_the_row(functions: Path) -> None:
     scorer = FunctionScorer(f"{functions}:by_word")
-    assert rate(scorer, Group(row("a", word="x"), ["x y", "z"])) == [1.0, 0.0]
-    assert rate(scorer, Group(row("b", word="z"), ["x y", "z"])) == [0.0, 1.0]
+    assert rate(scorer, RolloutGroup(row("a", word="x"), ["x y", "z"])) == [1.0, 0.0]
+    assert rate(scorer, RolloutGroup(row("b", word="z"), ["x y", "z"])) == [0.0, 1.0]
     chat = FunctionScorer(f"{functions}:of_chat")
-    assert rate(chat, Group(row([{"role": "user", "content": "hi"}], other=1), ["four", ""])) == [4.0, 0.0]
+    assert rate(chat, RolloutGroup(row([{"role": "user", "content": "hi"}], other=1), ["four", ""])) == [4.0, 0.0]
 
 
 @pytest.mark.parametrize(
@@ -131,22 +131,22 @@ def test_functions_get_lists_and_the_columns_of_the_row(functions: Path) -> None
     ],
 )
 def test_answers_without_a_reward_have_a_reason(functions: Path, text: str, statuses: list[str], problem: str) -> None:
-    scores = FunctionScorer(f"{functions}:faulty").score(Group(row("a"), [text, "b"]))
+    scores = FunctionScorer(f"{functions}:faulty").score(RolloutGroup(row("a"), [text, "b"]))
     assert [score.status for score in scores] == statuses
     assert scores[1].problem == problem.format(functions=functions)
 
 
 def test_functions_get_token_ids_and_the_step_as_in_trl(functions: Path) -> None:
-    check_arguments(RolloutConfig(rewards=f"{functions}:brevity"), row("a"))
-    group = Group(row("a"), ["x y", "z"], [[5, 6], [7]])
+    check_reward_arguments(RolloutConfig(rewards=f"{functions}:brevity"), row("a"))
+    group = RolloutGroup(row("a"), ["x y", "z"], [[5, 6], [7]])
     assert rate(FunctionScorer(f"{functions}:brevity"), group, TrainerState(1, 4)) == [-0.5, -0.25]
 
 
 def test_arguments_of_trl_that_are_not_passed_are_named(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(ConfigError, match=r"the argument environments, but it is not passed: .* get_reward"):
-        check_arguments(RolloutConfig(rewards=f"{functions}:of_environments"), row("a"))
-    check_arguments(RolloutConfig(rewards=f"{functions}:of_environments"), row("a", environments=["a column"]))
-    check_arguments(RolloutConfig(rewards=f"{functions}:logs"), row("a"))
+        check_reward_arguments(RolloutConfig(rewards=f"{functions}:of_environments"), row("a"))
+    check_reward_arguments(RolloutConfig(rewards=f"{functions}:of_environments"), row("a", environments=["a column"]))
+    check_reward_arguments(RolloutConfig(rewards=f"{functions}:logs"), row("a"))
     (warning,) = caplog.messages
     assert warning.startswith(f"The argument log_extra of {functions}:logs keeps its default value")
 
@@ -162,15 +162,15 @@ def test_functions_get_completions_with_thinking_and_final_answers_without(tmp_p
     body = "[100 * len(text) + len(answer) for text, answer in zip(completions, final_answers)]"
     (tmp_path / "lengths.py").write_text(f"def both(completions, final_answers):\n    return {body}\n")
     path = f"{tmp_path}/lengths.py:both"
-    check_arguments(RolloutConfig(rewards=path), row("a"))
+    check_reward_arguments(RolloutConfig(rewards=path), row("a"))
     scorer = FunctionScorer(path, [Markers("((", "))")])
-    assert rate(scorer, Group(row("a"), ["((x)) yes", "((x", "no"])) == [903, 300, 202]
+    assert rate(scorer, RolloutGroup(row("a"), ["((x)) yes", "((x", "no"])) == [903, 300, 202]
 
 
 def test_arguments_must_be_columns_of_the_dataset(functions: Path) -> None:
-    check_arguments(RolloutConfig(rewards=f"{functions}:by_word"), row("a", word="x"))
+    check_reward_arguments(RolloutConfig(rewards=f"{functions}:by_word"), row("a", word="x"))
     with pytest.raises(ConfigError, match=r"the argument word, .* no such column.*trainer_state, other"):
-        check_arguments(RolloutConfig(rewards=f"{functions}:by_word"), row("a", other="x"))
+        check_reward_arguments(RolloutConfig(rewards=f"{functions}:by_word"), row("a", other="x"))
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,9 @@ def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir
         {"messages": [asked], "chat_template_kwargs": {"mood": "sad"}},
     )
     model = ModelScorer(RewardConfig(path=str(tmp_path)), use_gpu=False)
-    scores = [rate(model, Group(row, ["A model."])) for row in rows]
+    scores = [rate(model, RolloutGroup(row, ["A model."])) for row in rows]
     assert scores[0] == pytest.approx(scores[1], rel=1e-5)
     assert len({round(score, 4) for (score,) in scores[1:]}) == 4
-    assert rate(model, Group(rows[2], ["<think>Who am I?</think>A model."])) == scores[2], "it does not read thinking"
+    assert rate(model, RolloutGroup(rows[2], ["<think>Who am I?</think>A model."])) == scores[2], (
+        "it does not read thinking"
+    )

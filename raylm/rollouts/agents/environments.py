@@ -17,7 +17,7 @@ from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError, first_line
 from raylm.rollouts.agents.openenv import RemoteEnvironment
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, LIMIT_REACHED, Assignment
-from raylm.rollouts.agents.supervisor import Context
+from raylm.rollouts.agents.supervisor import AgentContext
 from raylm.utils.imports import describe_error, load_function
 
 Message = dict[str, Any]
@@ -43,7 +43,7 @@ class Environment:
         """Whether it is a class without `get_reward`."""
         return isinstance(self.source, type) and not hasattr(self.source, "get_reward")
 
-    def play(self, section: RolloutConfig, assignment: Assignment, context: Context) -> object:
+    def play(self, section: RolloutConfig, assignment: Assignment, context: AgentContext) -> object:
         """Has one conversation with the model. Returns the reward of the environment, or None."""
         names = [schema["function"]["name"] for schema in self.schemas]
         instance: Any
@@ -99,7 +99,7 @@ def _schemas(tools: Sequence[Callable[..., Any]]) -> list[Message]:
         raise ConfigError("rollout.environment", f"{first_line(error).rstrip('.!')}.", remedy) from None
 
 
-def _open(instance: Any, tools: Tools, context: Context) -> None:
+def _open(instance: Any, tools: Tools, context: AgentContext) -> None:
     """Enters an environment that is a context manager, and registers what releases an environment."""
     for enter, leave in (("__aenter__", "__aexit__"), ("__enter__", "__exit__")):
         if hasattr(instance, enter) and hasattr(instance, leave):
@@ -118,7 +118,7 @@ def _converse(
     tools: Tools,
     schemas: list[Message],
     assignment: Assignment,
-    context: Context,
+    context: AgentContext,
 ) -> None:
     # The address is on this machine, so it needs no proxy, and loading certificates takes time.
     http = DefaultHttpxClient(verify=False, trust_env=False)
@@ -127,7 +127,7 @@ def _converse(
     prompt = row["prompt"]
     asked = row.get("asked", {})
     given = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
-    messages = in_openai_format(asked.get("messages", given))
+    messages = to_openai_format(asked.get("messages", given))
     if hasattr(environment, "reset"):
         task = context.wait(environment.reset(prompt=prompt, **row["columns"]))
         if task:
@@ -163,7 +163,7 @@ def _converse(
     context.report(f"{LIMIT_REACHED} rollout.max_turns")
 
 
-def in_openai_format(messages: Sequence[Message]) -> list[Message]:
+def to_openai_format(messages: Sequence[Message]) -> list[Message]:
     """Returns messages in which each call has an id, which its result repeats, and its arguments are JSON text."""
     changed = list[Message]()
     ids = deque[str]()
@@ -182,7 +182,7 @@ def in_openai_format(messages: Sequence[Message]) -> list[Message]:
     return changed
 
 
-def _call(tools: Tools, call: Any, context: Context) -> str:
+def _call(tools: Tools, call: Any, context: AgentContext) -> str:
     """Returns the result of a tool as text, or what went wrong."""
     if call.name not in tools:
         return f"Error: there is no tool {call.name}."

@@ -26,8 +26,8 @@ from urllib.request import getproxies
 
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
-from raylm.rollouts.agents.runner import Assignment, LoadedProgram, Outcome, Seeds
-from raylm.rollouts.agents.supervisor import Context, ProgramFailure, supervise
+from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, Assignment, Seeds
+from raylm.rollouts.agents.supervisor import AgentContext, AgentFailure, supervise
 from raylm.rollouts.scores import Status, read_score
 from raylm.utils.code_files import is_user_file
 from raylm.utils.imports import load_function
@@ -49,8 +49,8 @@ def main(function: Callable[[RolloutConfig, socket.socket], None]) -> NoReturn:
     _run_and_exit(partial(function, section, connection))
 
 
-def send_loaded_program(section: RolloutConfig, caller: socket.socket) -> None:
-    """Sends the result of a trial import: a LoadedProgram or a ConfigError."""
+def send_agent_info(section: RolloutConfig, caller: socket.socket) -> None:
+    """Sends the result of a trial import: a AgentInfo or a ConfigError."""
     caller.sendall(pickle.dumps(_load_in_child(section, caller)))
 
 
@@ -82,7 +82,7 @@ def _run_and_exit(function: Callable[[], None]) -> NoReturn:
     os._exit(0)
 
 
-_Program = Callable[[Assignment, Context], object]
+_Program = Callable[[Assignment, AgentContext], object]
 
 
 def _supervise_conversation(program: _Program, section: RolloutConfig, caller: socket.socket) -> None:
@@ -91,17 +91,17 @@ def _supervise_conversation(program: _Program, section: RolloutConfig, caller: s
     with caller.makefile("rb") as stream:
         assignment: Assignment = pickle.load(stream)  # noqa: S301  (from the engine)
 
-    def converse(context: Context) -> float | None:
+    def converse(context: AgentContext) -> float | None:
         _set_variables(section, assignment.address, assignment.seeds)
         reward: Any = program(assignment, context)
         score = read_score(reward)
         if score.status == Status.FAILED:
-            raise ProgramFailure(score.problem)
+            raise AgentFailure(score.problem)
         return None if reward is None else float(reward)
 
     report = supervise(converse, section, caller)
     problem = "; ".join(filter(None, [report.failure, *report.problems]))
-    caller.sendall(pickle.dumps(Outcome(report.value, problem, has_failed=bool(report.failure))))
+    caller.sendall(pickle.dumps(AgentOutcome(report.value, problem, has_failed=bool(report.failure))))
 
 
 def _set_variables(section: RolloutConfig, address: str, seeds: Seeds) -> None:
@@ -129,12 +129,12 @@ def _agent_argument(assignment: Assignment) -> dict[str, Any]:
     return {"prompt": row["prompt"], **row["columns"]}
 
 
-def _run_command(section: RolloutConfig, assignment: Assignment, context: Context) -> None:
+def _run_command(section: RolloutConfig, assignment: Assignment, context: AgentContext) -> None:
     # After an interruption, subprocess.run would kill the command. The supervisor first sends SIGTERM.
     process = subprocess.Popen(section.command, stdin=subprocess.PIPE, text=True)
     process.communicate(json.dumps(_agent_argument(assignment)))
     if process.returncode:
-        raise ProgramFailure(f"ended its process with exit code {process.returncode}")
+        raise AgentFailure(f"ended its process with exit code {process.returncode}")
 
 
 def _preload(section: RolloutConfig) -> _Program:
@@ -148,18 +148,18 @@ def _preload(section: RolloutConfig) -> _Program:
     if section.environment:
         importlib.import_module("raylm.rollouts.agents.environments")
     loaded = _load_in_child(section, None)
-    for name in loaded.libraries if isinstance(loaded, LoadedProgram) else ():  # conversations report the error
+    for name in loaded.libraries if isinstance(loaded, AgentInfo) else ():  # conversations report the error
         with suppress(Exception):
             importlib.import_module(name)
     library_generators = find_generators()
 
-    def run(assignment: Assignment, context: Context) -> object:
+    def run(assignment: Assignment, context: AgentContext) -> object:
         seed = assignment.seeds.conversation
         seed_generators(library_generators, f"{seed}:import")
         try:
             program = _load(section)
         except ConfigError as error:
-            raise ProgramFailure(error.problem.rstrip(".")) from None
+            raise AgentFailure(error.problem.rstrip(".")) from None
         # A fixed seed at the top of a file would give each conversation the same numbers.
         seed_generators([*library_generators, *find_generators()], f"{seed}:run")
         if section.agent:
@@ -178,7 +178,7 @@ def _load(section: RolloutConfig) -> Any:
     return load_environment(section)
 
 
-def _load_in_child(section: RolloutConfig, caller: socket.socket | None) -> LoadedProgram | ConfigError:
+def _load_in_child(section: RolloutConfig, caller: socket.socket | None) -> AgentInfo | ConfigError:
     limits = section.model_copy(update={"timeout_s": section.timeout_s + _PACKAGES_IMPORT_S})
     report = supervise(lambda _: _try_import(section), limits, caller)
     setting = "rollout.agent" if section.agent else "rollout.environment"
@@ -189,7 +189,7 @@ class _ModelWasCalled(KeyboardInterrupt):
     """Ends a trial import."""
 
 
-def _try_import(section: RolloutConfig) -> LoadedProgram | ConfigError:
+def _try_import(section: RolloutConfig) -> AgentInfo | ConfigError:
     """Imports the program. An import that calls a model, for example for its name, ends there without an error."""
     listener = socket.create_server(("127.0.0.1", 0))
     address = f"http://127.0.0.1:{listener.getsockname()[1]}/v1"
@@ -207,12 +207,12 @@ def _try_import(section: RolloutConfig) -> LoadedProgram | ConfigError:
     libraries = _LibraryRecorder(section)
     _set_variables(section, address, Seeds(0, 0))
     _redirect_clients(address)
-    loaded = LoadedProgram()
+    loaded = AgentInfo()
     try:
         program = _load(section)
         if section.environment:
             ignores_columns = not hasattr(program.source, "reset")
-            loaded = LoadedProgram(tuple(program.schemas), program.lacks_reward, ignores_columns=ignores_columns)
+            loaded = AgentInfo(tuple(program.schemas), program.lacks_reward, ignores_columns=ignores_columns)
     except ConfigError as error:
         return error
     except _ModelWasCalled:

@@ -13,7 +13,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 
 from raylm.config.rollout import RolloutConfig
-from raylm.rollouts.agents.supervisor import Context, ProgramFailure
+from raylm.rollouts.agents.supervisor import AgentContext, AgentFailure
 
 Message = dict[str, Any]
 
@@ -25,7 +25,7 @@ _LAST_ADMISSION = RawValue("d", 0.0)
 class RemoteEnvironment:
     """Sends the answers of the model as actions, and returns the observations as text."""
 
-    def __init__(self, section: RolloutConfig, seed: int, context: Context) -> None:
+    def __init__(self, section: RolloutConfig, seed: int, context: AgentContext) -> None:
         """seed: for the server's `reset`, unless the dataset has a column `seed`."""
         self._section = section
         self._address = str(section.environment).rstrip("/").removesuffix("/ws")
@@ -52,7 +52,7 @@ class RemoteEnvironment:
             if self._actions.has_schema:
                 return f"Error: invalid action. {reasons}".strip()
             remedy = "Set rollout.action_field to the field that gets the answer"
-            raise ProgramFailure(f"the server has no schema, and refused the action {reasons}".strip() + f". {remedy}")
+            raise AgentFailure(f"the server has no schema, and refused the action {reasons}".strip() + f". {remedy}")
         data = _data_of(reply)
         self._reward += data["reward"] or 0.0
         if data["done"]:
@@ -81,7 +81,7 @@ class RemoteEnvironment:
                 return reply
             self.close()
             if time.monotonic() - max(started, _LAST_ADMISSION.value) > limit_s:
-                raise ProgramFailure(f"the server had no free session for {limit_s:g} s. Raise its max_concurrent_envs")
+                raise AgentFailure(f"the server had no free session for {limit_s:g} s. Raise its max_concurrent_envs")
             self._context.restart_clock()
             time.sleep(random.uniform(0, min(_MAX_PAUSE_S, self._section.timeout_s / 2)))
             self._context.restart_clock()
@@ -109,7 +109,7 @@ class Actions:
     def __init__(self, schema: Message | None, field: str | None) -> None:
         """schema: JSON schema of an action, or None if it is unknown. field: `rollout.action_field`.
 
-        Raises ProgramFailure if an action cannot consist of this field.
+        Raises AgentFailure if an action cannot consist of this field.
         """
         self._schema = schema or {}
         self._fields = {name: kind for name, kind in self._schema.get("properties", {}).items() if name != "metadata"}
@@ -118,7 +118,7 @@ class Actions:
         candidates = required or list(self._fields) or ["text"]
         if field and self.has_schema and (field not in self._fields or set(required) - {field}):
             problem = f"an action cannot consist of rollout.action_field={field}"
-            raise ProgramFailure(f"{problem}. The server expects {', '.join(candidates)}")
+            raise AgentFailure(f"{problem}. The server expects {', '.join(candidates)}")
         self._field = field or (candidates[0] if len(candidates) == 1 else None)
 
     @property
@@ -161,6 +161,6 @@ def _error_code(reply: Message) -> str | None:
 
 def _data_of(reply: Message) -> Message:
     if reply["type"] == "error":
-        raise ProgramFailure(f"the server answered: {reply['data']}")
+        raise AgentFailure(f"the server answered: {reply['data']}")
     data: Message = reply["data"]
     return data

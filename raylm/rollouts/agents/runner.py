@@ -43,7 +43,7 @@ SEED_BITS = 31
 _MAX_CONVERSATIONS = 512
 
 
-class Outcome(NamedTuple):
+class AgentOutcome(NamedTuple):
     """How a program ended. reward: None if it gives none. problem: for the log. has_failed: its conversation must not
     be trained on."""
 
@@ -70,7 +70,7 @@ class Assignment:
 
 
 @dataclass(frozen=True)
-class LoadedProgram:
+class AgentInfo:
     """What an import shows about a program."""
 
     tools: tuple[dict[str, Any], ...] = ()
@@ -83,7 +83,7 @@ class LoadedProgram:
     """Whether it is an environment without `reset`, the only method that gets the columns of a row."""
 
 
-def load_program(section: RolloutConfig) -> LoadedProgram:
+def inspect_agent(section: RolloutConfig) -> AgentInfo:
     """Imports the agent or environment in another process, in which OPENAI_BASE_URL leads to no model.
 
     Raises ConfigError if the program cannot be loaded, or if its command does not exist.
@@ -93,21 +93,21 @@ def load_program(section: RolloutConfig) -> LoadedProgram:
         if not shutil.which(section.command[0]):
             problem = f"{section.command[0]} is not an executable file or a command on the PATH."
             raise ConfigError(setting, problem, "Use file.py:name, or a command such as `python agent.py`.")
-        return LoadedProgram()
+        return AgentInfo()
     if section.is_remote:
-        return LoadedProgram()
-    process, connection = _start_python("send_loaded_program", section)
+        return AgentInfo()
+    process, connection = _start_python("send_agent_info", section)
     with process, connection, connection.makefile("rb") as stream:
         reply = stream.read()
     if not reply:
         raise ConfigError(setting, f"the process that loads it ended with exit code {process.returncode}.")
-    loaded: LoadedProgram | ConfigError = pickle.loads(reply)  # noqa: S301  (from our own process)
+    loaded: AgentInfo | ConfigError = pickle.loads(reply)  # noqa: S301  (from our own process)
     if isinstance(loaded, ConfigError):
         raise loaded
     return loaded
 
 
-class Programs:
+class AgentRunner:
     """Starts the program of a run once for each conversation. Belongs to an event loop."""
 
     def __init__(self, section: RolloutConfig) -> None:
@@ -116,7 +116,7 @@ class Programs:
         self._lock = asyncio.Lock()
         self._server: tuple[subprocess.Popen[bytes], socket.socket] | None = None
 
-    async def run(self, row: str, address: str, seeds: Seeds | None = None) -> Outcome:
+    async def run(self, row: str, address: str, seeds: Seeds | None = None) -> AgentOutcome:
         """Runs the program for a dataset row, and returns when all its processes have ended. If the call is canceled,
         or if this process ends, the program is stopped as after a timeout.
 
@@ -129,8 +129,8 @@ class Programs:
             except ConnectionError:
                 reply = b""
         if not reply:
-            return Outcome(None, "could not run: the process that starts it has ended", has_failed=True)
-        outcome: Outcome = pickle.loads(reply)  # noqa: S301  (from our own process)
+            return AgentOutcome(None, "could not run: the process that starts it has ended", has_failed=True)
+        outcome: AgentOutcome = pickle.loads(reply)  # noqa: S301  (from our own process)
         return outcome
 
     def close(self) -> None:

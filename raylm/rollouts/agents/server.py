@@ -27,7 +27,7 @@ _LIMIT_KEYS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 """Keys with which a request limits the length of its answer."""
 
 
-class Tokens(NamedTuple):
+class RolloutSequence(NamedTuple):
     """A sequence that can be trained on. The last three are of the tokens after the first prompt.
 
     log_probs: in nats. weights_steps: step of the weights that sampled a token, or -1 if the model has not sampled it.
@@ -38,17 +38,17 @@ class Tokens(NamedTuple):
     log_probs: list[float] = []
     weights_steps: list[int] = []
 
-    def followed_by(self, ids: Sequence[int], log_probs: list[float], weights_steps: list[int]) -> "Tokens":
+    def followed_by(self, ids: Sequence[int], log_probs: list[float], weights_steps: list[int]) -> "RolloutSequence":
         """Returns the sequence with more tokens."""
-        return Tokens(
+        return RolloutSequence(
             self.prompt_ids, [*self.token_ids, *ids], self.log_probs + log_probs, self.weights_steps + weights_steps
         )
 
-    def asked(self, ids: Sequence[int]) -> "Tokens":
+    def asked(self, ids: Sequence[int]) -> "RolloutSequence":
         """Returns the sequence with tokens that are not the model's."""
         return self.followed_by(ids, [0.0] * len(ids), [-1] * len(ids))
 
-    def answered(self, output: Any) -> "Tokens":
+    def answered(self, output: Any) -> "RolloutSequence":
         """Returns the sequence with a complete answer. output: vLLM's CompletionOutput."""
         likely = zip(output.token_ids, output.logprobs, strict=True)
         steps = [int(span.version) for span in output.weight_versions or () for _ in range(span.start, span.end)]
@@ -57,10 +57,10 @@ class Tokens(NamedTuple):
 
 class _Call(NamedTuple):
     text: str
-    tokens: Tokens
+    tokens: RolloutSequence
 
 
-class Conversation:
+class ConversationRecorder:
     """The calls of one program, joined to sequences.
 
     A prompt whose text continues an earlier prompt and its answer gets the tokens of that call, because the tokenizer
@@ -94,7 +94,7 @@ class Conversation:
         self.is_truncated = False
 
     @property
-    def sequences(self) -> list[Tokens]:
+    def sequences(self) -> list[RolloutSequence]:
         """The recorded sequences. Each sampled token is in one of them."""
         return [call.tokens for number, call in enumerate(self._calls) if number not in self._continued]
 
@@ -152,7 +152,7 @@ class Conversation:
                 self.is_full = False
             yield output
 
-    def _begin(self, ids: list[int]) -> tuple[int | None, Tokens]:
+    def _begin(self, ids: list[int]) -> tuple[int | None, RolloutSequence]:
         """Returns the number of the call that a prompt continues, and the sequence that ends with the prompt."""
         text = self._decode(ids)
         for number in sorted(range(len(self._calls)), key=lambda place: -len(self._calls[place].text)):
@@ -161,9 +161,9 @@ class Conversation:
                 end = bisect_left(range(len(ids)), len(known.text), key=lambda end: len(self._decode(ids[:end])))
                 if self._decode(ids[:end]) == known.text:
                     return number, known.tokens.asked(ids[end:])
-        return None, Tokens(ids)
+        return None, RolloutSequence(ids)
 
-    def _end(self, before: int | None, tokens: Tokens) -> None:
+    def _end(self, before: int | None, tokens: RolloutSequence) -> None:
         if before in self._continued:  # another call has its tokens
             known = len(self._calls[before].tokens.token_ids)
             tokens = tokens._replace(weights_steps=[-1] * known + tokens.weights_steps[known:])
@@ -203,7 +203,7 @@ def _restore_reasoning(messages: list[dict[str, Any]], completions: list[Complet
     return restored
 
 
-_CURRENT: ContextVar[Conversation | None] = ContextVar("raylm_conversation", default=None)
+_CURRENT: ContextVar[ConversationRecorder | None] = ContextVar("raylm_conversation", default=None)
 
 
 def _completion_of(text: str) -> Completion:
@@ -224,18 +224,18 @@ def record_calls(engine: Any) -> None:
     engine.generate = recorded
 
 
-class Endpoint:
+class AgentServer:
     """ASGI application: `/NAME/v1/…` is vLLM's `/v1/…` for the conversation NAME."""
 
     def __init__(self, app: Any, port: int) -> None:
         self._app = app
         self._port = port
-        self._conversations: dict[str, Conversation] = {}
+        self._conversations: dict[str, ConversationRecorder] = {}
         self.server: asyncio.Task[None] | None = None
         """Python would delete a task without a reference."""
 
     @contextmanager
-    def serving(self, conversation: Conversation) -> Iterator[str]:
+    def serving(self, conversation: ConversationRecorder) -> Iterator[str]:
         """Yields the address for OPENAI_BASE_URL."""
         name = uuid.uuid4().hex
         self._conversations[name] = conversation
@@ -285,13 +285,13 @@ class Endpoint:
             _CURRENT.reset(token)
 
 
-def template_and_parser(tokenizer: Any, data: DataConfig) -> tuple[str, str | None]:
+def resolve_template_and_parser(tokenizer: Any, data: DataConfig) -> tuple[str, str | None]:
     """Returns the chat template of the training, and vLLM's parser for its tool calls. None: the format is unknown."""
     template = chat_template(data.template, tokenizer, _MODEL, data.template_options).jinja()
     return template, parser_of_template(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 
-async def start_endpoint(engine: Any, tokenizer: Any, data: DataConfig) -> Endpoint:
+async def start_agent_server(engine: Any, tokenizer: Any, data: DataConfig) -> AgentServer:
     """Starts the endpoint in this event loop, with the chat template of the training."""
     import uvicorn
     from vllm.entrypoints.launchers.api_server.app_state import init_app_state
@@ -301,7 +301,7 @@ async def start_endpoint(engine: Any, tokenizer: Any, data: DataConfig) -> Endpo
 
     settings = make_arg_parser(FlexibleArgumentParser()).parse_args([])
     settings.served_model_name = [_MODEL]
-    settings.chat_template, settings.tool_call_parser = template_and_parser(tokenizer, data)
+    settings.chat_template, settings.tool_call_parser = resolve_template_and_parser(tokenizer, data)
     settings.enable_auto_tool_choice = settings.tool_call_parser is not None
     # vLLM sets its own parser for gpt-oss, and accepts no other one.
     engine_parser = engine.vllm_config.structured_outputs_config.reasoning_parser
@@ -311,7 +311,7 @@ async def start_endpoint(engine: Any, tokenizer: Any, data: DataConfig) -> Endpo
     await init_app_state(engine, app.state, settings, tasks)
     record_calls(engine)
     listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
-    endpoint = Endpoint(app, listener.getsockname()[1])
+    endpoint = AgentServer(app, listener.getsockname()[1])
     server = uvicorn.Server(uvicorn.Config(endpoint, log_level="warning", lifespan="off", timeout_keep_alive=600))
     endpoint.server = asyncio.create_task(server.serve([listener]))
     return endpoint

@@ -45,7 +45,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 _FRAME = re.compile(r'File "(.*)", line (\d+) in (.*)')
 
 
-class ProgramFailure(Exception):
+class AgentFailure(Exception):
     """A failure that its message describes completely, so the log names no line of code."""
 
 
@@ -58,7 +58,7 @@ class _CallInterrupted(KeyboardInterrupt):
 
 
 @dataclass
-class Report(Generic[T]):
+class SupervisedResult(Generic[T]):
     """The result of a supervised function. failure: why there is no value. problems: what else went wrong."""
 
     value: T | None = None
@@ -80,7 +80,9 @@ class _ClockRestart:
     pass
 
 
-def supervise(work: "Callable[[Context], T]", section: RolloutConfig, caller: socket.socket | None) -> Report[T]:
+def supervise(
+    work: "Callable[[AgentContext], T]", section: RolloutConfig, caller: socket.socket | None
+) -> SupervisedResult[T]:
     """Calls `work` in a child process. Returns when all descendants of this process have ended.
 
     caller: the work is stopped if the other side closes this socket.
@@ -93,12 +95,12 @@ def supervise(work: "Callable[[Context], T]", section: RolloutConfig, caller: so
             if caller:
                 caller.close()
             reader.close()
-            Context(writer, section.tool_timeout_s).run(work, trace)
+            AgentContext(writer, section.tool_timeout_s).run(work, trace)
         writer.close()
         return _Supervisor(process_id, reader, caller, trace, section).watch()
 
 
-class Context:
+class AgentContext:
     """The event loop, the time limits and the cleanup of a program. Is used in the child process."""
 
     def __init__(self, writer: Connection, call_timeout_s: float) -> None:
@@ -153,7 +155,7 @@ class Context:
         """Registers a function, which can be asynchronous, that runs after the work. name: for messages."""
         self._cleanups.append((name, function))
 
-    def run(self, work: "Callable[[Context], object]", trace: IO[bytes]) -> NoReturn:
+    def run(self, work: "Callable[[AgentContext], object]", trace: IO[bytes]) -> NoReturn:
         """Does the work, sends its report, cleans up, and ends the process. trace: gets the stack at a timeout."""
         try:
             os.setsid()
@@ -170,13 +172,13 @@ class Context:
         finally:
             os._exit(0)  # Python's own exit would wait for threads, and is slow with PyTorch
 
-    def _try(self, work: "Callable[[Context], object]") -> Report[object]:
+    def _try(self, work: "Callable[[AgentContext], object]") -> SupervisedResult[object]:
         try:
-            return Report(work(self))
-        except ProgramFailure as failure:
-            return Report(failure=str(failure))
+            return SupervisedResult(work(self))
+        except AgentFailure as failure:
+            return SupervisedResult(failure=str(failure))
         except BaseException as error:  # the user's code may raise anything
-            return Report(failure=describe_error(error))
+            return SupervisedResult(failure=describe_error(error))
         finally:
             self._is_working = False
 
@@ -257,15 +259,15 @@ class _Supervisor:
         self._problems: list[str] = []
         self._exit_code: int | None = None
 
-    def watch(self) -> Report[Any]:
+    def watch(self) -> SupervisedResult[Any]:
         try:
             report = self._wait_for_report()
             self._wait_for_cleanup()
         except TimeoutError as error:
             self._interrupt()
-            report = Report(failure=f"{error}{self._describe_place()}")
+            report = SupervisedResult(failure=f"{error}{self._describe_place()}")
         except EOFError:
-            report = Report(failure=f"ended its process with exit code {self._kill()}")
+            report = SupervisedResult(failure=f"ended its process with exit code {self._kill()}")
         self._kill()
         _end_descendants()
         if sys.platform != "linux":  # orphans were not adopted
@@ -274,11 +276,11 @@ class _Supervisor:
         report.problems = self._problems
         return report
 
-    def _wait_for_report(self) -> Report[Any]:
+    def _wait_for_report(self) -> SupervisedResult[Any]:
         deadline = time.monotonic() + self._section.timeout_s
         while True:
             message = self._receive(deadline)
-            if isinstance(message, Report):
+            if isinstance(message, SupervisedResult):
                 return message
             if isinstance(message, _CallStart):
                 self._wait_for_call(message, deadline)
@@ -303,7 +305,7 @@ class _Supervisor:
         os.kill(self._process_id, _INTERRUPT_PROGRAM)
         deadline = time.monotonic() + _GRACE_S
         with suppress(TimeoutError, EOFError):
-            while not isinstance(self._receive(deadline), Report):
+            while not isinstance(self._receive(deadline), SupervisedResult):
                 pass
             self._wait_for_cleanup()
 

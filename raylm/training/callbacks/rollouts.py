@@ -16,8 +16,8 @@ from raylm.config.rollout import RolloutConfig
 from raylm.errors import UnscoredError
 from raylm.optim.build import get_averaging_beta
 from raylm.rollouts.advantages import has_signal
-from raylm.rollouts.batches import batches_of_step, number_answers
-from raylm.rollouts.engine import Weights, place_for_weights
+from raylm.rollouts.batches import build_step_batches, index_rollouts
+from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
 from raylm.rollouts.scores import describe_rewards
 from raylm.runs.checkpoints.layout import CheckpointMeta, checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
@@ -47,7 +47,7 @@ class RatedAnswers(Callback):
         self._maker: RolloutCollector | None = None
         self._threads = ThreadPoolExecutor(1 + num_ahead, "rollouts")
         self._num_kept = 2 + num_ahead
-        self._weights: Weights | None = None
+        self._weights: PolicyWeights | None = None
         self._num_published = 0
         self._folders = ExitStack()
 
@@ -59,7 +59,7 @@ class RatedAnswers(Callback):
         folder = None
         if run.strategy.rank == 0:
             size = sum(parameter.numel() for _, parameter in run.strategy.module.trainable()) * self._dtype.itemsize
-            place = place_for_weights(run.job.run.rounds, size * (self._num_kept + 1))
+            place = choose_weights_folder(run.job.run.rounds, size * (self._num_kept + 1))
             folder = self._folders.enter_context(work_folder(place))
         self._folder = run.strategy.broadcast(folder)
         self._writer = CheckpointWriter(
@@ -90,7 +90,7 @@ class RatedAnswers(Callback):
             self._maker.close()
         self._folders.close()
 
-    def _publish(self, run: Run) -> Weights:
+    def _publish(self, run: Run) -> PolicyWeights:
         """Writes the trainable weights for the engines."""
         if self._weights is None or self._weights.step != run.step:
             pieces = {
@@ -100,7 +100,7 @@ class RatedAnswers(Callback):
             }
             torch.cuda.empty_cache()  # for engines that share the GPU
             self._writer.save(pieces, CheckpointMeta(self._num_published, {}))
-            self._weights = Weights(run.step, self._folder / checkpoint_name(self._num_published))
+            self._weights = PolicyWeights(run.step, self._folder / checkpoint_name(self._num_published))
             self._num_published += 1
         return self._weights
 
@@ -167,7 +167,7 @@ class Rollouts(RatedAnswers):
             self._number, self._round = number, self._wait(run, self._started.pop(number), "generates answers")
         rank = run.strategy.rank
         world_size = run.strategy.world_size
-        run.micro_batches = batches_of_step(
+        run.micro_batches = build_step_batches(
             self._round, run.step, run.config, rank=rank, world_size=world_size, shares_prompts=self._shares_prompts
         )
 
@@ -207,7 +207,7 @@ class Rollouts(RatedAnswers):
 def describe_answers(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
     """Returns metrics of the answers of a step. Those of the rewards are omitted if no answer has one. rows:
     ROUND_SCHEMA."""
-    answer_of, first = number_answers(rows)
+    answer_of, first = index_rollouts(rows)
     counts = [(np.asarray(steps.values) >= 0).sum() for steps in rows["weights_steps"]]
     metrics = {
         "train/completions/mean_length": float(np.bincount(answer_of, counts).mean()),

@@ -363,11 +363,11 @@ def _session_calls(data: TrainData, channel: Any, config: TrainConfig, *, rank: 
         return ray.get(pending)
 
     def start() -> Any:
-        from raylm.rollouts.engine import Engines, start_engines
+        from raylm.rollouts.engine import EnginePool, start_engines
 
         use_gpu = data.resources.use_gpu
         share = data.resources.engine_gpu_share
-        return Engines(start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=run_dir))
+        return EnginePool(start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=run_dir))
 
     return SessionCalls(
         receive, lambda result: ray.get(channel.reply.remote(rank, result)), start if not rank else None

@@ -13,7 +13,7 @@ from raylm.data.formats.parse import parse_row
 from raylm.errors import DataError, ModelError
 from raylm.evaluation.run import run_evaluation
 from raylm.inference.generate import run_generation
-from raylm.rollouts.rewards import check_rewards, prompt_use
+from raylm.rollouts.rewards import check_rewards, find_prompt_use
 from tests.data.sources.test_advice import (
     ANSWER,
     BAD,
@@ -55,7 +55,7 @@ def use_of(folder: Path, function: str, environment: str = "") -> PromptUse:
     file.write_text(CODE)
     settings = {"rewards": f"{file}:{function}", "environment": f"{file}:{environment}" if environment else None}
     section = RolloutConfig.model_validate(settings)
-    return prompt_use(section, program_ignores_columns=check_rewards(section).ignores_columns)
+    return find_prompt_use(section, program_ignores_columns=check_rewards(section).ignores_columns)
 
 
 @pytest.mark.parametrize(

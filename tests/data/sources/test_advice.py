@@ -274,14 +274,14 @@ def test_no_columns_are_shown_if_none_fit(rows: list[Row], tokenizer: Any, tmp_p
 
 
 def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> None:
-    from raylm.rollouts.rewards import prompt_use
+    from raylm.rollouts.rewards import find_prompt_use
 
     code = "def named(completions, rubric): ...\ndef every(completions, **columns): ...\ndef plain(completions): ...\n"
     (tmp_path / "column_rewards.py").write_text(code)
     path = write(tmp_path / "a.jsonl", [{"prompt": QUESTION, "rubric": THOUGHT, "solution": ANSWER}])
 
     def use_of(function: str) -> PromptUse:
-        return prompt_use(RolloutConfig.model_validate({"rewards": f"{tmp_path}/column_rewards.py:{function}"}))
+        return find_prompt_use(RolloutConfig.model_validate({"rewards": f"{tmp_path}/column_rewards.py:{function}"}))
 
     assert train_on(path, tokenizer, use_of("named")) == train_on(path, tokenizer, use_of("every"))
     with pytest.raises(DataError, match="format prompt_response does not use the column rubric,"):

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from raylm.config.rollout import RolloutConfig
-from raylm.rollouts.agents.runner import Outcome, Programs, Seeds
+from raylm.rollouts.agents.runner import AgentOutcome, AgentRunner, Seeds
 
 Message = dict[str, Any]
 Request = dict[str, Any]
@@ -60,15 +60,17 @@ def call_tool(name: str, **arguments: object) -> Message:
     return {"tool_calls": [call]}
 
 
-def run(address: str, rows: Sequence[dict[str, Any]], seeds: Sequence[Seeds] = (), **settings: Any) -> list[Outcome]:
+def run(
+    address: str, rows: Sequence[dict[str, Any]], seeds: Sequence[Seeds] = (), **settings: Any
+) -> list[AgentOutcome]:
     """Runs a program for each row at the same time. settings: of the section `rollout`."""
 
-    async def run_all() -> list[Outcome]:
+    async def run_all() -> list[AgentOutcome]:
         texts = []
         for row in rows:
             columns = {name: value for name, value in row.items() if name != "prompt"}
             texts.append(json.dumps({"prompt": row.get("prompt", "who are you?"), "columns": columns}))
-        with closing(Programs(RolloutConfig(**settings))) as programs:
+        with closing(AgentRunner(RolloutConfig(**settings))) as programs:
             calls = [programs.run(text, address, seeds[place] if seeds else None) for place, text in enumerate(texts)]
             return list(await asyncio.gather(*calls))
 

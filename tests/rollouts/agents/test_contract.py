@@ -18,7 +18,7 @@ import pytest
 
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
-from raylm.rollouts.agents.runner import Outcome, Programs, Seeds, load_program
+from raylm.rollouts.agents.runner import AgentOutcome, AgentRunner, Seeds, inspect_agent
 from raylm.rollouts.rewards import check_rewards
 from tests.conftest import is_running
 from tests.rollouts.agents.conversations import Message, Request, ScriptedModel, call_tool, run, scripted_model
@@ -163,7 +163,7 @@ class Round:
     """The conversations of SANDBOX by case. results: what the tools returned to the model."""
 
     folder: Path
-    outcomes: dict[str, Outcome]
+    outcomes: dict[str, AgentOutcome]
     results: dict[str, list[str]]
     policy: ScriptedModel
     paid_service: ScriptedModel
@@ -209,7 +209,7 @@ def test_the_judge_of_an_environment_is_the_users_service(sandbox: Round) -> Non
 
 @pytest.mark.parametrize("case", ["left_process", "executor", "pool", "daemon"])
 def test_child_processes_neither_delay_nor_outlive_a_conversation(sandbox: Round, case: str) -> None:
-    assert sandbox.outcomes[case] == Outcome(1.0)
+    assert sandbox.outcomes[case] == AgentOutcome(1.0)
     assert has_ended(sandbox.folder / f"{case}.pid")
 
 
@@ -233,13 +233,13 @@ def test_a_conversation_is_cleaned_up(sandbox: Round, case: str) -> None:
 
 
 def test_a_bad_close_does_not_cost_the_reward(sandbox: Round) -> None:
-    assert sandbox.outcomes["hung_close"] == Outcome(1.0, "did not finish its cleanup within 9 s")
+    assert sandbox.outcomes["hung_close"] == AgentOutcome(1.0, "did not finish its cleanup within 9 s")
     assert sandbox.outcomes["failed_close"].reward == 1
     assert sandbox.outcomes["failed_close"].problem.startswith("close raised OSError: no container")
 
 
 def test_the_limit_of_turns_is_reported(sandbox: Round) -> None:
-    assert sandbox.outcomes["endless"] == Outcome(
+    assert sandbox.outcomes["endless"] == AgentOutcome(
         1.0, "the conversation ended because it has reached rollout.max_turns"
     )
 
@@ -270,7 +270,9 @@ class Tickets:
 def test_a_context_manager_is_exited_after_a_timeout(policy: ScriptedModel, tmp_path: Path) -> None:
     (tmp_path / "tickets.py").write_text(TICKETS)
     (outcome,) = run(policy.address, [{"prompt": "Help."}], environment=f"{tmp_path}/tickets.py:Tickets", timeout_s=3)
-    assert outcome == Outcome(None, f"did not end within 3 s ({tmp_path}/tickets.py, line 20, in get_reward)", True)
+    assert outcome == AgentOutcome(
+        None, f"did not end within 3 s ({tmp_path}/tickets.py, line 20, in get_reward)", True
+    )
     assert (tmp_path / "state").read_text() == "exited"
     assert [tool["function"]["name"] for tool in policy.requests[0]["tools"]] == ["close"]
 
@@ -318,7 +320,7 @@ def test_each_conversation_has_its_own_reproducible_numbers(tmp_path: Path, monk
     def draw(*numbers: int) -> list[Any]:
         rows = [{"file": f"{tmp_path}/{number}.json"} for number in numbers]
         seeds = [Seeds(number, group=5) for number in numbers]
-        assert run("", rows, seeds, agent=f"{tmp_path}/dice.py:solve") == [Outcome(None)] * len(rows)
+        assert run("", rows, seeds, agent=f"{tmp_path}/dice.py:solve") == [AgentOutcome(None)] * len(rows)
         return [json.loads(Path(row["file"]).read_text()) for row in rows]
 
     (first, first_shared), (second, second_shared) = draw(1, 2)
@@ -368,7 +370,7 @@ def test_a_client_that_an_agent_creates_on_import_talks_to_the_policy(
     agent = f"{tmp_path}/my project/clients.py:solve"
     check_rewards(RolloutConfig(agent=agent))
     assert "clients" not in sys.modules
-    assert run(policy.address, [{"has_judge": has_key}], agent=agent) == [Outcome(1.0)]
+    assert run(policy.address, [{"has_judge": has_key}], agent=agent) == [AgentOutcome(1.0)]
     assert [one["model"] for one in policy.requests] == ["warm-up", "at import", "of a package", "old variable"]
     assert [(one["model"], one["key"]) for one in paid_service.requests] == [("judge", "the-users-key")] * has_key
 
@@ -383,7 +385,7 @@ def test_a_client_that_an_agent_creates_on_import_talks_to_the_policy(
 def test_a_program_that_cannot_be_imported_is_refused(tmp_path: Path, code: str, problem: str) -> None:
     (tmp_path / "agent.py").write_text(code)
     with pytest.raises(ConfigError, match=problem):
-        load_program(RolloutConfig(agent=f"{tmp_path}/agent.py:solve"))
+        inspect_agent(RolloutConfig(agent=f"{tmp_path}/agent.py:solve"))
 
 
 def test_an_environment_is_checked_without_calling_its_service(paid_service: ScriptedModel, tmp_path: Path) -> None:
@@ -412,7 +414,7 @@ def test_a_command_is_stopped_in_order_when_its_caller_goes(tmp_path: Path) -> N
     os.chmod(script, 0o755)
 
     async def start_and_leave() -> None:
-        with closing(Programs(RolloutConfig(agent=str(script)))) as programs:
+        with closing(AgentRunner(RolloutConfig(agent=str(script)))) as programs:
             task = asyncio.create_task(programs.run(json.dumps({"prompt": "", "columns": {}}), "", Seeds(3, 4)))
             await asyncio.to_thread(wait_until, (tmp_path / "pid").exists, "the command has started")
             task.cancel()

@@ -13,9 +13,9 @@ from raylm.config.load import load_config
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.rollouts.agents.runner import LIMIT_REACHED, Outcome, Seeds, load_program
-from raylm.rollouts.agents.server import Endpoint
-from raylm.rollouts.engine import Prompt, Request, RolloutEngine, seeds_of
+from raylm.rollouts.agents.runner import LIMIT_REACHED, AgentOutcome, Seeds, inspect_agent
+from raylm.rollouts.agents.server import AgentServer
+from raylm.rollouts.engine import Prompt, RolloutEngine, RolloutRequest, derive_seeds
 from raylm.training.resolve import with_absolute_inputs
 
 
@@ -25,7 +25,7 @@ def config_with(settings: dict[str, Any]) -> TrainConfig:
 
 
 def seeds(key: str | None, place: str = "/a/rows.json: row 1", run_seed: int = 0) -> Seeds:
-    return seeds_of(Request(Prompt(place, [], "{}"), key, 1), config_with({"run.seed": run_seed}))
+    return derive_seeds(RolloutRequest(Prompt(place, [], "{}"), key, 1), config_with({"run.seed": run_seed}))
 
 
 def test_the_conversations_about_a_prompt_share_only_the_seed_of_their_group() -> None:
@@ -70,7 +70,7 @@ def test_the_name_of_the_folder_does_not_change_an_agent(
 
 def test_a_command_that_does_not_exist_is_refused() -> None:
     with pytest.raises(ConfigError, match="no-such-command is not an executable file"):
-        load_program(RolloutConfig(agent="no-such-command --fast"))
+        inspect_agent(RolloutConfig(agent="no-such-command --fast"))
 
 
 @pytest.mark.parametrize("settings", [{"rollout.timeout_s": 3600}, {"cluster.stuck_timeout_s": 600}])
@@ -94,7 +94,7 @@ def test_a_conversation_must_end_before_the_run_counts_as_stuck(settings: dict[s
 def test_a_conversation_that_a_limit_has_ended_is_truncated(
     tokenizer: Any, status: int, text: str, problem: str, is_truncated: bool
 ) -> None:
-    endpoint = Endpoint(JSONResponse({"message": text}, status), 1)
+    endpoint = AgentServer(JSONResponse({"message": text}, status), 1)
 
     class Engine(RolloutEngine):
         def __init__(self) -> None:
@@ -105,11 +105,11 @@ def test_a_conversation_that_a_limit_has_ended_is_truncated(
             self._endpoint = endpoint
 
     class AgentThatIgnoresErrors:
-        async def run(self, row: str, address: str, seeds: Seeds) -> Outcome:
+        async def run(self, row: str, address: str, seeds: Seeds) -> AgentOutcome:
             async with httpx.AsyncClient(transport=httpx.ASGITransport(endpoint)) as client:
                 await client.post(f"{address}/chat/completions", content=json.dumps({"messages": []}))
-            return Outcome(1.0, problem)
+            return AgentOutcome(1.0, problem)
 
     programs: Any = AgentThatIgnoresErrors()
-    (answer,) = asyncio.run(Engine()._converse(Request(Prompt("", [], ""), "0:0:0", 1), programs))
+    (answer,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "0:0:0", 1), programs))
     assert answer.is_truncated == is_truncated

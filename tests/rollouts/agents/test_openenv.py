@@ -11,8 +11,8 @@ import pytest
 from websockets.sync.server import serve
 
 from raylm.rollouts.agents.openenv import Actions, describe_observation
-from raylm.rollouts.agents.runner import Outcome, Seeds
-from raylm.rollouts.agents.supervisor import ProgramFailure
+from raylm.rollouts.agents.runner import AgentOutcome, Seeds
+from raylm.rollouts.agents.supervisor import AgentFailure
 from tests.rollouts.agents.conversations import Message, run, scripted_model
 
 TEXT = {"type": "string"}
@@ -47,7 +47,7 @@ def test_the_model_is_shown_an_action_of_several_fields() -> None:
 
 
 def test_a_field_that_the_server_lacks_is_refused() -> None:
-    with pytest.raises(ProgramFailure, match="The server expects code"):
+    with pytest.raises(AgentFailure, match="The server expects code"):
         Actions(schema_of("code", code=TEXT), "text")
 
 
@@ -104,7 +104,7 @@ def test_conversations_wait_for_a_session_and_can_correct_an_action() -> None:
         scripted_model(lambda request: {"content": "3" if request["messages"][1:] else "left"}) as model,
         game_with_one_session(resets) as server,
     ):
-        assert run(model.address, rows, [Seeds(n, 9) for n in range(6)], environment=server) == [Outcome(0.5)] * 6
+        assert run(model.address, rows, [Seeds(n, 9) for n in range(6)], environment=server) == [AgentOutcome(0.5)] * 6
     assert sorted(reset["seed"] for reset in resets) == [3, 9, 9, 9, 9, 9]
     texts = [message["content"] for message in model.requests[-1]["messages"]]
     assert texts == ["Play.\n\nYour\nturn.", "left", "Error: invalid action. column: not a number"]

@@ -10,7 +10,7 @@ import pytest
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.environments import load_environment
-from raylm.rollouts.agents.runner import Outcome
+from raylm.rollouts.agents.runner import AgentOutcome
 from tests.conftest import is_running
 from tests.rollouts.agents.conversations import Message, Request, call_tool, run, scripted_model
 from tests.waiting import wait_until
@@ -80,8 +80,8 @@ def test_a_bad_tool_costs_only_its_own_conversation(address: str, tmp_path: Path
     faults = ["raise", "sleep", "regex", "exit", "long", *[""] * 27]
     rows = [{"fault": fault} for fault in faults]
     outcomes = run(address, rows, environment=f"{tmp_path}/shop.py:Shop", tool_timeout_s=4)
-    assert outcomes[4] == Outcome(1.0, "the conversation ended because it has reached data.max_seq_len")
-    assert outcomes[5:] == [Outcome(3.0)] * 27
+    assert outcomes[4] == AgentOutcome(1.0, "the conversation ended because it has reached data.max_seq_len")
+    assert outcomes[5:] == [AgentOutcome(3.0)] * 27
     raised, slept, searched, ended = outcomes[:4]
     assert (raised.reward, raised.problem.split("; ")[0].partition(" (")[0]) == (
         3,
@@ -91,7 +91,7 @@ def test_a_bad_tool_costs_only_its_own_conversation(address: str, tmp_path: Path
     assert slept.reward == searched.reward == 3
     assert "search raised TimeoutError: no result after 4 s" in slept.problem
     assert "search raised TimeoutError: no result after 4 s" in searched.problem
-    assert ended == Outcome(None, "ended its process with exit code 3", has_failed=True)
+    assert ended == AgentOutcome(None, "ended its process with exit code 3", has_failed=True)
 
 
 AGENTS = """
@@ -118,7 +118,7 @@ def praise(row):
 def test_an_agent_gets_its_row_and_the_address_of_the_model(address: str, tmp_path: Path) -> None:
     (tmp_path / "agents.py").write_text(AGENTS)
     rows = [{"bonus": 1}, {"bonus": 2}]
-    assert run(address, rows, agent=f"{tmp_path}/agents.py:solve") == [Outcome(6.0), Outcome(7.0)]
+    assert run(address, rows, agent=f"{tmp_path}/agents.py:solve") == [AgentOutcome(6.0), AgentOutcome(7.0)]
     (failed,) = run(address, rows[:1], agent=f"{tmp_path}/agents.py:fail")
     assert failed.has_failed
     assert failed.problem.startswith("raised KeyError: 'no such product'")
@@ -129,7 +129,7 @@ def test_a_text_is_no_reward(address: str, tmp_path: Path) -> None:
     (tmp_path / "agents.py").write_text(AGENTS)
     rows = [{"text": text, "as_bytes": as_bytes} for text, as_bytes in (("good", False), ("1250", False), ("7", True))]
     assert run(address, rows, agent=f"{tmp_path}/agents.py:praise") == [
-        Outcome(None, f"returned {value} instead of a number", has_failed=True)
+        AgentOutcome(None, f"returned {value} instead of a number", has_failed=True)
         for value in ("'good'", "'1250'", "b'7'")
     ]
 
@@ -155,7 +155,7 @@ class Browser:
 
 def test_an_environment_can_keep_its_own_event_loop_running(address: str, tmp_path: Path) -> None:
     (tmp_path / "browser.py").write_text(BROWSER)
-    assert run(address, [{}], environment=f"{tmp_path}/browser.py:Browser") == [Outcome(1.0)]
+    assert run(address, [{}], environment=f"{tmp_path}/browser.py:Browser") == [AgentOutcome(1.0)]
 
 
 def test_an_agent_that_never_ends_is_stopped_with_all_its_processes(address: str, tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ def test_an_agent_that_never_ends_is_stopped_with_all_its_processes(address: str
 def test_an_agent_can_be_a_command(address: str, tmp_path: Path) -> None:
     file = tmp_path / "out"
     command = f"sh -c 'cat > {file}; echo $OPENAI_BASE_URL >> {file}'"
-    assert run(address, [{"bonus": 1}], agent=command) == [Outcome(None)]
+    assert run(address, [{"bonus": 1}], agent=command) == [AgentOutcome(None)]
     assert file.read_text() == f'{{"prompt": "who are you?", "bonus": 1}}{address}\n'
 
 

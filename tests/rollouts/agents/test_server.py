@@ -11,7 +11,7 @@ from vllm.outputs import CompletionOutput, WeightVersionSpan
 from vllm.sampling_params import RequestOutputKind, SamplingParams
 
 from raylm.data.templates.reasoning import CompletionReader
-from raylm.rollouts.agents.server import Conversation, Tokens
+from raylm.rollouts.agents.server import ConversationRecorder, RolloutSequence
 
 PARTIAL = SamplingParams(output_kind=RequestOutputKind.DELTA)
 
@@ -43,7 +43,9 @@ class Engine:
 def ask(tokenizer: Any) -> Any:
     """A conversation, and a function that asks for the answer to messages. It returns the prompt of the engine."""
     engine = Engine(tokenizer)
-    conversation = Conversation(tokenizer, lambda params, number: params, CompletionReader(tokenizer), max_tokens=8)
+    conversation = ConversationRecorder(
+        tokenizer, lambda params, number: params, CompletionReader(tokenizer), max_tokens=8
+    )
 
     def call(texts: list[str], answer: str, params: SamplingParams = SamplingParams(), **body: int) -> str:  # noqa: B008
         roles = ("user", "assistant") * len(texts)
@@ -62,7 +64,7 @@ def ask(tokenizer: Any) -> Any:
     return SimpleNamespace(conversation=conversation, call=call, ids=engine.ids)
 
 
-def sampled(tokenizer: Any, tokens: Tokens) -> str:
+def sampled(tokenizer: Any, tokens: RolloutSequence) -> str:
     return str(
         tokenizer.decode([id for id, step in zip(tokens.token_ids, tokens.weights_steps, strict=True) if step >= 0])
     )

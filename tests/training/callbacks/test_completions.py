@@ -8,7 +8,7 @@ import torch
 
 from raylm.config.load import dump_yaml
 from raylm.errors import ConfigError
-from raylm.rollouts.engine import Weights
+from raylm.rollouts.engine import PolicyWeights
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.reports.run_report import write_report
 from tests.training.support import PairRows, Rows, make_config, run_in_process
@@ -45,7 +45,7 @@ class Rater:
     def start(self) -> torch.dtype:
         return torch.float32
 
-    def evaluate(self, weights: Weights, num_steps: int) -> dict[str, float]:
+    def evaluate(self, weights: PolicyWeights, num_steps: int) -> dict[str, float]:
         """The reward falls with each evaluation."""
         return {"eval/reward": -float(read_meta(weights.folder).step), "eval/completions/mean_length": 4.0}
 
@@ -67,7 +67,7 @@ def test_rewards_of_answers_are_a_metric_of_any_training(tiny_model_dir: Path, t
 
 def test_an_evaluation_without_any_reward_selects_no_checkpoint(tiny_model_dir: Path, tmp_path: Path) -> None:
     class Failing(Rater):
-        def evaluate(self, weights: Weights, num_steps: int) -> dict[str, float]:
+        def evaluate(self, weights: PolicyWeights, num_steps: int) -> dict[str, float]:
             return {"eval/unscored": 1.0}
 
     settings = ("data.eval=e.json", "training.max_steps=1", "rollout.max_tokens=8", "rollout.rewards=r.py:f")
