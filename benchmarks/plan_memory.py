@@ -104,7 +104,7 @@ def _work(options: argparse.Namespace) -> None:
     from raylm.optim.build import build_optimizer
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.step import train_step
-    from raylm.training.strategies.registry import strategy_class
+    from raylm.training.strategies.registry import get_strategy_class
     from raylm.training.worker import main as worker
     from raylm.utils.device import keep_freed_memory
 
@@ -117,9 +117,9 @@ def _work(options: argparse.Namespace) -> None:
         dist.init_process_group("gloo", store=store, rank=options.rank, world_size=world)
         dist.all_reduce(torch.zeros(8))
     if config.strategy == "deepspeed":
-        from raylm.training.strategies.deepspeed import deepspeed_on
+        from raylm.training.strategies.deepspeed import init_deepspeed
 
-        deepspeed_on(torch.device("cpu"))
+        init_deepspeed(torch.device("cpu"))
     if config.training.method == "lora":
         import peft  # noqa: F401
     import transformers.models.llama.modeling_llama  # noqa: F401
@@ -142,7 +142,7 @@ def _work(options: argparse.Namespace) -> None:
     loaded = _rss_anon() - before
     module = LossModule(prepare_model(model, config))
     module.train()
-    strategy = strategy_class(config.strategy)(
+    strategy = get_strategy_class(config.strategy)(
         module,
         lambda trainable: build_optimizer(trainable, config.optimizer),
         device,

@@ -31,7 +31,7 @@ def _measure(rank: int, ranks: int, tokens: int, store: str) -> tuple[int, float
     from raylm.data.batching.batch import collate
     from raylm.models.attention.packed import resolve_attention
     from raylm.objectives.module import LossModule
-    from raylm.training.strategies.sequence_parallel import split_rows
+    from raylm.training.strategies.sequence_parallel import split_micro_batches
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(store, ranks), rank=rank, world_size=ranks)
@@ -42,7 +42,7 @@ def _measure(rank: int, ranks: int, tokens: int, store: str) -> tuple[int, float
     ids = np.random.default_rng(0).integers(0, SIZES["vocab_size"], tokens).astype(np.int32)
     sequences = np.split(ids, [tokens // 2, tokens * 3 // 4])
     batch = collate(sequences, [np.ones(len(part), bool) for part in sequences])
-    batch = split_rows([batch], dist.group.WORLD if ranks > 1 else None)[0]
+    batch = split_micro_batches([batch], dist.group.WORLD if ranks > 1 else None)[0]
     weights = {parameter.untyped_storage().data_ptr() for parameter in module.parameters()}
     stored: dict[int, int] = {}
 

@@ -29,7 +29,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 import raylm.models.attention.packed as attention
 import raylm.objectives.module as module_file
 from raylm.data.batching.batch import collate
-from raylm.training.step import add_gradients
+from raylm.training.step import accumulate_gradients
 from raylm.training.strategies.base import Strategy
 
 FLOPS, BYTES = 700e12, 2.8e12
@@ -74,7 +74,7 @@ def main() -> None:
         module = module_file.LossModule(model).train()
         strategy = Strategy(module, lambda trained: torch.optim.SGD([p for _, p in trained]), GPU)
         with FlopCounterMode(display=False) as products, Moved() as moved:
-            add_gradients(strategy, [batch] * options.micro_batches, units=1, precision="bf16")
+            accumulate_gradients(strategy, [batch] * options.micro_batches, units=1, precision="bf16")
     flops = products.get_total_flops() / options.micro_batches
     total = moved.bytes.total() / options.micro_batches
     compute_s = flops / FLOPS

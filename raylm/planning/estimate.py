@@ -15,7 +15,7 @@ from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
 from raylm.planning.memory import Memory, layout_name, memory_table
 from raylm.training.callbacks.lisa import Lisa
-from raylm.training.checks import check_processor
+from raylm.training.checks import check_device
 from raylm.training.datasets import evaluation_plan, expected_steps, warn_of_length
 from raylm.utils.device import matmul_peak_flops, resolve_precision
 
@@ -100,7 +100,7 @@ def plan_training(
             "Measure a few steps instead: raylm train FILE training.max_steps=3.",
         )
     device = _device(config)
-    check_processor(config, on_gpu=device.type == "cuda")
+    check_device(config, on_gpu=device.type == "cuda")
     precision = resolve_precision(config.training.precision, device)
     data = survey(config.data.train, config.data, source, seed=config.run.seed, where="data.train")
     data.report.check_kind("data.train", config.objective)

@@ -1,7 +1,7 @@
 """Checks a run before it starts.
 
 `check_run` makes all checks that need neither Ray nor weights. It starts with `resolve`, which imports no heavy
-package, so most errors are raised within a second. `check_processor` runs after Ray has assigned CPUs or GPUs.
+package, so most errors are raised within a second. `check_device` runs after Ray has assigned CPUs or GPUs.
 """
 
 from dataclasses import replace
@@ -70,7 +70,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     return resolved
 
 
-def check_processor(config: TrainConfig, *, on_gpu: bool) -> None:
+def check_device(config: TrainConfig, *, on_gpu: bool) -> None:
     """Raises RaylmError if the processors of the workers do not support a setting."""
     from raylm.models.attention.packed import check_attention
     from raylm.utils.device import check_fp16

@@ -39,7 +39,7 @@ from raylm.runs.checkpoints.state import State, check_weights, restore_weights
 from raylm.runs.metrics import read_events
 from raylm.runs.reports.model_card import write_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
-from raylm.training.callbacks.ema import averaged_weights, restore_averages, trained_weight
+from raylm.training.callbacks.ema import read_trained_weight, restore_averages, use_averaged_weights
 from raylm.training.fingerprint import check_checkpoint
 from raylm.training.job import WorkerJob
 from raylm.training.strategies.base import Strategy
@@ -104,7 +104,7 @@ def export_at_end(job: WorkerJob, strategy: Strategy) -> ExportResult:
     checkpoint = _best_if_asked(job.config, job.run, newest)
     if checkpoint != newest or not strategy.has_full_weights or job.config.method.merges:
         return export_checkpoint(job.config, job.run, checkpoint)
-    with averaged_weights(strategy, job.config):
+    with use_averaged_weights(strategy, job.config):
         return export(job.config, job.run, strategy.module.model, read_meta(checkpoint))
 
 
@@ -219,7 +219,7 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
     in_memory = dict(unique_tensors(causal))
 
     def read_weight(name: str) -> Tensor:
-        return trained_weight(state, name, config) if f"model/{name}" in state else in_memory[name]
+        return read_trained_weight(state, name, config) if f"model/{name}" in state else in_memory[name]
 
     def weights() -> Iterator[tuple[str, Tensor]]:
         return merged_tensors(model) if config.method.merges else ((name, read_weight(name)) for name in in_memory)

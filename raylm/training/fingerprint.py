@@ -37,7 +37,7 @@ _SETTINGS: Any = {
 }
 
 
-def identity_of(config: TrainConfig, table: TokenTable, *, loss_tokens: int) -> dict[str, Any]:
+def compute_run_fingerprint(config: TrainConfig, table: TokenTable, *, loss_tokens: int) -> dict[str, Any]:
     """Returns the settings and the digest of the data that determine the results of steps. A resumed run may change
     only those in MAY_CHANGE (runs/checkpoints/layout.py). table: the training rows. loss_tokens: number of their
     labels."""

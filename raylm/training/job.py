@@ -97,7 +97,7 @@ class WorkerData:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class WorkerResult:
     """Result of a run. steps: number of steps done. stopped: why the run ended before its last step, or None.
     exported_step: step of the exported model."""
 

@@ -18,7 +18,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.training.callbacks.load import pickle_callbacks
 from raylm.training.checks import check_run
-from raylm.training.job import Outcome, WorkerJob
+from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.start import StartedRun, start_run
 from raylm.utils.filesystem import join_address
 
@@ -100,7 +100,7 @@ def run_training(
         )
 
 
-def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> Outcome:
+def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> WorkerResult:
     """Trains a run on its data, and waits until this machine sees the results. Raises the error that ended the
     workers. may_use_driver: see `fit` in training/launch/ray_train.py."""
     import ray
@@ -118,7 +118,7 @@ def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> Outcome
     return outcome
 
 
-def write_end(run: RunDir, outcome: Outcome, *, model: str | None = None) -> None:
+def write_end(run: RunDir, outcome: WorkerResult, *, model: str | None = None) -> None:
     """Writes the last event of an attempt. model: where it has exported its model."""
     reason = {"reason": outcome.stopped} if outcome.stopped else {}
     EventsWriter(run.path).write("stopped" if outcome.stopped else "done", model=model, **reason)
@@ -129,7 +129,7 @@ def _place(run: RunDir, folder: Path) -> str:
     return join_address(run.address, folder.name) if run.address else str(folder)
 
 
-def check_results(job: WorkerJob, outcome: Outcome) -> None:
+def check_results(job: WorkerJob, outcome: WorkerResult) -> None:
     """Raises ClusterError unless this machine sees the results of the workers in the run directory."""
     deadline = time.monotonic() + _CACHE_S
     while missing := _missing_result(job, outcome):
@@ -142,7 +142,7 @@ def check_results(job: WorkerJob, outcome: Outcome) -> None:
         time.sleep(0.5)
 
 
-def _missing_result(job: WorkerJob, outcome: Outcome) -> str | None:
+def _missing_result(job: WorkerJob, outcome: WorkerResult) -> str | None:
     """Returns the first result that this machine does not see, or None. The storage of `run.address` is checked by the
     workers, which raise an error if they cannot write there."""
     newest = newest_checkpoint(job.run.checkpoints) or job.start_from

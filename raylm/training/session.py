@@ -41,7 +41,7 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.training.checks import check_run
-from raylm.training.job import Outcome
+from raylm.training.job import WorkerResult
 from raylm.training.run import write_end
 from raylm.training.start import StartedRun, start_run
 from raylm.utils.cluster import results_of, start_actor
@@ -50,7 +50,7 @@ from raylm.utils.imports import pickle_for_workers
 
 if TYPE_CHECKING:
     from raylm.rollouts.engine import Rollout
-    from raylm.training.worker.session import Loss, PackResult
+    from raylm.training.worker.session import BatchResult, Loss
 
 logger = logging.getLogger(__name__)
 
@@ -157,9 +157,9 @@ class Session:
         Returns when the workers have loaded the model.
         """
         self._config, self._sampling = _read_settings(model, settings or {})
-        self._gradients: PackResult | None = None
+        self._gradients: BatchResult | None = None
         self._num_samples = 0
-        self._workers: Future[Outcome] = Future()
+        self._workers: Future[WorkerResult] = Future()
         with ExitStack() as stack:
             self._start(stack)
             self._open = stack.pop_all()
@@ -310,9 +310,9 @@ class Session:
             "session", f"the workers have ended: {reason or 'the session is closed'}", remedy
         ) from reason
 
-    def _compute(self, rows: Iterable[Row], loss: "Loss | None", *, trains: bool) -> "tuple[Result, PackResult]":
+    def _compute(self, rows: Iterable[Row], loss: "Loss | None", *, trains: bool) -> "tuple[Result, BatchResult]":
         """Returns the result for the user, and the sums over all rows."""
-        from raylm.training.worker.session import Pack
+        from raylm.training.worker.session import SessionBatch
 
         rows = [row if isinstance(row, Mapping) else {"input_ids": list(row)} for row in rows]
         table = self._tokenize(rows, trains=trains, has_own_loss=loss is not None)
@@ -321,7 +321,7 @@ class Session:
         for sequences in members:
             numbers, counts = np.unique(table.rows[sequences], return_counts=True)
             rows_of_loss = [rows[number] for number in numbers] if loss else []
-            packs.append(Pack(BatchIndices(table, sequences), rows_of_loss, counts.tolist()))
+            packs.append(SessionBatch(BatchIndices(table, sequences), rows_of_loss, counts.tolist()))
         remedy = "Create such values within the function."
         function = loss and pickle_for_workers(loss, "the loss function", remedy=remedy)
         parts = self._call("compute", packs=packs, function=function, trains=trains)
@@ -440,7 +440,7 @@ def _as_list(value: Any) -> Any:
 
 
 def _log_probs_by_row(
-    table: TokenTable, members: Sequence[np.ndarray], results: "Sequence[PackResult]"
+    table: TokenTable, members: Sequence[np.ndarray], results: "Sequence[BatchResult]"
 ) -> list[np.ndarray]:
     """Returns `Result.log_probs`. members: the stored sequences of each result, of which a pair is one."""
     stored: dict[int, list[np.ndarray]] = {}
@@ -455,7 +455,7 @@ def _log_probs_by_row(
     return log_probs
 
 
-def _add(results: "Sequence[PackResult]") -> "PackResult":
+def _add(results: "Sequence[BatchResult]") -> "BatchResult":
     """Returns the sums of all results, without log-probabilities."""
     sums = [sum(column) for column in zip(*(one.sums for one in results), strict=False)]
     counts = {name: sum(getattr(one, name) for one in results) for name in ("units", "tokens", "loss_tokens")}

@@ -32,7 +32,7 @@ from raylm.runs.fingerprint import UNKNOWN, identify
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END, watch_run
 from raylm.runs.run_dir import RunDir, begin_run, lasting_settings, open_run_dir
-from raylm.training.checks import check_processor
+from raylm.training.checks import check_device
 from raylm.training.datasets import (
     PreparedData,
     describe_steps,
@@ -41,7 +41,7 @@ from raylm.training.datasets import (
     reference_caches,
     warn_of_length,
 )
-from raylm.training.fingerprint import identity_of, settings_identity
+from raylm.training.fingerprint import compute_run_fingerprint, settings_identity
 from raylm.training.job import WorkerJob
 from raylm.training.launch.nodes import Resources, find_resources
 from raylm.training.resolve import ResolvedRun
@@ -105,7 +105,7 @@ def start_run(
         with watch_run(run.path), ray_session(config.cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)):
             with_engines = config.model_copy(update={"rollout": engines or config.rollout})
             resources = resources or find_resources(with_engines, run)
-            check_processor(config, on_gpu=resources.use_gpu)
+            check_device(config, on_gpu=resources.use_gpu)
             data = None
             if resolved.train_files:
                 events.write("tokenizing")
@@ -160,7 +160,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
     return replace(
         attempt,
         num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,
-        identity=identity_of(config, data.prepared.store, loss_tokens=data.prepared.report.loss_tokens),
+        identity=compute_run_fingerprint(config, data.prepared.store, loss_tokens=data.prepared.report.loss_tokens),
         datasets=tuple(_describe_datasets(resolved, data.prepared, versions)),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )

@@ -13,10 +13,10 @@ from raylm.errors import TrainingError
 from raylm.objectives.base import compute_row_losses
 from raylm.optim.grad_scaler import LossScaler
 from raylm.training.strategies.base import Strategy
-from raylm.training.strategies.sequence_parallel import split_rows
+from raylm.training.strategies.sequence_parallel import split_micro_batches
 from raylm.utils.device import autocast
 
-_LOWER_RATE = "Lower optimizer.learning_rate and continue with training.resume=auto."
+LOWER_LEARNING_RATE = "Lower optimizer.learning_rate and continue with training.resume=auto."
 
 
 def train_step(
@@ -29,7 +29,7 @@ def train_step(
     beat: Callable[[str], None] = lambda doing: None,
     scaler: LossScaler | None = None,
     record: Callable[[int, np.ndarray, Sequence[float]], None] = lambda step, rows, losses: None,
-    remedy: str = _LOWER_RATE,
+    remedy: str = LOWER_LEARNING_RATE,
 ) -> tuple[list[float], float, int, int]:
     """Takes one optimizer step on one global batch.
 
@@ -45,9 +45,11 @@ def train_step(
     units = totals[2].clamp(
         min=1
     )  # online training: all answers to each prompt have the same reward: the gradient is 0
-    parts = split_rows(micro_batches, strategy.sequence_group)
+    parts = split_micro_batches(micro_batches, strategy.sequence_group)
     losses: list[Tensor] = []
-    sums = add_gradients(strategy, parts, units=units, precision=precision, beat=beat, scaler=scaler, losses=losses)
+    sums = accumulate_gradients(
+        strategy, parts, units=units, precision=precision, beat=beat, scaler=scaler, losses=losses
+    )
     beat(f"takes step {step}")
     norm = torch.as_tensor(strategy.grad_norm())
     results = (norm.view(1), totals, strategy.sum_over_ranks(sums), *losses)
@@ -73,7 +75,7 @@ def train_step(
     return means, grad_norm, *counted
 
 
-def add_gradients(
+def accumulate_gradients(
     strategy: Strategy,
     micro_batches: Sequence[PackedBatch],
     *,

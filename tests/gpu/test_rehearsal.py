@@ -194,7 +194,7 @@ def peak_at_scale(rank: int, world_size: int) -> float:
     from raylm.config.trainer import FsdpConfig, OptimizerConfig
     from raylm.data.batching.batch import collate
     from raylm.optim.build import build_optimizer
-    from raylm.training.step import add_gradients
+    from raylm.training.step import accumulate_gradients
     from tests.gpu.pretended import GPU, pretended_gpu
 
     def real_mesh(*arguments: Any, make: Any = fsdp.init_device_mesh, **options: Any) -> Any:
@@ -228,7 +228,7 @@ def peak_at_scale(rank: int, world_size: int) -> float:
         tracker = MemTracker()
         tracker.track_external(module, strategy.optimizer)
         with tracker:
-            add_gradients(strategy, [batch], units=1, precision="bf16")
+            accumulate_gradients(strategy, [batch], units=1, precision="bf16")
         strategy.optimizer_step()  # not tracked: DTensor computes shapes with full-size fake tensors
         state = [value for slots in strategy.optimizer.state.values() for value in slots.values() if value.ndim]
         assert all(value.to_local().numel() <= value.numel() / 64 + 8192 for value in state), "is not sharded"

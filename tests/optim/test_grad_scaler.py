@@ -17,7 +17,7 @@ from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
 from raylm.training.step import train_step
-from raylm.training.strategies.registry import strategy_class
+from raylm.training.strategies.registry import get_strategy_class
 from raylm.training.strategies.single import SingleStrategy
 from raylm.utils.device import resolve_precision
 from tests.ranks import Ranks
@@ -110,7 +110,7 @@ def test_ranks_agree_on_the_steps_they_pass_over(pool: Ranks, tiny_model_dir: Pa
 def _rank(rank: int, world_size: int, folder: str, name: str, more: int) -> list[tuple[float, int]]:
     section = FsdpConfig() if name == "fsdp" else None
     build = lambda named: build_optimizer(named, OPTIMIZER)  # noqa: E731
-    strategy = strategy_class(name)(_module(Path(folder)), build, CPU, section)
+    strategy = get_strategy_class(name)(_module(Path(folder)), build, CPU, section)
     scaler = LossScaler(initial=INITIAL / more, growth_interval=INTERVAL)
     return [(scale * more, overflows) for scale, overflows in _run(strategy, scaler, range(STEPS))]
 

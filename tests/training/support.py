@@ -118,7 +118,7 @@ def run_in_process(
     stop_after: int | None = None,
     evaluation: Callable[[], Iterable[PackedBatch]] | None = None,
     rollouts: Any = None,
-    node_goes_away: Callable[[], bool] = lambda: False,
+    is_node_preempted: Callable[[], bool] = lambda: False,
     device: torch.device = CPU,
 ) -> list[dict[str, Any]]:
     """Runs a worker in this process, and returns the lines of metrics.jsonl. stop_after: number of steps after which
@@ -142,7 +142,7 @@ def run_in_process(
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
         data = WorkerData(train, evaluation, rows.missing, rollouts)
-        run_worker(job, data, device, rank=0, world_size=1, node_goes_away=node_goes_away)
+        run_worker(job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted)
     except Killed:
         pass
     finally:

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta, check_identity, list_checkpoints, newest_checkpoint
-from raylm.training.fingerprint import identity_of
+from raylm.training.fingerprint import compute_run_fingerprint
 from raylm.training.resume import describe_resume
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
@@ -44,7 +44,7 @@ def _identity(
     tiny_model_dir: Path, run_dir: Path, *overrides: str, digests: tuple[int, int] = (1, 2)
 ) -> dict[str, Any]:
     table = SimpleNamespace(lengths=np.array([5, 7], np.int32), digests=np.array(digests))
-    return identity_of(make_config(tiny_model_dir, run_dir, *overrides), table, loss_tokens=6)  # type: ignore[arg-type]
+    return compute_run_fingerprint(make_config(tiny_model_dir, run_dir, *overrides), table, loss_tokens=6)  # type: ignore[arg-type]
 
 
 def test_rates_decay_clipping_and_schedule_may_change_when_a_run_resumes(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from raylm.errors import TrainingError
 from raylm.runs.checkpoints.layout import CheckpointMeta, checkpoint_name
 from raylm.runs.control import HOLD_FILE
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import Outcome
+from raylm.training.job import WorkerResult
 from raylm.training.launch.nodes import Resources
 from raylm.tuning.controller import TrialPlan
 from raylm.tuning.journal import Report
@@ -40,7 +40,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Runn
         started = SimpleNamespace(job=SimpleNamespace(run=RunDir(tmp_path / "run"), num_steps=9), data=data)
         started.job.run.path.mkdir(exist_ok=True)
         monkeypatch.setattr("raylm.tuning.trainable.start_run", lambda *_, **__: nullcontext(started))
-        monkeypatch.setattr("raylm.tuning.trainable.run_workers", lambda _: train() or Outcome(9, None, None))
+        monkeypatch.setattr("raylm.tuning.trainable.run_workers", lambda _: train() or WorkerResult(9, None, None))
         return RunningTrial(TrialPlan(0, resolved, "eval/loss", interval, 0, Resources(1, 1, False)), {})
 
     return begin

@@ -139,6 +139,6 @@ class Callback:
         """Called at the end, also after an error."""
 
 
-def step_seed(run: Run) -> int:
+def get_step_seed(run: Run) -> int:
     """Returns the seed of the next step, which is the same on all ranks."""
     return run.config.run.seed * 1_000_003 + run.step * 4_099

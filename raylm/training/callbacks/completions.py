@@ -16,7 +16,7 @@ from raylm.models.greedy import sample_answers, split_answer
 from raylm.objectives.load import locate_tokenizer
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run
-from raylm.training.callbacks.ema import averaged_weights
+from raylm.training.callbacks.ema import use_averaged_weights
 from raylm.utils.device import autocast
 
 logger = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _ROWS = 5
 
 
-class SampleAnswers(Callback):
+class SampleCompletions(Callback):
     """Writes answers to the first rows of `data.eval` before the first step and after the last one.
 
     Only rank 0 answers, so it needs all weights.
@@ -53,7 +53,7 @@ class SampleAnswers(Callback):
         rows = itertools.islice(_rows(self._batches()), _ROWS)
         module.eval()
         try:
-            with averaged_weights(run.strategy, run.config), autocast(run.precision, run.strategy.device):
+            with use_averaged_weights(run.strategy, run.config), autocast(run.precision, run.strategy.device):
                 answers = sample_answers(module.model, tokenizer, rows, reader.show)
         except Exception as error:  # a few classes of models cannot generate; samples must not end a training
             logger.warning("the report has no sample answers: %s: %s", type(error).__name__, first_line(error))

@@ -49,7 +49,7 @@ class MovingAverage(Callback):
 
 
 @contextmanager
-def averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[None]:
+def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[None]:
     """Replaces the weights by their averages within the block, if the run averages weights. All ranks must call it.
 
     Moving averages are swapped with the weights, which needs no memory. Averages of a schedule-free optimizer are
@@ -82,10 +82,10 @@ def averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[None]:
 def restore_averages(trainable: Named, state: State, config: TrainConfig) -> None:
     """Replaces restored weights by the averages in the checkpoint, if the run averages weights."""
     for name, parameter in trainable:
-        parameter.copy_(trained_weight(state, name, config))
+        parameter.copy_(read_trained_weight(state, name, config))
 
 
-def trained_weight(state: State, name: str, config: TrainConfig) -> Tensor:
+def read_trained_weight(state: State, name: str, config: TrainConfig) -> Tensor:
     """Reads a weight from a checkpoint, or its average if the run averages weights."""
     weights = state[f"model/{name}"]
     beta = get_averaging_beta(config.optimizer)

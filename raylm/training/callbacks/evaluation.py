@@ -10,7 +10,7 @@ from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.training.callbacks.ema import averaged_weights
+from raylm.training.callbacks.ema import use_averaged_weights
 from raylm.training.callbacks.interval import Interval
 from raylm.utils.device import autocast
 
@@ -55,7 +55,7 @@ class Evaluation(Callback):
 
     def _evaluate(self, run: Run) -> None:
         run.show("evaluating")
-        with averaged_weights(run.strategy, run.config):
+        with use_averaged_weights(run.strategy, run.config):
             results = [measure(run) for measure in self._measures]
         for metrics in results:  # after all measures, so that a failed evaluation has no metrics
             run.log(metrics)

@@ -53,7 +53,7 @@ class Heartbeat(Callback):
         self._doing = "starts"
         self._moved_at = time.monotonic()
         run.job.run.ranks.mkdir(parents=True, exist_ok=True)
-        group = run.strategy.broadcast(newest_group(run.job.run.ranks) + 1)
+        group = run.strategy.broadcast(read_newest_group(run.job.run.ranks) + 1)
         write_whole(run.job.run.ranks / GROUP_FILE, str(group))  # by all ranks, because nodes may share no folder
         self._group = group
         self._write(run)
@@ -75,7 +75,7 @@ class Heartbeat(Callback):
     def _watch(self, run: Run) -> None:
         timeout_s = run.config.cluster.stuck_timeout_s
         while not self._stop.wait(min(5.0, timeout_s / 5)):
-            if newest_group(run.job.run.ranks) > self._group:
+            if read_newest_group(run.job.run.ranks) > self._group:
                 self.end_process(run, "")
                 return
             self._write(run)
@@ -100,7 +100,7 @@ class Heartbeat(Callback):
             write_whole(run.job.run.ranks / f"{rank:05d}.json", json.dumps(asdict(status)))
 
 
-def newest_group(folder: Path) -> int:
+def read_newest_group(folder: Path) -> int:
     """Returns the number of the newest group of workers, or 0."""
     try:
         return int((folder / GROUP_FILE).read_text())

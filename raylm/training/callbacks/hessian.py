@@ -15,18 +15,18 @@ from torch import Tensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, output_layer
 from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions, get_matmul_dtype, next_token_loss
-from raylm.training.callbacks.base import Callback, Run, step_seed
-from raylm.training.step import add_gradients
+from raylm.training.callbacks.base import Callback, Run, get_step_seed
+from raylm.training.step import accumulate_gradients
 
 
-class Curvature(Callback):
+class HessianEstimate(Callback):
     """Updates the estimate every `hessian_interval_steps` steps, with the micro-batches of the next step."""
 
     def before_step(self, run: Run) -> None:
         """See Callback."""
         if run.step % run.strategy.optimizer.defaults["hessian_interval_steps"] == 0:
-            torch.manual_seed(step_seed(run) + run.strategy.rank)
-            estimate_hessian(run, seed=step_seed(run) % 2**63)
+            torch.manual_seed(get_step_seed(run) + run.strategy.rank)
+            estimate_hessian(run, seed=get_step_seed(run) % 2**63)
 
 
 def estimate_hessian(run: Run, *, seed: int) -> None:
@@ -39,7 +39,7 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
     num_labels = int(strategy.sum_numbers([sum(batch.loss_tokens for batch in run.micro_batches)]))
     options: Any = {"precision": run.precision, "beat": run.beat, "scaler": run.scaler}
     with strategy.module.computing(partial(_loss_of_samples, seed)):
-        add_gradients(strategy, run.micro_batches, units=num_labels, **options)
+        accumulate_gradients(strategy, run.micro_batches, units=num_labels, **options)
     if not math.isfinite(float(strategy.grad_norm())):  # DeepSpeed skips such a step itself
         strategy.optimizer.zero_grad()
     for group in strategy.optimizer.param_groups:

@@ -21,12 +21,12 @@ from raylm.training.callbacks.reference import ReferenceLogProbs
 from raylm.training.strategies.base import Strategy
 
 
-class InitialPolicy(Callback):
+class OnlineReference(Callback):
     """Adds the log-probabilities to the micro-batches of each step."""
 
     def start(self, run: Run) -> None:
         """Copies the weights. A checkpoint is read later."""
-        self._first = [weights.to("cpu", copy=True) for weights in run.strategy.local_weights()]
+        self._first = [weights.to("cpu", copy=True) for weights in run.strategy.get_local_weights()]
 
     def before_step(self, run: Run) -> None:
         """See Callback."""
@@ -50,7 +50,7 @@ class InitialPolicy(Callback):
 
     @contextmanager
     def _initial_weights(self, strategy: Strategy) -> Iterator[None]:
-        current = [weights.to("cpu", copy=True) for weights in strategy.local_weights()]
+        current = [weights.to("cpu", copy=True) for weights in strategy.get_local_weights()]
         _write(strategy, self._first)
         try:
             yield
@@ -59,6 +59,6 @@ class InitialPolicy(Callback):
 
 
 def _write(strategy: Strategy, weights: Sequence[Tensor]) -> None:
-    for target, values in zip(strategy.local_weights(), weights, strict=True):
+    for target, values in zip(strategy.get_local_weights(), weights, strict=True):
         target.copy_(values)
-    strategy.weights_changed()
+    strategy.refresh_gathered_weights()

@@ -34,7 +34,7 @@ _MAX_GAP = 0.2
 """Difference between trainer and engine in nats per token above which a warning is logged. bf16 alone gives 0.04."""
 
 
-class RatedAnswers(Callback):
+class RolloutEvaluation(Callback):
     """Measures the rewards of the model's answers to `data.eval`. Engines answer, which first load the current weights.
 
     Rank 0 talks to the engines in threads. The other ranks wait in short collectives, because a long one would exceed
@@ -135,7 +135,7 @@ class RatedAnswers(Callback):
         return result
 
 
-class Rollouts(RatedAnswers):
+class Rollouts(RolloutEvaluation):
     """Gets the round of each step of online training from its record, or from the engines."""
 
     def __init__(self, section: RolloutConfig, start: "Callable[[], RolloutCollector] | None") -> None:
@@ -175,7 +175,7 @@ class Rollouts(RatedAnswers):
         """Logs the rewards of the step."""
         rows = self._round.filter(pc.equal(self._round["step"], run.step - 1))
         has_rewards = bool(self._section.rewards) or self._section.converses
-        run.log(describe_answers(rows, has_rewards=has_rewards))
+        run.log(compute_rollout_metrics(rows, has_rewards=has_rewards))
         is_first = run.step - 1 == self._number * self._section.steps_per_generation
         if self._maker and is_first:
             former = self._seconds
@@ -204,7 +204,7 @@ class Rollouts(RatedAnswers):
         return self._submit(lambda maker: maker.make(number, weights))
 
 
-def describe_answers(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
+def compute_rollout_metrics(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
     """Returns metrics of the answers of a step. Those of the rewards are omitted if no answer has one. rows:
     ROUND_SCHEMA."""
     answer_of, first = index_rollouts(rows)

@@ -11,7 +11,7 @@ from raylm.runs.row_log import TRAINED
 from raylm.training.callbacks.base import Callback, Run
 
 
-class TrainedRows(Callback):
+class RowLog(Callback):
     """Provides `run.record`. Each rank appends to its own file, which needs no collective and survives SIGKILL."""
 
     def start(self, run: Run) -> None:

@@ -56,8 +56,8 @@ class StopRequests(Callback):
     """Stops at the time limit or on request, and requests a checkpoint before a node is preempted. Rank 0 checks
     this."""
 
-    def __init__(self, node_goes_away: Callable[[], bool]) -> None:
-        self._node_goes_away = node_goes_away
+    def __init__(self, is_node_preempted: Callable[[], bool]) -> None:
+        self._node_goes_away = is_node_preempted
         self._has_saved = False
 
     def before_step(self, run: Run) -> None:

@@ -19,7 +19,7 @@ from raylm.runs.checkpoints.mirror import fetch, is_copy, newest_in_mirror
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
-from raylm.training.job import Outcome, SessionCalls, WorkerData, WorkerJob
+from raylm.training.job import SessionCalls, WorkerData, WorkerJob, WorkerResult
 from raylm.training.launch.failures import describe_loss, explain, lasting_error
 from raylm.training.launch.file_sync import send_files_to, send_small_files, start_receiver
 from raylm.training.launch.nodes import (
@@ -62,7 +62,7 @@ class TrainData:
     engines."""
 
 
-def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver: bool = False) -> Outcome:
+def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver: bool = False) -> WorkerResult:
     """Runs a job on Ray Train. If a worker is lost, all workers restart from the newest complete checkpoint.
 
     may_use_driver: whether a single worker without a GPU may run in this process, if raylm has started Ray for it. Ray
@@ -255,7 +255,7 @@ def _backend(config: TrainConfig, resources: Resources) -> str:
     return "cpu:gloo,cuda:nccl" if config.strategy == "fsdp" and config.fsdp_or_default.cpu_offload else "nccl"
 
 
-def _train_function(settings: dict[str, Any]) -> Outcome:
+def _train_function(settings: dict[str, Any]) -> WorkerResult:
     """Runs in each Ray Train worker. Passes plain values to run_worker, which does not import Ray."""
     import ray.train
     import torch
@@ -292,7 +292,7 @@ def _train_function(settings: dict[str, Any]) -> Outcome:
             device,
             rank=rank,
             world_size=world_size,
-            node_goes_away=_node_goes_away,
+            is_node_preempted=_node_goes_away,
         )
 
 

@@ -110,13 +110,13 @@ class Strategy:
         state = collect_state(self.module.trainable(), self.optimizer)
         return share_of(state, rank=self.rank, world_size=self.world_size)
 
-    def local_weights(self) -> list[Tensor]:
-        """Returns this rank's part of each trainable weight. After writing to them, call `weights_changed`."""
+    def get_local_weights(self) -> list[Tensor]:
+        """Returns this rank's part of each trainable weight. After writing to them, call `refresh_gathered_weights`."""
         parameters = [parameter.detach() for _, parameter in self.module.trainable()]
         return [one.to_local() if isinstance(one, DTensor) else one for one in parameters]
 
-    def weights_changed(self) -> None:
-        """Must be called by all ranks after values in `local_weights` have changed."""
+    def refresh_gathered_weights(self) -> None:
+        """Must be called by all ranks after values in `get_local_weights` have changed."""
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores the weights and the optimizer state. state: full tensors by name, which may be read on access."""

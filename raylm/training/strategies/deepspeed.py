@@ -32,7 +32,7 @@ from raylm.models.vision import vision_parts
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import Piece, check_weights, read_range, restore_weights, share_of
 from raylm.training.strategies.base import BuildOptimizer, Strategy
-from raylm.training.strategies.sharded_optimizer import Part, RangeOptimizer, ShardedOptimizer
+from raylm.training.strategies.sharded_optimizer import ParameterShard, RangeOptimizer, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
 
@@ -80,7 +80,7 @@ class DeepspeedStrategy(Strategy):
                 for parameter in matrices:
                     parameter.comm_dtype = DTYPES[precision]  # data type in which DeepSpeed gathers it
         # It is not used as a context manager, because it would then patch the constructors of modules.
-        init = deepspeed_on(self.device).zero.Init(config_dict_or_path=self._config, dtype=torch.float32)
+        init = init_deepspeed(self.device).zero.Init(config_dict_or_path=self._config, dtype=torch.float32)
         for parameter in self.module.parameters():
             dtype = parameter.dtype if parameter in as_stored else torch.float32
             parameter.data = parameter.data.to(self.device, dtype)
@@ -156,7 +156,7 @@ class DeepspeedStrategy(Strategy):
     def _update_flat(self, flats: list[Tensor]) -> None:
         """Updates the parameters in flat tensors. On all ranks, these contain parts of the same parameters."""
         found = [(flat, name, within) for flat in flats for name, within in self._parts[flat]]
-        parts = {name: Part(flat.detach()[within], flat.grad[within]) for flat, name, within in found}
+        parts = {name: ParameterShard(flat.detach()[within], flat.grad[within]) for flat, name, within in found}
         self._sharded.step(parts, self.optimizer.param_groups)
 
     def train_only(self, names: frozenset[str]) -> None:
@@ -178,14 +178,14 @@ class DeepspeedStrategy(Strategy):
             if length
         }
 
-    def local_weights(self) -> list[Tensor]:
+    def get_local_weights(self) -> list[Tensor]:
         """See Strategy."""
         if self._stage < 3:
-            return super().local_weights()
+            return super().get_local_weights()
         trainable: list[tuple[str, Any]] = self.module.trainable()
         return [parameter.ds_tensor.detach() for _, parameter in trainable]
 
-    def weights_changed(self) -> None:
+    def refresh_gathered_weights(self) -> None:
         """See Strategy. In stage 3, DeepSpeed keeps small weights gathered, and others if it needs them soon."""
         if self._stage < 3:
             return
@@ -216,7 +216,7 @@ class DeepspeedStrategy(Strategy):
         return self._running
 
     def _start_engine(self) -> None:
-        deepspeed = deepspeed_on(self.device)
+        deepspeed = init_deepspeed(self.device)
         trainable = self.module.trainable()
         frozen = [parameter.requires_grad_() for _, parameter in trainable if not parameter.requires_grad]
         zero_config = {**self._config["zero_optimization"]}
@@ -285,7 +285,7 @@ class _UpdateHook(torch.optim.Optimizer):
         self._update([flat for group in self.param_groups for flat in group["params"] if flat.grad is not None])
 
 
-def deepspeed_on(device: torch.device) -> Any:
+def init_deepspeed(device: torch.device) -> Any:
     """Imports deepspeed, and initializes it with the existing process group."""
     os.environ["LOCAL_RANK"] = str(device.index or 0)  # DeepSpeed sets this device as the current one
     if device.type == "cpu":

@@ -40,7 +40,7 @@ from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, read_range, restore_state, shape_of
 from raylm.training.strategies.base import BuildOptimizer, Strategy
-from raylm.training.strategies.sharded_optimizer import Part, ShardedOptimizer
+from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
 
@@ -150,7 +150,7 @@ class FsdpStrategy(Strategy):
             super().optimizer_step()
             return
         parts = {
-            name: Part(parameter.detach().to_local().view(-1), parameter.grad.to_local().reshape(-1))
+            name: ParameterShard(parameter.detach().to_local().view(-1), parameter.grad.to_local().reshape(-1))
             for name, parameter in self.module.trainable()
             if parameter.grad is not None
         }

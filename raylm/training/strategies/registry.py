@@ -11,7 +11,7 @@ STRATEGIES = {
 }
 
 
-def strategy_class(name: str) -> Any:
+def get_strategy_class(name: str) -> Any:
     """Imports and returns the class of a strategy."""
     module, _, attribute = STRATEGIES[name].partition(":")
     return getattr(importlib.import_module(module), attribute)

@@ -16,7 +16,7 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.data.schema import IGNORE_INDEX
 
 
-def split_rows(micro_batches: Sequence[PackedBatch], group: Any) -> list[PackedBatch]:
+def split_micro_batches(micro_batches: Sequence[PackedBatch], group: Any) -> list[PackedBatch]:
     """Returns this rank's part of each micro-batch of the group. group: process group, or None for full rows.
 
     Micro-batches without labels are skipped, as far as all groups get the same number. So a step can have fewer rows

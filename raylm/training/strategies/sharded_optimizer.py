@@ -25,7 +25,7 @@ STEP_OPTIONS = ("lr", "num_sampled_labels")
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class ParameterShard:
     """This rank's range of a parameter: views of the weight and of the gradient, (elements,)."""
 
     weights: Tensor
@@ -64,7 +64,7 @@ class RangeOptimizer:
         elements, which can be 0."""
         self._ranges = ranges
 
-    def step(self, parts: Mapping[str, Part], groups: Sequence[Mapping[str, Any]]) -> None:
+    def step(self, parts: Mapping[str, ParameterShard], groups: Sequence[Mapping[str, Any]]) -> None:
         """Updates the weights of these parts, except frozen ones. groups: parameter groups with the options of this
         step."""
         for own, group in zip(self._optimizer.param_groups, groups, strict=True):
@@ -107,7 +107,7 @@ class RangeOptimizer:
             return Piece(value, start, tuple(self._shapes[name]))
         return Piece(value, 0, ()) if start == 0 else None  # a step count, which is the same on all ranks
 
-    def _run(self, parts: Mapping[str, Part]) -> None:
+    def _run(self, parts: Mapping[str, ParameterShard]) -> None:
         own = {name: part for name, part in parts.items() if part.weights.numel()}
         for name, part in own.items():
             self._parameters[name].data = part.weights
@@ -148,13 +148,13 @@ class ShardedOptimizer(RangeOptimizer):
     def _piece(self, name: str, value: Tensor) -> Piece | None:
         return Piece(value, 0, tuple(value.shape))
 
-    def _run(self, parts: Mapping[str, Part]) -> None:
+    def _run(self, parts: Mapping[str, ParameterShard]) -> None:
         for bucket in self._buckets(parts):
             self._gather(bucket, parts)
             self._optimizer.step()
             self._scatter(bucket, parts)
 
-    def _buckets(self, parts: Mapping[str, Part]) -> list[list[str]]:
+    def _buckets(self, parts: Mapping[str, ParameterShard]) -> list[list[str]]:
         buckets: list[list[str]] = [[]]
         loads = [0] * self._world_size
         for name in (name for name in self._shapes if name in parts):
@@ -170,7 +170,7 @@ class ShardedOptimizer(RangeOptimizer):
     def _owned_by(self, rank: int, bucket: Sequence[str]) -> list[str]:
         return [name for name in bucket if self._owners[name] == rank]
 
-    def _gather(self, bucket: Sequence[str], parts: Mapping[str, Part]) -> None:
+    def _gather(self, bucket: Sequence[str], parts: Mapping[str, ParameterShard]) -> None:
         """Gathers the full weights and gradients of the parameters in a bucket that this rank owns."""
         mine = self._owned_by(self._rank, bucket)
         # Two tensors, so that both are aligned. Products of unaligned tensors are rounded differently.
@@ -188,7 +188,7 @@ class ShardedOptimizer(RangeOptimizer):
             self._parameters[name].data = weights.view(self._shapes[name])
             self._parameters[name].grad = gradients.view(self._shapes[name])
 
-    def _scatter(self, bucket: Sequence[str], parts: Mapping[str, Part]) -> None:
+    def _scatter(self, bucket: Sequence[str], parts: Mapping[str, ParameterShard]) -> None:
         """Sends the new weights to the ranks that have the parts."""
         mine = self._owned_by(self._rank, bucket)
         new = {name: self._parameters[name].detach().view(-1) for name in mine}

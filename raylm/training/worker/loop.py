@@ -10,8 +10,8 @@ import torch
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import UnscoredError
 from raylm.optim.schedules import compute_learning_rate_factor
-from raylm.training.callbacks.base import Callback, Run, StepResult, step_seed
-from raylm.training.step import _LOWER_RATE, train_step
+from raylm.training.callbacks.base import Callback, Run, StepResult, get_step_seed
+from raylm.training.step import LOWER_LEARNING_RATE, train_step
 
 
 def run_loop(
@@ -51,7 +51,7 @@ def run_loop(
             for group, rate in zip(strategy.optimizer.param_groups, base_rates, strict=True):
                 group["lr"] = rate * factor
             # Dropout depends only on (seed, step, rank), so checkpoints need no generator state.
-            torch.manual_seed(step_seed(run) + strategy.rank)
+            torch.manual_seed(get_step_seed(run) + strategy.rank)
             means, grad_norm, tokens, loss_tokens = (take_step or train_step)(
                 strategy,
                 run.micro_batches,
@@ -61,7 +61,7 @@ def run_loop(
                 beat=run.beat,
                 scaler=run.scaler,
                 record=run.record,
-                remedy=_describe_remedy(run) if run.step == first_step else _LOWER_RATE,
+                remedy=_describe_remedy(run) if run.step == first_step else LOWER_LEARNING_RATE,
             )
             run.step = run.step + 1
             run.metrics = {}

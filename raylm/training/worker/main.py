@@ -34,11 +34,11 @@ from raylm.training.callbacks.evaluation import Evaluation, evaluate
 from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.callbacks.load import load_callback
 from raylm.training.callbacks.metrics import Metrics
-from raylm.training.callbacks.row_log import TrainedRows
+from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
-from raylm.training.job import Outcome, WorkerData, WorkerJob
+from raylm.training.job import WorkerData, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
-from raylm.training.strategies.registry import strategy_class
+from raylm.training.strategies.registry import get_strategy_class
 from raylm.training.worker.loop import run_loop
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_whole
@@ -47,7 +47,7 @@ from raylm.utils.filesystem import join_address
 logger = logging.getLogger(__name__)
 
 
-def build_callbacks(run: Run, data: WorkerData, node_goes_away: Callable[[], bool]) -> Iterator[Callback]:
+def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], bool]) -> Iterator[Callback]:
     """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
     config = run.config
     training = run.config.training
@@ -56,10 +56,10 @@ def build_callbacks(run: Run, data: WorkerData, node_goes_away: Callable[[], boo
     names = config.data.eval_names
     measures: list[Callable[[Run], dict[str, float]]] = [lambda run: evaluate(run, read(), names)] if read else []
     if config.rollout:  # first, so that a step whose rewards fail has changed nothing
-        from raylm.training.callbacks.rollouts import RatedAnswers, Rollouts
+        from raylm.training.callbacks.rollouts import RolloutEvaluation, Rollouts
 
         is_online = config.objective.is_online
-        yield (answers := Rollouts(config.rollout, data.rollouts) if is_online else RatedAnswers(data.rollouts))
+        yield (answers := Rollouts(config.rollout, data.rollouts) if is_online else RolloutEvaluation(data.rollouts))
         measures += [answers.evaluate] if config.data.has_evaluation and not run.job.replay else []
     if training.method == "lisa":
         from raylm.training.callbacks.lisa import Lisa
@@ -74,17 +74,17 @@ def build_callbacks(run: Run, data: WorkerData, node_goes_away: Callable[[], boo
 
         yield Teacher()
     if config.objective.compares_online or (config.objective.spec.needs_reference and data.session):
-        from raylm.training.callbacks.online_reference import InitialPolicy
+        from raylm.training.callbacks.online_reference import OnlineReference
 
-        yield InitialPolicy()
+        yield OnlineReference()
     yield Checkpoints(data.send)  # from here on, the weights are those of the checkpoint
-    yield TrainedRows()
+    yield RowLog()
     yield Heartbeat()
-    yield StopRequests(node_goes_away)
+    yield StopRequests(is_node_preempted)
     if get_optimizer_spec(config.optimizer.name).estimates_curvature:
-        from raylm.training.callbacks.hessian import Curvature
+        from raylm.training.callbacks.hessian import HessianEstimate
 
-        yield Curvature()
+        yield HessianEstimate()
     if config.objective.name == "kto":
         from raylm.training.callbacks.kto import KtoBaseline
 
@@ -96,9 +96,9 @@ def build_callbacks(run: Run, data: WorkerData, node_goes_away: Callable[[], boo
         yield Evaluation(*measures)
     can_answer = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile
     if read and run.strategy.rank == 0 and can_answer:
-        from raylm.training.callbacks.completions import SampleAnswers
+        from raylm.training.callbacks.completions import SampleCompletions
 
-        yield SampleAnswers(read)
+        yield SampleCompletions(read)
     yield from map(load_callback, training.callbacks)
     if config.evaluation and not run.job.replay:
         from raylm.training.callbacks.tasks import TaskScores
@@ -116,12 +116,12 @@ def run_worker(
     *,
     rank: int,
     world_size: int,
-    node_goes_away: Callable[[], bool] = lambda: False,
-) -> Outcome:
+    is_node_preempted: Callable[[], bool] = lambda: False,
+) -> WorkerResult:
     """Trains on this rank. Rank 0 also exports the model.
 
-    node_goes_away: returns whether a node of this run will be preempted, so that a checkpoint is needed. Called on rank
-    0.
+    is_node_preempted: returns whether a node of this run will be preempted, so that a checkpoint is needed. Called on
+    rank 0.
     """
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
@@ -136,7 +136,7 @@ def run_worker(
         module = make_module(model, config, device, precision)
         if events:
             _report_parameters(module, events)
-        return strategy_class(config.strategy)(
+        return get_strategy_class(config.strategy)(
             module,
             lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=head_dim(module.model.config)),
             device,
@@ -151,19 +151,19 @@ def run_worker(
     run.events_file = events
     steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
     if not config.objective.is_online:
-        steps = steps_of(
+        steps = group_into_steps(
             data.train(),
             micro_batches_per_step=config.micro_batches_per_step,
             start_step=run.planned_step,
             rank=rank,
             world_size=world_size,
         )
-    callbacks = list(build_callbacks(run, data, node_goes_away))
+    callbacks = list(build_callbacks(run, data, is_node_preempted))
     if data.session:
         from raylm.training.worker.session import run_session
 
         run_session(run, callbacks, data.session)
-        return Outcome(run.step, None, None)
+        return WorkerResult(run.step, None, None)
     try:
         run_loop(run, steps, callbacks)
     except UnscoredError:
@@ -182,7 +182,7 @@ def run_worker(
         for folder in filter(None, (exported.adapter_dir, exported.export_dir)):
             if job.run.address:
                 copy_results(Path(folder), join_address(job.run.address, Path(folder).name))
-    return Outcome(run.step, run.stopped, exported_step)
+    return WorkerResult(run.step, run.stopped, exported_step)
 
 
 def _report_parameters(module: LossModule, events: EventsWriter) -> None:
@@ -192,7 +192,7 @@ def _report_parameters(module: LossModule, events: EventsWriter) -> None:
     logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
 
 
-def steps_of(
+def group_into_steps(
     stream: Iterable[PackedBatch], *, micro_batches_per_step: int, start_step: int, rank: int = 0, world_size: int = 1
 ) -> Iterator[Sequence[PackedBatch]]:
     """Groups the micro-batches of a rank into steps.

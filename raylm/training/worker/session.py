@@ -23,13 +23,13 @@ from raylm.models.structure import output_layer
 from raylm.objectives.base import map_labels_to_sequences
 from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
 from raylm.objectives.sft import SftObjective
-from raylm.training.callbacks.base import Callback, Run, step_seed
+from raylm.training.callbacks.base import Callback, Run, get_step_seed
 from raylm.training.callbacks.checkpoints import Checkpoints
 from raylm.training.callbacks.evaluation import forward_all
-from raylm.training.callbacks.online_reference import InitialPolicy
-from raylm.training.callbacks.rollouts import RatedAnswers
+from raylm.training.callbacks.online_reference import OnlineReference
+from raylm.training.callbacks.rollouts import RolloutEvaluation
 from raylm.training.job import SessionCalls
-from raylm.training.step import add_gradients
+from raylm.training.step import accumulate_gradients
 from raylm.training.worker.loop import run_loop
 from raylm.utils.imports import Pickled
 
@@ -43,7 +43,7 @@ class SessionEnd(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Pack:
+class SessionBatch:
     """Sequences that are computed together. rows: their rows in order, for a Loss. num_stored: the number of stored
     sequences of each row; a pair is stored as one."""
 
@@ -53,7 +53,7 @@ class Pack:
 
 
 @dataclass(frozen=True, slots=True)
-class PackResult:
+class BatchResult:
     """sums: of the loss and the objective's metrics over the units (labels, pairs or rows). log_probs: (tokens,) fp32
     for each sequence."""
 
@@ -64,7 +64,7 @@ class PackResult:
     log_probs: list[np.ndarray] = field(default_factory=list)
 
 
-class Sampler(RatedAnswers):
+class SessionSampler(RolloutEvaluation):
     """Starts the engines when a session first asks for answers. `start` of the base class needs all ranks."""
 
     _is_started = False
@@ -94,7 +94,7 @@ class Sampler(RatedAnswers):
 
 def run_session(run: Run, callbacks: Sequence[Callback], calls: SessionCalls) -> None:
     """Executes calls until the session ends."""
-    sampler = Sampler(calls.start_engines)
+    sampler = SessionSampler(calls.start_engines)
     with suppress(SessionEnd):
         run_loop(run, repeat(()), [*callbacks, sampler], SessionSteps(run, callbacks, calls, sampler))
 
@@ -102,7 +102,7 @@ def run_session(run: Run, callbacks: Sequence[Callback], calls: SessionCalls) ->
 class SessionSteps:
     """Takes the steps of a session: executes calls until one of them asks for the optimizer step."""
 
-    def __init__(self, run: Run, callbacks: Sequence[Callback], calls: SessionCalls, sampler: Sampler) -> None:
+    def __init__(self, run: Run, callbacks: Sequence[Callback], calls: SessionCalls, sampler: SessionSampler) -> None:
         """callbacks: all callbacks of the run. Raises ConfigError on a GPU that needs fp16."""
         if run.scaler:  # several calls add to the same gradients, which it would scale again
             problem = "is fp16 on this GPU, which cannot be used in a session."
@@ -112,7 +112,7 @@ class SessionSteps:
         self._sampler = sampler
         self._reader = BatchReader(run.config.model)
         (self._checkpoints,) = (one for one in callbacks if isinstance(one, Checkpoints))
-        self._initial = next((one for one in callbacks if isinstance(one, InitialPolicy)), None)
+        self._initial = next((one for one in callbacks if isinstance(one, OnlineReference)), None)
 
     def __call__(self, *_: Any, max_grad_norm: float, **__: Any) -> tuple[list[float], float, int, int]:
         """See `train_step`. An error that all ranks have, or that of a single rank, does not end the session."""
@@ -147,7 +147,7 @@ class SessionSteps:
         answers = self._sampler.answer(self._run, requests)
         return answers if self._run.strategy.rank == 0 else []
 
-    def compute(self, packs: Sequence[Pack], function: Pickled | None, *, trains: bool) -> list[PackResult]:
+    def compute(self, packs: Sequence[SessionBatch], function: Pickled | None, *, trains: bool) -> list[BatchResult]:
         """Returns the results of this rank's packs: every `world_size`-th one. trains: whether to add the gradients of
         the summed loss to those since the last step. function: a Loss."""
         run = self._run
@@ -162,7 +162,7 @@ class SessionSteps:
             self._initial.before_step(run)
             run.micro_batches = ()
         remaining = iter(own)
-        results: list[PackResult] = []
+        results: list[BatchResult] = []
 
         def compute(causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
             if loss is None:
@@ -170,13 +170,13 @@ class SessionSteps:
             else:
                 sums, units, log_probs = _own_loss(loss, causal, hidden, batch, next(remaining, None))
             tensors = [one.detach().float().cpu().numpy() for one in log_probs]
-            results.append(PackResult(sums.tolist(), units, batch.num_tokens, batch.loss_tokens, tensors))
+            results.append(BatchResult(sums.tolist(), units, batch.num_tokens, batch.loss_tokens, tensors))
             return sums
 
         with strategy.module.computing(compute):
             if trains:
-                torch.manual_seed(step_seed(run) + strategy.rank)
-                add_gradients(strategy, batches, units=1, precision=run.precision, beat=run.beat)
+                torch.manual_seed(get_step_seed(run) + strategy.rank)
+                accumulate_gradients(strategy, batches, units=1, precision=run.precision, beat=run.beat)
             else:
                 for _ in forward_all(run, batches, "computes log-probabilities"):
                     pass
@@ -192,7 +192,7 @@ class SessionSteps:
         return sums, objective.count(batch), log_probs
 
     def _optimizer_step(
-        self, max_grad_norm: float, *, results: PackResult, learning_rate: float | None
+        self, max_grad_norm: float, *, results: BatchResult, learning_rate: float | None
     ) -> tuple[list[float], float, int, int]:
         """Updates the weights with the mean of the gradients. results: sums over all calls since the last step."""
         strategy = self._run.strategy
@@ -219,7 +219,7 @@ def _labels_of_sequences(batch: PackedBatch) -> list[int]:
 
 
 def _own_loss(
-    function: Loss, causal: Any, hidden: Tensor, batch: PackedBatch, pack: Pack | None
+    function: Loss, causal: Any, hidden: Tensor, batch: PackedBatch, pack: SessionBatch | None
 ) -> tuple[Tensor, int, Sequence[Tensor]]:
     """Returns the summed loss of a user's function, the number of rows, and the log-probabilities. pack: None for a
     batch without rows."""

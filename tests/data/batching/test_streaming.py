@@ -27,7 +27,7 @@ from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import ConfigError, DataError
 from raylm.runs.metrics import read_metrics
 from raylm.training.datasets import plan_order, prepare_data
-from raylm.training.fingerprint import identity_of
+from raylm.training.fingerprint import compute_run_fingerprint
 from raylm.training.resolve import resolve
 from tests import in_driver
 from tests.training.support import make_config
@@ -275,7 +275,9 @@ def test_the_cache_does_not_change_the_data_of_a_resumed_run(
     assert first.windows is not None
     assert again.windows is not None
     assert again.windows.sizes == first.windows.sizes
-    identities = [identity_of(config, data.store, loss_tokens=data.report.loss_tokens) for data in (first, again)]
+    identities = [
+        compute_run_fingerprint(config, data.store, loss_tokens=data.report.loss_tokens) for data in (first, again)
+    ]
     assert identities[0] == identities[1]
 
 

@@ -19,7 +19,7 @@ from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import newest_checkpoint
 from raylm.training.callbacks.lisa import Lisa, check_lisa
 from raylm.training.step import train_step
-from raylm.training.strategies.registry import strategy_class
+from raylm.training.strategies.registry import get_strategy_class
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process, whole_state
@@ -85,7 +85,9 @@ def _walk(
     module = LossModule(model)
     section = _section(folder, strategy_name, world_size)
     optimizer = OptimizerConfig(learning_rate=1e-2, weight_decay=0.1)
-    strategy = strategy_class(strategy_name)(module, lambda named: build_optimizer(named, optimizer), device, section)
+    strategy = get_strategy_class(strategy_name)(
+        module, lambda named: build_optimizer(named, optimizer), device, section
+    )
     lisa = Lisa(LisaConfig(num_active_layers=1, interval_steps=2), module.model, module.trainable(), seed=3)
     found = []
     before = whole_state(strategy)

@@ -139,7 +139,7 @@ def test_an_urgent_checkpoint_does_not_wait_for_an_evaluation(tiny_model_dir: Pa
     """A preempted node has little time, and a user who stops a run does not want to wait."""
     settings = ["data.eval=unused.json", "training.eval_interval_steps=1", "training.max_steps=2"]
     config = make_config(tiny_model_dir, tmp_path / "preempted", *settings)
-    run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, Rows(4))), node_goes_away=lambda: True)
+    run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, Rows(4))), is_node_preempted=lambda: True)
     phases = [event["phase"] for event in read_events(tmp_path / "preempted")]
     steps = ["training", "saving", "evaluating", "training", "evaluating", "saving"]
     assert phases[phases.index("training") :] == steps

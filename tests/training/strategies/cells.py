@@ -68,12 +68,12 @@ def strategy_of(config: TrainConfig, world_size: int) -> Any:
     from raylm.models.load import load_model
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
-    from raylm.training.strategies.registry import strategy_class
+    from raylm.training.strategies.registry import get_strategy_class
     from raylm.training.worker.main import head_dim, strategy_settings
 
     device = torch.device("cpu")
     module = LossModule(load_model(config.model, device))
-    return strategy_class(config.strategy)(
+    return get_strategy_class(config.strategy)(
         module,
         lambda named: build_optimizer(named, config.optimizer, head_dim=head_dim(module.model.config)),
         device,
@@ -85,7 +85,7 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
     from raylm.data.batching.batch import collate
     from raylm.runs.run_dir import RunDir
     from raylm.training.callbacks import Callback, Run, StepResult
-    from raylm.training.callbacks.hessian import Curvature
+    from raylm.training.callbacks.hessian import HessianEstimate
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.job import WorkerJob
     from raylm.training.worker.loop import run_loop
@@ -107,7 +107,7 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
     module = run.strategy.module
     callbacks: list[Callback] = [Recorder()]
     if OPTIMIZERS[config.optimizer.name].estimates_curvature:
-        callbacks.insert(0, Curvature())
+        callbacks.insert(0, HessianEstimate())
     if config.training.method == "lisa":
         callbacks.insert(0, Lisa(config.lisa_or_default, module.model, module.trainable(), seed=0))
     run_loop(run, batches, callbacks)

@@ -59,7 +59,7 @@ def _step_cut(rank: int, world_size: int, optimizer_name: str, bucket_elements: 
     weights = {name: value.flatten().narrow(0, *mine[name]).clone() for name, value in _tensors(0).items()}
     for step in range(1, 5):
         parts = {
-            name: sharded_optimizer.Part(weights[name], gradient.flatten().narrow(0, *mine[name]))
+            name: sharded_optimizer.ParameterShard(weights[name], gradient.flatten().narrow(0, *mine[name]))
             for name, gradient in _tensors(step).items()
             if not (step == 3 and name == "layers.0.w.weight")
         }

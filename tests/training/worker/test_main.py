@@ -15,7 +15,7 @@ from raylm.errors import TrainingError
 from raylm.models.load import load_model
 from raylm.runs.checkpoints.layout import list_checkpoints, newest_checkpoint
 from raylm.runs.metrics import METRIC_NAMES
-from raylm.training.worker.main import steps_of
+from raylm.training.worker.main import group_into_steps
 from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows()
@@ -161,7 +161,7 @@ def test_each_micro_batch_is_one_ranks_and_all_ranks_have_as_many(world_size: in
     ]
     shares = [
         list(
-            steps_of(
+            group_into_steps(
                 stream[rank::world_size],
                 micro_batches_per_step=6,
                 start_step=start,
@@ -182,4 +182,4 @@ def test_each_micro_batch_is_one_ranks_and_all_ranks_have_as_many(world_size: in
 def test_a_micro_batch_of_another_step_is_a_fault() -> None:
     batch = replace(collate([np.ones(3, np.int32)], [np.ones(3, bool)]), step=1)
     with pytest.raises(AssertionError, match="step 0"):
-        list(steps_of([batch], micro_batches_per_step=1, start_step=0))
+        list(group_into_steps([batch], micro_batches_per_step=1, start_step=0))
