@@ -31,12 +31,12 @@ def _batches(folder: str, tokens: int) -> Iterator[Any]:
     """Conversations of about `tokens` tokens together, the loss on answers; the first ones are for evaluation."""
     from benchmarks.sft_throughput import conversations
     from raylm.data.batching.batch import collate
-    from raylm.data.templates.resolve import chat_template
+    from raylm.data.templates.resolve import load_chat_template
     from raylm.data.tokenization.encoder import Encoder
     from raylm.models.tokenizer import load_tokenizer
 
     tokenizer = load_tokenizer(folder)
-    template = chat_template("auto", tokenizer, "smollm2")
+    template = load_chat_template("auto", tokenizer, "smollm2")
     encoder = Encoder(tokenizer)
     ids: list[Any] = []
     masks: list[Any] = []

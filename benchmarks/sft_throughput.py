@@ -83,7 +83,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     from raylm.config.trainer import OptimizerConfig
     from raylm.data.batching.batch import collate
     from raylm.data.batching.sampler import plan_run
-    from raylm.data.templates.resolve import chat_template
+    from raylm.data.templates.resolve import load_chat_template
     from raylm.data.tokenization.encoder import Encoder
     from raylm.models.load import load_model
     from raylm.models.tokenizer import load_tokenizer
@@ -101,7 +101,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
         dist.init_process_group("gloo", store=dist.FileStore(os.environ["STORE"], ranks), rank=rank, world_size=ranks)
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     tokenizer = load_tokenizer(folder)
-    template = chat_template("auto", tokenizer, folder)
+    template = load_chat_template("auto", tokenizer, folder)
     chats: list[Any] = [
         [{"role": "user", "content": q}, {"role": "assistant", "content": a}]
         for q, a in conversations(rows * steps * 12)

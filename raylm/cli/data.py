@@ -29,11 +29,15 @@ def add(commands: Any) -> None:
     stats = add_command(data, "stats", _stats, "count tokens, padding, long rows and duplicates")
     stats.add_argument("config", help=_CONFIG_HELP)
     add_overrides(stats)
-    convert = add_command(data, "convert", _convert, "write a dataset as JSON Lines")
-    convert.add_argument("source", help="file, folder, pattern, address, hf://ORG/NAME, or {path: …, columns: …}")
-    convert.add_argument("target", help="output file, such as rows.jsonl")
-    convert.add_argument("--format", default="auto", help="format of the rows (default: detected from their keys)")
-    convert.add_argument(
+    convert_dataset = add_command(data, "convert", _convert, "write a dataset as JSON Lines")
+    convert_dataset.add_argument(
+        "source", help="file, folder, pattern, address, hf://ORG/NAME, or {path: …, columns: …}"
+    )
+    convert_dataset.add_argument("target", help="output file, such as rows.jsonl")
+    convert_dataset.add_argument(
+        "--format", default="auto", help="format of the rows (default: detected from their keys)"
+    )
+    convert_dataset.add_argument(
         "--columns", nargs="+", default=[], metavar="KEY=NAME", help="key of the format=key in the data"
     )
     prepare = add_command(data, "prepare", _prepare, "tokenize the datasets into the cache")
@@ -69,7 +73,7 @@ def _load(options: Any, command: str) -> Any:
 def _preview(options: Any) -> None:
     from raylm.data.preview import preview_rows
     from raylm.data.sources.resolve import list_files
-    from raylm.data.sources.rows import first_rows
+    from raylm.data.sources.rows import read_first_rows
 
     config = _load(options, "preview")
     rows = list(preview_rows(config.data, _tokenizer_source(config), count=options.rows))
@@ -80,7 +84,7 @@ def _preview(options: Any) -> None:
     if not config.objective.is_online:  # else reward functions may use the other columns
         first_files = {file.source: file for file in reversed(list_files(config.data.train))}
         for file in reversed(first_files.values()):
-            first_rows(file, config.data.role_map)  # raises the error with which training would stop
+            read_first_rows(file, config.data.role_map)  # raises the error with which training would stop
 
 
 def _print_rows(rows: "list[PreviewRow]") -> None:
@@ -98,17 +102,17 @@ def _print_rows(rows: "list[PreviewRow]") -> None:
 
 
 def _stats(options: Any) -> None:
-    from raylm.data.stats import data_stats, stats_lines
+    from raylm.data.stats import compute_data_stats, format_data_stats
 
     config = _load(options, "stats")
-    stats = data_stats(config.data, _tokenizer_source(config), checks_columns=not config.objective.is_online)
-    print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(stats_lines(stats)))
+    stats = compute_data_stats(config.data, _tokenizer_source(config), checks_columns=not config.objective.is_online)
+    print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
 
 
 def _convert(options: Any) -> None:
     from raylm.config.data import DataConfig
     from raylm.config.load import load_config
-    from raylm.data.convert import convert
+    from raylm.data.convert import convert_dataset
 
     columns = dict(item.split("=", 1) for item in options.columns if "=" in item)
     if len(columns) != len(options.columns):
@@ -120,7 +124,7 @@ def _convert(options: Any) -> None:
         raise ConfigError(options.source, "is a mapping, which excludes --format and --columns.", "Write them in it.")
     else:
         section = load_config(DataConfig, {}, [f"train={options.source}"])
-    rows = convert(section, Path(options.target))
+    rows = convert_dataset(section, Path(options.target))
     print(json.dumps({"rows": rows, "target": options.target}) if options.json else f"{rows} rows: {options.target}")
 
 

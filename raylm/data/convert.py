@@ -10,7 +10,7 @@ from raylm.errors import DataError
 from raylm.utils.locks import work_folder
 
 
-def convert(section: DataConfig, target: Path) -> int:
+def convert_dataset(section: DataConfig, target: Path) -> int:
     """Writes all rows of data.train to `target`, conversations in OpenAI's format. The file is complete or absent.
 
     Returns the number of rows. Raises DataError for malformed rows, unsupported ones, and unused content.

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.batching.split import select_eval_sequences
-from raylm.data.sources.files import num_bytes
+from raylm.data.sources.files import get_file_size
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
 from raylm.data.tokenization.cache import Cache
 from raylm.data.tokenization.pipeline import SMALL_BYTES, TokenizerSource, build_row_tokenizer, find_cache, read_files
@@ -32,7 +32,7 @@ MAX_SEQUENCES = 2**20
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class DatasetEstimate:
     """Result of a survey.
 
     table: all sequences, without tokens. Sequences that were not read are represented by copies of others. report:
@@ -62,9 +62,9 @@ class Survey:
         return self.report.loss_tokens / max(1, self.report.tokens)
 
 
-def survey(
+def estimate_dataset(
     sources: Sequence[SourceConfig], section: DataConfig, source: TokenizerSource, *, seed: int, where: str
-) -> Survey:
+) -> DatasetEstimate:
     """Reads datasets and rejects the same rows as `tokenize_files`. where: `data.train` or `data.eval`, for messages.
 
     Raises DataError and ModelError.
@@ -74,7 +74,7 @@ def survey(
     tokenizer = source.load()
     cache = find_cache(files, section, source, tokenizer, seed)
     cached = _read_cached_heads(cache) if cache else None
-    sizes = [num_bytes(file.path) for file in files]
+    sizes = [get_file_size(file.path) for file in files]
     is_small = None not in sizes and sum(size or 0 for size in sizes) <= SMALL_BYTES
     times = np.ones(len(files))
     origin = "tokenized"
@@ -106,7 +106,7 @@ def survey(
     if section.eval_ratio:
         is_evaluated = select_eval_sequences(table, section.eval_ratio, seed=seed)
         chosen = chosen[~is_evaluated[chosen]]
-    return Survey(table.take(chosen), report, origin, scale)
+    return DatasetEstimate(table.take(chosen), report, origin, scale)
 
 
 def _read_cached_heads(cache: Cache) -> list[pa.Table] | None:
@@ -140,7 +140,7 @@ def _sample_files(
         num_rows[number] = sum(raw.num_rows for raw in read)
         if num_rows[number] < sample_rows:
             continue  # all rows that the run uses from this file
-        size = num_bytes(file.path)
+        size = get_file_size(file.path)
         origin = "sample" if origin == "tokenized" else origin
         if Path(file.path).suffix == ".parquet" and not scheme_of(file.path):
             import pyarrow.parquet as pq

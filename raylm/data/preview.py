@@ -8,7 +8,7 @@ from typing import Any
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
-from raylm.data.sources.readers import place_in_file
+from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import count_unused_records, list_files
 from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 
@@ -41,14 +41,14 @@ def preview_rows(section: DataConfig, source: TokenizerSource, *, count: int) ->
     rows = build_row_tokenizer(files, section, source, tokenizer)
     for raw in read_files(range(len(files)), files, section, seed=0):
         for row in rows.table(raw.slice(0, count)).to_pylist():
-            where = place_in_file(files[row["file"]].path, row["index"], row["line"])
+            where = format_position(files[row["file"]].path, row["index"], row["line"])
             first = row["first"]
             parts = {"": slice(first or None)}  # the second answer of a labeled row belongs to another row
             if first and row["kind"] == PAIRS:
                 parts = {" (chosen)": slice(first), " (rejected)": slice(first, None)}
             for name, part in parts.items():
                 ids = row["input_ids"][part]
-                tokens = list(zip(ids, token_texts(tokenizer, ids), row["loss_mask"][part], strict=True))
+                tokens = list(zip(ids, decode_tokens(tokenizer, ids), row["loss_mask"][part], strict=True))
                 yield PreviewRow(where + name, tokens, row["problem"], row["omitted"] or ())
         count -= min(count, raw.num_rows)
         if not count:
@@ -62,7 +62,7 @@ def mark_trained(texts: Iterable[str], loss_mask: Iterable[bool]) -> str:
     return "".join(f"⟦{text}⟧" if has_loss else text for has_loss, text in joined)
 
 
-def token_texts(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
+def decode_tokens(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
     """Yields the text of each token. Together they are the text of the sequence, except that repeated control tokens
     are abbreviated."""
     control_ids = {number for number, token in tokenizer.added_tokens_decoder.items() if token.special}

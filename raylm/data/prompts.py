@@ -17,14 +17,14 @@ from raylm.data.formats.renaming import Columns, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
 from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, first_local_files
+from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, select_first_local_files
 from raylm.data.templates.resolve import PLAIN
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class DatasetPrompt:
     """A conversation with turns to answer, or a text to continue.
 
     id: the row's own id, or None. messages: all turns of the row. answers: positions in `messages` at which an answer
@@ -44,7 +44,7 @@ class Question:
 
 
 @dataclass(frozen=True, slots=True)
-class QuestionReader:
+class PromptParser:
     """Converts the rows of one file to questions. format, columns: of the file. template: name of its template.
     accepts_images: whether messages may have images. file, use: for the advice about `columns`."""
 
@@ -69,13 +69,13 @@ class QuestionReader:
         except LayoutProblem as problem:
             raise add_advice(problem, row, self.file, self.use) from None
 
-    def question(self, row: Mapping[str, Any], form: str = "") -> Question:
+    def question(self, row: Mapping[str, Any], form: str = "") -> DatasetPrompt:
         """Returns the question in a row. form: the row's format if its file declares one. Raises RowProblem."""
         turns = "all" if has_turns(row, self._format_name(form)) else self.turns
         reference = row.get("reference")
         parsed = self.parse(row, form)
         if self.template == PLAIN:
-            return Question(row_id(row), text=_plain_text(parsed), reference=reference)
+            return DatasetPrompt(get_row_id(row), text=_plain_text(parsed), reference=reference)
         if parsed.has_images and not self.accepts_images:
             raise RowProblem("has images, which online training does not support.", "Use objective.name=sft or dpo.")
         messages, tools = _conversation(parsed)
@@ -88,8 +88,14 @@ class QuestionReader:
         given = messages[answers[-1]]["content"] if answers[-1] < len(messages) else ""
         expected = given if isinstance(given, str) else ""
         messages = messages[: answers[-1]]
-        return Question(
-            row_id(row), tuple(messages), answers, tuple(tools or ()), options, reference=reference, expected=expected
+        return DatasetPrompt(
+            get_row_id(row),
+            tuple(messages),
+            answers,
+            tuple(tools or ()),
+            options,
+            reference=reference,
+            expected=expected,
         )
 
     def _format_name(self, form: str) -> str:
@@ -98,7 +104,7 @@ class QuestionReader:
 
 def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
     """Warns if the questions in the first rows of a local dataset lack the content of a column."""
-    for file in first_local_files(files):
+    for file in select_first_local_files(files):
         counter = ContentCounter(file, use)
         for raw in islice(read_rows(file.path, file.options), NUM_FIRST_ROWS):
             if raw.text is None or not file.is_guessed(raw.format):
@@ -111,7 +117,7 @@ def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str
             logger.warning("%s", unused.error())
 
 
-def row_id(row: Mapping[str, Any]) -> str | int | None:
+def get_row_id(row: Mapping[str, Any]) -> str | int | None:
     """Returns the row's own id if it is text or a number, else None."""
     value = row.get("id")
     return value if isinstance(value, str | int) and not isinstance(value, bool) and value != "" else None

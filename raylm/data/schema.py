@@ -149,36 +149,36 @@ def parse_conversation(instance: Mapping[str, Any], role_map: Mapping[str, str])
 
     Other keys, such as `conversation_id`, are ignored, as in LMFlow.
     """
-    return conversation_of(parse_messages(messages_under("messages", instance), role_map), instance)
+    return build_conversation(parse_messages(get_messages("messages", instance), role_map), instance)
 
 
-def conversation_of(messages: list[Message], instance: Mapping[str, Any]) -> Conversation:
+def build_conversation(messages: list[Message], instance: Mapping[str, Any]) -> Conversation:
     """Returns messages with the system text, tools and template variables of their row. Raises RowProblem."""
     conversation: Conversation = {"messages": messages}
-    if system := optional_text(instance, "system"):
+    if system := get_optional_text(instance, "system"):
         if not messages or messages[0]["role"] != "system":
             conversation["messages"] = [{"role": "system", "content": system}, *messages]
         elif messages[0]["content"] != system:
             raise RowProblem("has a system text and a system message.", "Join them in the system message.")
     if tools := parse_tools(instance.get("tools")) or parse_tools(instance.get("functions"), "functions"):
         conversation["tools"] = tools
-    if options := from_json_text(instance.get("chat_template_kwargs")):
+    if options := parse_if_json(instance.get("chat_template_kwargs")):
         if not isinstance(options, dict):
-            raise RowProblem(f"chat_template_kwargs is {kind_of(options)}, not an object.")
+            raise RowProblem(f"chat_template_kwargs is {describe_type(options)}, not an object.")
         conversation["chat_template_kwargs"] = options
     if any(message["role"] == "system" for message in conversation["messages"][1:]):
         raise RowProblem("has a system message after the first message.")
     return conversation
 
 
-def messages_under(key: str, instance: Mapping[str, Any]) -> list[Any]:
+def get_messages(key: str, instance: Mapping[str, Any]) -> list[Any]:
     """Returns the list of messages under a key. Raises RowProblem."""
     raw = instance.get(key)
     if isinstance(raw, list) and raw:
         return raw
     if isinstance(raw, str) and raw:
         raise RowProblem(f"{key} is text, not a list.", "A list may be stored as text, but only as JSON.")
-    raise RowProblem(f"has no {key}." if not raw else f"{key} is {kind_of(raw)}, not a list.")
+    raise RowProblem(f"has no {key}." if not raw else f"{key} is {describe_type(raw)}, not a list.")
 
 
 def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]:
@@ -212,11 +212,11 @@ def parse_tools(raw: Any, key: str = "tools") -> list[Any]:
         except ValueError:
             raise RowProblem(f"{key} is text, but not valid JSON.") from None
     if not isinstance(raw, list):
-        raise RowProblem(f"{key} is {kind_of(raw)}, not a list.")
+        raise RowProblem(f"{key} is {describe_type(raw)}, not a list.")
     tools = []
     for position, tool in enumerate(raw):
         if not isinstance(tool, dict | str):
-            raise RowProblem(f"tool {position} is {kind_of(tool)}, not an object.")
+            raise RowProblem(f"tool {position} is {describe_type(tool)}, not an object.")
         _check_texts(tool, f"tool {position}")
         is_inner = isinstance(tool, dict) and "name" in tool and "function" not in tool
         tools.append({"type": "function", "function": tool} if is_inner else tool)
@@ -228,14 +228,14 @@ def guess_role(name: str) -> str:
     return next((role for role, pattern in _LIKELY_ROLES.items() if re.search(pattern, name.lower())), "assistant")
 
 
-def required_text(instance: Mapping[str, Any], key: str) -> str:
+def get_required_text(instance: Mapping[str, Any], key: str) -> str:
     """Returns the text under a key. Raises RowProblem."""
     if key not in instance:
         raise RowProblem(f"has no {key}.")
     return check_text(instance[key], key)
 
 
-def optional_text(instance: Mapping[str, Any], key: str) -> str:
+def get_optional_text(instance: Mapping[str, Any], key: str) -> str:
     """Returns the text under a key; empty if it is missing or null. Raises RowProblem."""
     value = instance.get(key)
     return "" if value is None else check_text(value, key)
@@ -244,7 +244,7 @@ def optional_text(instance: Mapping[str, Any], key: str) -> str:
 def check_text(value: Any, where: str) -> str:
     """Returns the value if it is valid text. Raises RowProblem."""
     if not isinstance(value, str):
-        raise RowProblem(f"{where} is {kind_of(value)}, not text.")
+        raise RowProblem(f"{where} is {describe_type(value)}, not text.")
     try:
         value.encode()
     except UnicodeEncodeError:  # JSON can contain half of a surrogate pair
@@ -257,7 +257,7 @@ def _check_texts(value: Any, where: str) -> None:
     check_text(json.dumps(value, ensure_ascii=False), where)
 
 
-def kind_of(value: object) -> str:
+def describe_type(value: object) -> str:
     """Returns the name of a JSON type, for messages."""
     names = {dict: "an object", list: "a list", str: "text", bool: "a boolean", int: "a number", float: "a number"}
     return "null" if value is None else names.get(type(value), type(value).__name__)
@@ -265,7 +265,7 @@ def kind_of(value: object) -> str:
 
 def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Message:
     if not isinstance(message, dict):
-        raise RowProblem(f"{where} is {kind_of(message)}, not an object with role and content.")
+        raise RowProblem(f"{where} is {describe_type(message)}, not an object with role and content.")
     role_name = message.get("role", message.get("from"))
     content = message.get("content", message.get("value"))
     if not isinstance(role_name, str):
@@ -315,7 +315,7 @@ def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Mes
     return result
 
 
-def from_json_text(value: Any) -> Any:
+def parse_if_json(value: Any) -> Any:
     """Parses a JSON text. Other text and other values are returned unchanged.
 
     CSV files, and many Parquet files, store lists and objects as JSON text.
@@ -328,7 +328,7 @@ def from_json_text(value: Any) -> Any:
 
 def _calls_in_text(content: Any) -> list[Any] | None:
     """Returns the calls in the content of a `tool_call` turn, or None if the content is other text."""
-    value = from_json_text(content)
+    value = parse_if_json(content)
     calls = value if isinstance(value, list) else [value]
     are_calls = all(isinstance(call, dict) and set(call) == {"name", "arguments"} for call in calls)
     return calls if calls and are_calls else None
@@ -360,10 +360,10 @@ def _parse_content(value: Any, where: str) -> _Content:
     if value is None:
         raise RowProblem(f"{where} has no content.")
     if not isinstance(value, list):
-        raise RowProblem(f"{where} has {kind_of(value)} as content.")
+        raise RowProblem(f"{where} has {describe_type(value)} as content.")
     content = _Content()
     for part in value:
-        kind = part.get("type") if isinstance(part, dict) else kind_of(part)
+        kind = part.get("type") if isinstance(part, dict) else describe_type(part)
         if not isinstance(part, dict) or kind not in _PART_TYPES:
             raise RowProblem(f"{where} has a content part of type {kind!r}; supported are {', '.join(_PART_TYPES)}.")
         payload = next((part[key] for key in (kind, "text", "value") if part.get(key) is not None), None)
@@ -383,10 +383,10 @@ def _image_of(part: Mapping[str, Any]) -> str | None:
     """Returns the reference in a content part: OpenAI's `image_url`, or `image`, `path`, `url` or `value`. None if it
     has none."""
     keys = ("image", "image_url", "path", "url", "value")
-    return next((image_reference(part[key]) for key in keys if part.get(key)), None)
+    return next((parse_image_reference(part[key]) for key in keys if part.get(key)), None)
 
 
-def image_reference(value: Any) -> str:
+def parse_image_reference(value: Any) -> str:
     """Returns the path, address or data: URL of an image. value: the same as text, or an object that has it, such as
     the value of an image column in a Parquet file. Raises RowProblem."""
     if isinstance(value, dict):
@@ -397,12 +397,12 @@ def image_reference(value: Any) -> str:
 
 
 def _tool_calls(raw: Any, where: str) -> list[dict[str, Any]]:
-    raw = from_json_text(raw)
+    raw = parse_if_json(raw)
     if not isinstance(raw, list):
-        raise RowProblem(f"{where}: tool_calls is {kind_of(raw)}, not a list.")
+        raise RowProblem(f"{where}: tool_calls is {describe_type(raw)}, not a list.")
     calls: list[dict[str, Any]] = []
-    for call in map(from_json_text, raw):
-        function = from_json_text(call.get("function", call)) if isinstance(call, dict) else None
+    for call in map(parse_if_json, raw):
+        function = parse_if_json(call.get("function", call)) if isinstance(call, dict) else None
         if not isinstance(function, dict) or not isinstance(function.get("name"), str):
             raise RowProblem(f"{where}: a tool call has no function name.")
         arguments = function.get("arguments")
@@ -414,7 +414,9 @@ def _tool_calls(raw: Any, where: str) -> list[dict[str, Any]]:
                     f"{where}: the arguments of {function['name']} are text, but not valid JSON: {arguments[:40]!r}."
                 ) from None
         if not isinstance(arguments, dict):
-            raise RowProblem(f"{where}: the arguments of {function['name']} are {kind_of(arguments)}, not an object.")
+            raise RowProblem(
+                f"{where}: the arguments of {function['name']} are {describe_type(arguments)}, not an object."
+            )
         parsed: dict[str, Any] = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
         if isinstance(call.get("id"), str):
             parsed["id"] = call["id"]

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.data.batching.packing import plan_epoch
-from raylm.data.sources.readers import place_in_file
+from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import count_unused_records, list_files
 from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.report import RejectedRow, make_table
@@ -22,7 +22,7 @@ _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
 
 
-def data_stats(section: DataConfig, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
+def compute_data_stats(section: DataConfig, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
     """Tokenizes data.train in this process, before data.eval_ratio applies. Returns DataReport.summary and further
     statistics.
 
@@ -52,14 +52,14 @@ def data_stats(section: DataConfig, source: TokenizerSource, *, checks_columns: 
     longest = every.take(np.argsort(-lengths, kind="stable")[:_NUM_EXAMPLES]).to_pylist()
     counts |= {
         "percentiles": {f"{q}%": int(np.percentile(lengths, q)) for q in (0, 10, 50, 90, 99, 100)} if longest else {},
-        "longest": [(place_in_file(files[r["file"]].path, r["index"], r["line"]), r["length"]) for r in longest],
+        "longest": [(format_position(files[r["file"]].path, r["index"], r["line"]), r["length"]) for r in longest],
     }
     if not report.used:
         return counts
 
     def position(sequence: int) -> str:
         row = heads[table.blocks[sequence]].slice(int(table.positions[sequence]), 1).to_pylist()[0]
-        return place_in_file(files[row["file"]].path, row["index"], row["line"])
+        return format_position(files[row["file"]].path, row["index"], row["line"])
 
     first = np.flatnonzero(np.diff(table.rows, prepend=-1))
     digests = np.add.reduceat(table.digests, first)  # of rows: a row may have several sequences
@@ -88,7 +88,7 @@ def _group_by_problem(rejected: Sequence[RejectedRow]) -> list[tuple[int, str, s
     return [(len(rows), rows[0].where, rows[0].problem) for rows in ordered]
 
 
-def stats_lines(stats: dict[str, Any]) -> list[str]:
+def format_data_stats(stats: dict[str, Any]) -> list[str]:
     """Returns the statistics as text."""
     rejected = "".join(f", {count} {reason}" for reason, count in stats["rejected"].items())
     lines = [f"rows         {stats['rows']:,}: {stats['used']:,} used{rejected}"]

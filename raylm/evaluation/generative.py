@@ -13,8 +13,8 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.rollout import Rewards, RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.readers import read_rows
-from raylm.data.templates.reasoning import Markers, final_answer_of
-from raylm.data.templates.resolve import PLAIN, reasoning_markers
+from raylm.data.templates.reasoning import ReasoningMarkers, get_final_answer
+from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.evaluation.api_client import is_address
 from raylm.evaluation.served_model import check_server, write_texts
@@ -140,7 +140,7 @@ def _write(
 
 def _cut_answer(row: Line, stop: Sequence[str]) -> Line:
     """Returns a text whose answer ends before its first stop string. The thinking is unchanged."""
-    answer = final_answer_of(row) or ""
+    answer = get_final_answer(row) or ""
     ends = [answer.index(string) for string in stop if string in answer]
     if not ends:
         return row
@@ -149,13 +149,13 @@ def _cut_answer(row: Line, stop: Sequence[str]) -> Line:
     return {**row, "final_answer": kept, "full_completion": thinking + kept, "finish_reason": "stop"}
 
 
-def _markers_of(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[Markers, ...]:
+def _markers_of(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[ReasoningMarkers, ...]:
     """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
     if is_address(model):
         return ()
     tokenizer = load_tokenizer(as_folder(exported_model(model)))
     settings = {task.data.template or config.template} - {PLAIN}
-    return reasoning_markers(settings, tokenizer, model, config.chat_template_kwargs)
+    return find_reasoning_markers(settings, tokenizer, model, config.chat_template_kwargs)
 
 
 def rate(
@@ -163,7 +163,7 @@ def rate(
     task: TaskConfig,
     questions: Sequence[Question],
     texts: Sequence[Line],
-    markers: Sequence[Markers],
+    markers: Sequence[ReasoningMarkers],
 ) -> list[Line]:
     """Returns the reward of each text, from the sources in `rewards`. Raises ConfigError if no text has one."""
     from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
@@ -212,7 +212,7 @@ def judge(task: TaskConfig, question: Question, row: Line) -> Line:
     """
     if row.get("error"):
         return {"id": question.id, "error": row["error"], "error_kind": row["error_kind"]}
-    text = final_answer_of(row) or ""
+    text = get_final_answer(row) or ""
     has_only_thought = not text and bool(_full_answer(row))
     is_complete = row["finish_reason"] != "length" and not has_only_thought
     matches = [match[0] for match in re.finditer(task.pattern, text)]

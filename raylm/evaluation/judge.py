@@ -17,7 +17,7 @@ from raylm.config.base import BaseConfig
 from raylm.config.data import SourceConfig
 from raylm.config.evaluation import JudgeConfig
 from raylm.data.sources.resolve import list_files
-from raylm.data.templates.reasoning import final_answer_of, split_reasoning
+from raylm.data.templates.reasoning import get_final_answer, split_reasoning
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.api_client import Client, RowRefused, check_options, is_address
 from raylm.evaluation.statistics import mcnemar
@@ -143,7 +143,7 @@ def _judge_all(client: Client, config: JudgeConfig, pairs: Sequence[Line], answe
 def _pair(old: Line, new: Line) -> Line:
     """Returns the question and both answers, without thinking. If the models have answered several turns, an answer is
     a conversation."""
-    answers = [final_answer_of(line) for line in (old, new)]
+    answers = [get_final_answer(line) for line in (old, new)]
     if old.get("messages") == new.get("messages"):
         question = _turns(new)
     else:

@@ -74,7 +74,7 @@ class Scorer:
     def load_tokenizer(self, section: ModelConfig, needs_chat: bool) -> None:
         """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
         from raylm.data.batching.prefetch import BatchReader
-        from raylm.data.templates.resolve import chat_template, reasoning_markers
+        from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
         from raylm.data.tokenization.pipeline import build_row_tokenizer
         from raylm.data.tokenization.row_tokenizer import detect_added_bos
         from raylm.models.rope import max_positions
@@ -87,11 +87,11 @@ class Scorer:
         self._tokenizer = source.load()
         self._bos = detect_added_bos(self._tokenizer)
         self._template = (
-            chat_template(config.template, self._tokenizer, source.name, config.chat_template_kwargs)
+            load_chat_template(config.template, self._tokenizer, source.name, config.chat_template_kwargs)
             if needs_chat
             else None
         )
-        markers = reasoning_markers([], self._tokenizer, section.path, config.chat_template_kwargs)
+        markers = find_reasoning_markers([], self._tokenizer, section.path, config.chat_template_kwargs)
         self._completions = CompletionReader(self._tokenizer, markers)
         self._max_seq_len = config.max_seq_len or max_positions(model_config) or MAX_FORWARD_TOKENS
         data = DataConfig(

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.data.templates.reasoning import answer_fields, completion_of_server
+from raylm.data.templates.reasoning import build_completion_fields, parse_server_completion
 from raylm.errors import ConfigError
 from raylm.evaluation.api_client import BATCH_ROWS, Client, Line, RowRefused, check_options, is_address, without_secrets
 from raylm.inference.result_log import ResultLog
@@ -123,8 +123,8 @@ def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskCo
     reasoning = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)
     parts = [message.content, message.refusal, *map(_text_of_call, message.tool_calls or ())]
     content = "\n".join(filter(None, parts))
-    completion = completion_of_server(content, reasoning, is_truncated=choice.finish_reason == "length")
-    return {**answer_fields(content, completion), "finish_reason": choice.finish_reason}
+    completion = parse_server_completion(content, reasoning, is_truncated=choice.finish_reason == "length")
+    return {**build_completion_fields(content, completion), "finish_reason": choice.finish_reason}
 
 
 def _text_of_call(call: Any) -> str:

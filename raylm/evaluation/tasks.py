@@ -15,10 +15,10 @@ from typing import Any
 from raylm.config.data import SourceConfig
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
-from raylm.data.prompts import QuestionReader
+from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, as_row_problem, load_json
-from raylm.data.sources.files import suffix_of
-from raylm.data.sources.readers import READERS, RawRow, place_in_file, read_rows
+from raylm.data.sources.files import get_suffix
+from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile, count_unused_records
 from raylm.data.tokenization.prompts import serialize_reward_arguments
 from raylm.errors import ConfigError, DataError, first_line, nearest
@@ -106,7 +106,7 @@ def _with_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskCon
     """Uses the file `NAME.*` or `NAME/*` in `task_data`, whatever its underscores are."""
     if folder is None or task.data.path.startswith(HARNESS):
         return task
-    files = [file for file in sorted(Path(folder).expanduser().rglob("*")) if suffix_of(str(file)) in READERS]
+    files = [file for file in sorted(Path(folder).expanduser().rglob("*")) if get_suffix(str(file)) in READERS]
     names = [{part.partition(".")[0].replace("_", "") for part in (file.name, file.parent.name)} for file in files]
     found = [file for file, parts in zip(files, names, strict=True) if name.replace("_", "") in parts]
     if len(found) != 1:
@@ -158,7 +158,7 @@ def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], lim
                 raise ValueError(row.raw.problem)
             questions.append(render(row.number, load_json(row.raw.text)))
         except Exception as error:  # expressions can raise any error
-            where = place_in_file(files[row.file].path, row.raw.index, row.raw.line)
+            where = format_position(files[row.file].path, row.raw.index, row.raw.line)
             problem = f"does not fit the task {name}: {first_line(error).rstrip('.')}."
             raise DataError(where, problem, "Fix the row, or the declaration of the task.") from None
     return questions
@@ -183,7 +183,7 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
     for row in rows:
         file = files[row.file]
         template = file.template or config.template
-        reader = QuestionReader(
+        reader = PromptParser(
             file.format, file.columns, template, config.role_map, config.system, "last", accepts_images=True, file=file
         )
         try:
@@ -195,7 +195,7 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
                 remedy = "Remove rewards to measure the loss of a local model, or use raylm generate."
                 raise RowProblem("has images, which an evaluation with rewards does not support.", remedy)
         except Exception as error:
-            refusal = DataError(place_in_file(file.path, row.raw.index, row.raw.line), str(as_row_problem(error)))
+            refusal = DataError(format_position(file.path, row.raw.index, row.raw.line), str(as_row_problem(error)))
             if not file.options.recorded:
                 raise refusal from None
             skipped.append(refusal)

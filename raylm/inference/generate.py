@@ -20,7 +20,7 @@ from raylm.config.engine import check_engine_keys, gpus_of_engine
 from raylm.config.generate import GenerateConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.prompts import warn_about_unused_content
-from raylm.data.sources.files import suffix_of
+from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
 from raylm.data.templates.presets import read_template
@@ -269,7 +269,7 @@ def _cheap_count(file: SourceFile) -> int | None:
     if scheme_of(file.path):
         return None
     try:
-        if suffix_of(file.path) == ".parquet":
+        if get_suffix(file.path) == ".parquet":
             import pyarrow.parquet as pq
 
             return int(pq.read_metadata(file.path).num_rows)

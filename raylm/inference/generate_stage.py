@@ -16,13 +16,13 @@ from typing import Any
 import pyarrow as pa
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.formats.images import as_content_parts, images_of
-from raylm.data.prompts import Question, QuestionReader, row_id
+from raylm.data.formats.images import as_content_parts, load_message_images
+from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import Message, RowProblem, as_row_problem
-from raylm.data.sources.readers import RawRow, place_in_file
+from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import Completion, CompletionReader, answer_fields
-from raylm.data.templates.resolve import PLAIN, reasoning_markers
+from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion, build_completion_fields
+from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.engine_loop import EngineLoop, Refused
 from raylm.engines.speculative import engine_options
@@ -45,7 +45,7 @@ class _Row:
     key: str | int
     place: str
     head: dict[str, Any]
-    question: Question | None = None
+    question: DatasetPrompt | None = None
     history: list[Message] = field(default_factory=list)
     outputs: list[Any] = field(default_factory=list)
     error: tuple[str, str] | None = None
@@ -110,7 +110,7 @@ class Answerer:
         self._encoders = {
             name: PromptEncoder(tokenizer, config.model, name, config.chat_template_kwargs) for name in names
         }
-        markers = reasoning_markers(sorted(names - {PLAIN}), tokenizer, config.model, config.chat_template_kwargs)
+        markers = find_reasoning_markers(sorted(names - {PLAIN}), tokenizer, config.model, config.chat_template_kwargs)
         self._completions = CompletionReader(tokenizer, markers)
         self._readers = {number: reader_of(config, file) for number, file in enumerate(files)}
         self._readers[PROMPTS] = reader_of(config, None)
@@ -161,7 +161,7 @@ class Answerer:
             row = _Row(
                 f"{path}:{raw.index}" if raw.index >= 0 else path,
                 f"{file}:{Path(path).name}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
-                place_in_file(self._files[file].path, raw.index, raw.line),
+                format_position(self._files[file].path, raw.index, raw.line),
                 {"file": name, "row": number},
             )
         if raw.text is None:
@@ -170,7 +170,7 @@ class Answerer:
         reader = self._readers[file]
         try:
             loaded = reader.load(raw.text)
-            id_in_row = row_id(loaded)
+            id_in_row = get_row_id(loaded)
             if id_in_row is not None:
                 row.id = row.key = id_in_row
             row.question = reader.question(loaded, raw.format)
@@ -197,7 +197,7 @@ class Answerer:
                             "chat_template_kwargs": question.chat_template_kwargs,
                         }
                     )
-            images = images_of(row.history, "" if file == PROMPTS else self._files[file].path)
+            images = load_message_images(row.history, "" if file == PROMPTS else self._files[file].path)
         except RowProblem as problem:
             row.error = "template", str(problem)
             return None
@@ -269,7 +269,7 @@ class Answerer:
             ]
         return line
 
-    def _completion(self, request: Any, output: Any) -> Completion:
+    def _completion(self, request: Any, output: Any) -> ParsedCompletion:
         """request, output: vLLM's RequestOutput, and one of its CompletionOutputs."""
         # A required structure starts with the first token, even if the prompt opens thinking.
         prompt_ids = [] if self._config.structured_outputs else request.prompt_token_ids
@@ -278,7 +278,7 @@ class Answerer:
 
     def _answer(self, request: Any, output: Any) -> dict[str, Any]:
         answer: dict[str, Any] = {
-            **answer_fields(output.text, self._completion(request, output)),
+            **build_completion_fields(output.text, self._completion(request, output)),
             "finish_reason": output.finish_reason,
             "tokens": len(output.token_ids),
         }
@@ -311,9 +311,9 @@ def template_of(config: GenerateConfig, file: SourceFile | None) -> str:
     return (file.template if file else None) or config.template
 
 
-def reader_of(config: GenerateConfig, file: SourceFile | None) -> QuestionReader:
+def reader_of(config: GenerateConfig, file: SourceFile | None) -> PromptParser:
     """Returns the reader for the rows of a file, or of `config.prompts` if `file` is None."""
-    return QuestionReader(
+    return PromptParser(
         format=file.format if file else "text",
         columns=file.columns if file else {},
         template=template_of(config, file),

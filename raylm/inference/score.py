@@ -18,12 +18,12 @@ from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.formats.preference_pairs import split_answers
-from raylm.data.schema import RowProblem, as_row_problem, conversation_of, load_json, parse_messages
+from raylm.data.formats.preference_pairs import split_completions
+from raylm.data.schema import RowProblem, as_row_problem, build_conversation, load_json, parse_messages
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
 from raylm.data.sources.rows import parse_text
-from raylm.data.templates.reasoning import final_answer_of
+from raylm.data.templates.reasoning import get_final_answer
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.inference.batches import READ_CPUS, from_table, read_unfinished, to_table
 from raylm.inference.fingerprint import describe
@@ -180,7 +180,7 @@ class ScoreStage:
                 row = {key: value for key, value in row.items() if key not in ("score", "scores")}
                 failed = {"error", "error_kind"} <= row.keys() and not {"answer", "answers"} & row.keys()
                 row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
-            answers = _generated(row) or split_answers(
+            answers = _generated(row) or split_completions(
                 parse_text(raw.text, raw.format, self._files[file], self._role_map)
             )
             sequences = []
@@ -199,12 +199,12 @@ def _generated(row: Any) -> list[ParsedRow]:
     if not isinstance(row, dict) or not {"answer", "answers"} & row.keys() or not {"messages", "prompt"} & row.keys():
         return []
     answers = [row] if "answer" in row else row["answers"]
-    texts = [final_answer_of(answer if isinstance(answer, dict) else {"answer": answer}) for answer in answers]
+    texts = [get_final_answer(answer if isinstance(answer, dict) else {"answer": answer}) for answer in answers]
     if None in texts:
         raise RowProblem(f"has no answer: {row.get('error', 'the reason is missing')}")
     prompt = row["messages"] if "messages" in row else row["prompt"]
     history = parse_messages([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, {})
     return [
-        ParsedRow("conversation", conversation_of([*history, {"role": "assistant", "content": text or ""}], row))
+        ParsedRow("conversation", build_conversation([*history, {"role": "assistant", "content": text or ""}], row))
         for text in texts
     ]

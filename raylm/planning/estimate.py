@@ -9,7 +9,7 @@ import psutil
 import torch
 
 from raylm.config.train import TrainConfig
-from raylm.data.estimate import survey
+from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
@@ -102,10 +102,10 @@ def plan_training(
     device = _device(config)
     check_device(config, on_gpu=device.type == "cuda")
     precision = resolve_precision(config.training.precision, device)
-    data = survey(config.data.train, config.data, source, seed=config.run.seed, where="data.train")
+    data = estimate_dataset(config.data.train, config.data, source, seed=config.run.seed, where="data.train")
     data.report.check_kind("data.train", config.objective)
     if config.data.eval:
-        evaluated = survey(config.data.eval, config.data, source, seed=config.run.seed, where="data.eval")
+        evaluated = estimate_dataset(config.data.eval, config.data, source, seed=config.run.seed, where="data.eval")
         if evaluated.exact:
             evaluation_plan(config, evaluated.table.lengths, evaluated.table.weights.sources)
     module, trainable = _meta_module(config, precision)

@@ -28,7 +28,7 @@ from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import Markers, split_reasoning
+from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.data.tokenization.pipeline import build_row_tokenizer
 from raylm.errors import ConfigError, RaylmError, first_line
@@ -152,7 +152,7 @@ def find_prompt_use(section: RolloutConfig, *, program_ignores_columns: bool = F
 class FunctionScorer:
     """Rates answers with one function. Runs in a Ray actor."""
 
-    def __init__(self, path: str, markers: Sequence[Markers] = ()) -> None:
+    def __init__(self, path: str, markers: Sequence[ReasoningMarkers] = ()) -> None:
         self._markers = markers
         self._function = load_function(path)
         self._loop = asyncio.Runner()
@@ -199,7 +199,7 @@ def _as_turns(answers: Answers) -> list[Any]:
     return [[{"role": "assistant", "content": one}] if isinstance(one, str) else one for one in answers]
 
 
-def _without_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[Markers]) -> list[dict[str, Any]]:
+def _without_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[ReasoningMarkers]) -> list[dict[str, Any]]:
     """Returns the messages without the thinking in those of the model."""
     messages = [dict(turn) for turn in turns]
     for message in messages:
@@ -211,7 +211,7 @@ def _without_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[Mar
 class ModelScorer:
     """Rates answers with a reward model. Runs in a Ray actor."""
 
-    def __init__(self, section: RewardConfig, markers: Sequence[Markers] = (), *, use_gpu: bool) -> None:
+    def __init__(self, section: RewardConfig, markers: Sequence[ReasoningMarkers] = (), *, use_gpu: bool) -> None:
         import torch
 
         from raylm.objectives.load import locate_tokenizer
@@ -254,7 +254,7 @@ class _ScorerActor:
 
     _scorer: FunctionScorer | ModelScorer
 
-    def load(self, source: RewardConfig, markers: Sequence[Markers], run_dir: Path | None) -> str:
+    def load(self, source: RewardConfig, markers: Sequence[ReasoningMarkers], run_dir: Path | None) -> str:
         """Returns why the source cannot be loaded, or an empty text."""
         if run_dir:
             log_actor_to_events(run_dir, source.path)
@@ -298,7 +298,7 @@ class ScorerPool:
     """The processes of a reward source. If it cannot be loaded, the next call of `score` tries again."""
 
     def __init__(
-        self, source: RewardConfig, timeout_s: float, markers: Sequence[Markers], run_dir: Path | None
+        self, source: RewardConfig, timeout_s: float, markers: Sequence[ReasoningMarkers], run_dir: Path | None
     ) -> None:
         self._source = source
         self._timeout_s = timeout_s
@@ -392,7 +392,9 @@ class ScorerPool:
 class CombinedRewards:
     """The weighted sum of all reward sources."""
 
-    def __init__(self, section: RolloutConfig, markers: Sequence[Markers] = (), *, run_dir: Path | None = None) -> None:
+    def __init__(
+        self, section: RolloutConfig, markers: Sequence[ReasoningMarkers] = (), *, run_dir: Path | None = None
+    ) -> None:
         """markers: of the thinking of the model that has answered (data/templates/reasoning.py). run_dir: gets the
         warnings of the sources' processes."""
         self._section = section

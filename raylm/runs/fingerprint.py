@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
-from raylm.data.sources.resolve import SourceFile, version_of_rows
+from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.models.folder import (
     code_files,
     digest_file,
@@ -77,7 +77,7 @@ def identify(content: Model | Code | File | SourceFile) -> str:
         return _identify_code(content.names)
     if isinstance(content, File):
         return digest_file(Path(content.path).expanduser())
-    return version_of_rows(content)
+    return fingerprint_rows(content)
 
 
 def identify_templates(settings: Sequence[str | None]) -> list[str]:

@@ -25,7 +25,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     """Makes the checks of `check_run` that need the configuration and the tokenizer of the model. Returns the run with
     the result of importing its environment."""
     config = resolved.config
-    from raylm.data.templates.resolve import chat_template
+    from raylm.data.templates.resolve import load_chat_template
     from raylm.data.tokenization.pipeline import build_row_tokenizer
     from raylm.models.export.save import check_files
     from raylm.optim.build import check_optimizer
@@ -58,7 +58,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     for dataset_files in (resolved.train_files, resolved.eval_files):
         build_row_tokenizer(dataset_files, config.data, source, tokenizer)
     if config.data.chat_template_kwargs:
-        template = chat_template(config.data.template, tokenizer, section.path)
+        template = load_chat_template(config.data.template, tokenizer, section.path)
         for name in config.data.chat_template_kwargs.keys() - template.variables:
             remedy = nearest(name, sorted(template.variables)) if template.variables else "Remove it."
             raise DataError("data.chat_template_kwargs", f"{template.name} has no variable {name!r}.", remedy)

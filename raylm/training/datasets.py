@@ -31,7 +31,7 @@ from raylm.utils.formatting import counted
 
 if TYPE_CHECKING:
     from raylm.data.batching.streaming import WindowedData
-    from raylm.data.estimate import Survey
+    from raylm.data.estimate import DatasetEstimate
     from raylm.data.tokenization.table import TokenTable
 
 logger = logging.getLogger(__name__)
@@ -128,7 +128,7 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
     import ray
 
     from raylm.data.batching.streaming import WindowedData
-    from raylm.data.estimate import survey
+    from raylm.data.estimate import estimate_dataset
 
     config = resolved.config
     source = resolved.tokenizer
@@ -136,7 +136,7 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
     training = config.training
     # Without the cache, because a resumed run needs the same estimate, and the cache can have changed.
     without_cache = section.model_copy(update={"cache": False})
-    sample = survey(section.train, without_cache, source, seed=config.run.seed, where="data.train")
+    sample = estimate_dataset(section.train, without_cache, source, seed=config.run.seed, where="data.train")
     sample.report.check_kind("data.train", config.objective)
     assert training.max_steps is not None
     steps_per_epoch, _, _ = expected_steps(config, sample)
@@ -283,7 +283,7 @@ def warn_of_length(config: TrainConfig, num_steps: int) -> None:
         )
 
 
-def expected_steps(config: TrainConfig, sample: "Survey") -> tuple[tuple[int, ...], int, int]:
+def expected_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tuple[int, ...], int, int]:
     """Returns the steps per epoch, the steps of the run, and the tokens per step."""
     lengths = sample.table.lengths
     weights = sample.table.weights

@@ -16,8 +16,8 @@ from torch import Tensor
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.rows import first_rows
-from raylm.data.templates.resolve import end_tokens
+from raylm.data.sources.rows import read_first_rows
+from raylm.data.templates.resolve import find_end_tokens
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.models.folder import as_folder, folder_with, read_json
 from raylm.models.generation_config import GENERATION_FILE
@@ -59,7 +59,7 @@ def learned_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> 
     The end of the template counts only if the model declares it, because some base models (Qwen) have a chat template.
     """
     declared = declared_end_ids(section, model_config, tokenizer)
-    in_template = tokenizer.convert_tokens_to_ids(end_tokens(tokenizer, section.path))
+    in_template = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, section.path))
     return declared.intersection(in_template) or declared
 
 
@@ -106,7 +106,7 @@ def _trained_ends(
         return end_ids
     used_ids = {tokenizer.eos_token_id}
     tokens = dict(zip(end_ids, tokenizer.convert_ids_to_tokens(end_ids), strict=True))
-    for row in (file_row.row for file in files for file_row in first_rows(file, role_map) if file_row.row):
+    for row in (file_row.row for file in files for file_row in read_first_rows(file, role_map) if file_row.row):
         if row.kind == "tokens":
             used_ids.update(row.value[0])
         elif row.kind in ("text", "text2text"):

@@ -13,7 +13,7 @@ from torch import Tensor
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
-from raylm.data.templates.resolve import AUTO, chat_template, end_tokens, prompt_renderer
+from raylm.data.templates.resolve import AUTO, build_prompt_renderer, find_end_tokens, load_chat_template
 from raylm.errors import CheckpointError, ModelError
 from raylm.models.export.log_probs import log_probs_of, recording_peaks, replacing_weights
 from raylm.models.export.probe import Probe, make_prompts, with_tokenizer
@@ -61,9 +61,9 @@ def tokenizer_and_end(config: TrainConfig, tokenizer: Any = None) -> tuple[Any, 
     )
     data = config.data
     if data.template != AUTO or data.chat_template_kwargs:
-        template = chat_template(data.template, tokenizer, section.path, data.chat_template_kwargs)
+        template = load_chat_template(data.template, tokenizer, section.path, data.chat_template_kwargs)
         tokenizer.chat_template = template.jinja()
-    return tokenizer, end_tokens(tokenizer, section.path)
+    return tokenizer, find_end_tokens(tokenizer, section.path)
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +154,7 @@ def export(
     """Writes a model, and its adapter if the method has one. meta: describes its weights. state: checkpoint with
     weights that replace those of the model."""
     is_quantized = bool(getattr(unwrap_model(model).config, "quantization_config", None))
-    tokenizer, end_tokens = tokenizer_and_end(config)
+    tokenizer, find_end_tokens = tokenizer_and_end(config)
     base = None
     with warn_if_unreadable("the exported model"):
         _check_disk_space(config, run, model)
@@ -180,7 +180,7 @@ def export(
             dtype=storage_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
             may_widen=config.export.dtype == "auto",
             setting="export.dtype=",
-            end_tokens=end_tokens,
+            end_tokens=find_end_tokens,
         )
         write_whole(run.exported_step, str(meta.step))
     write_card(config, run, run.export, meta)
@@ -238,7 +238,7 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
             continued = config.lora_or_default.adapter if config.method.adapter else None
             start = log_probs_of(with_adapter(base, Path(continued).expanduser()), prompts) if continued else []
             probe = Probe(prompts, trained, log_probs_of(base, prompts), start)
-            render = prompt_renderer(tokenizer, config.data.chat_template_kwargs)
+            render = build_prompt_renderer(tokenizer, config.data.chat_template_kwargs)
             probe = with_tokenizer(probe, tokenizer, render, causal.config.get_text_config().vocab_size)
     base_weights = {} if base is None else base.state_dict()
     return TrainedModel(causal, weights, base_weights, probe, max(peaks), config.model.trust_remote_code)

@@ -13,7 +13,7 @@ from typing import Any
 from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.sources.feedback import is_recorded
-from raylm.data.sources.records import time_text
+from raylm.data.sources.records import format_timestamp
 from raylm.data.tokenization.table import TokenTable
 from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, check_identity, read_meta
 from raylm.runs.fingerprint import File, Model, identify, identify_templates
@@ -56,7 +56,7 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
         "adapter of the reference model": reference_adapter(config),
     }
     templates = [config.data.template, *(source.template for source in config.data.train)]
-    until = [time_text(source.until) for source in config.data.train if source.until]
+    until = [format_timestamp(source.until) for source in config.data.train if source.until]
     teacher = config.objective.teacher
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
     return {

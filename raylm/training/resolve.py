@@ -18,7 +18,7 @@ from raylm.config.deepspeed import read_deepspeed_json
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
-from raylm.data.sources.feedback import for_objective
+from raylm.data.sources.feedback import resolve_recorded_format
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
 from raylm.errors import ConfigError, nearest
@@ -104,7 +104,9 @@ def with_absolute_inputs(config: TrainConfig) -> TrainConfig:
     data = config.data
     rows = config.objective.spec.rows
     resume = config.training.resume
-    sources = [tuple(for_objective(_at_absolute_path(one), rows) for one in some) for some in (data.train, data.eval)]
+    sources = [
+        tuple(resolve_recorded_format(_at_absolute_path(one), rows) for one in some) for some in (data.train, data.eval)
+    ]
     changes: dict[str, dict[str, Any]] = {
         "data": {
             "train": sources[0],

@@ -9,7 +9,7 @@ from typing import Any
 from raylm.config.load import load_config as load_settings
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
-from raylm.data.templates.resolve import end_tokens, prompt_renderer
+from raylm.data.templates.resolve import build_prompt_renderer, find_end_tokens
 from raylm.errors import ModelError
 from raylm.models.export.comparison import compare_with_files, distance
 from raylm.models.export.log_probs import log_probs_of, recording_peaks
@@ -60,7 +60,7 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     has_tokenizer = (adapter / "tokenizer_config.json").is_file()  # plain PEFT saves none
     tokenizer = load_tokenizer(str(adapter) if has_tokenizer else as_folder(base))
     check_files(str(adapter), tokenizer.save_pretrained)
-    ends = end_tokens(tokenizer, str(adapter))
+    ends = find_end_tokens(tokenizer, str(adapter))
     adapted = load_adapted(section, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)
     is_scorer = not unwrap_model(adapted).can_generate()
     probe = Probe([], [], [])
@@ -107,4 +107,4 @@ def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[flo
     if saved:  # trained on the quantized version of this base
         probe = replace(probe, run=saved.run, started=saved.started, step=saved.step)
     num_rows = unwrap_model(adapted).config.get_text_config().vocab_size
-    return with_tokenizer(probe, tokenizer, prompt_renderer(tokenizer), num_rows)
+    return with_tokenizer(probe, tokenizer, build_prompt_renderer(tokenizer), num_rows)

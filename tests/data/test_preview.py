@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raylm.data.preview import mark_trained, token_texts
+from raylm.data.preview import decode_tokens, mark_trained
 from raylm.models.tokenizer import load_tokenizer
 
 TEXTS = [
@@ -46,7 +46,7 @@ def straddling_tokenizer() -> Any:
 
 def texts_of(tokenizer: Any, text: str) -> list[str]:
     ids = tokenizer(text, add_special_tokens=False)["input_ids"]
-    texts = list(token_texts(tokenizer, ids))
+    texts = list(decode_tokens(tokenizer, ids))
     assert len(texts) == len(ids)
     return texts
 

@@ -13,12 +13,12 @@ import pytest
 from raylm.cli.arguments import is_setting
 from raylm.config.data import SourceConfig
 from raylm.config.generate import GenerateConfig
-from raylm.data.prompts import Question, QuestionReader
+from raylm.data.prompts import DatasetPrompt, PromptParser
 from raylm.data.schema import IMAGE_MARK, RowProblem, as_row_problem
 from raylm.data.sources import readers
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import list_files
-from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import row_seed, sampling_params
 from raylm.errors import ConfigError
@@ -29,13 +29,13 @@ from raylm.models.tokenizer import load_tokenizer
 from tests.data.support import rows_of, table_of
 
 
-def asked(row: dict[str, Any], form: str = "", **options: Any) -> Question:
+def asked(row: dict[str, Any], form: str = "", **options: Any) -> DatasetPrompt:
     settings = {"format": "auto", "columns": {}, "template": "auto", "role_map": {}, "system": None, "turns": "last"}
-    reader = QuestionReader(**{**settings, **options})
+    reader = PromptParser(**{**settings, **options})
     return reader.question(reader.load(json.dumps(row)), form)
 
 
-def says(question: Question) -> list[tuple[str, str]]:
+def says(question: DatasetPrompt) -> list[tuple[str, str]]:
     return [(message["role"], message["content"]) for message in question.messages]
 
 
@@ -169,7 +169,7 @@ def test_plain_text_is_gone_on_with_as_it_stands(tokenizer: Any, tiny_model_dir:
     messages = [turn("user", "hello"), turn("assistant", "yes"), turn("user", "who are you?")]
     for name in ("auto", "chatml"):
         answered = {"messages": [*messages, turn("assistant", "X")]}
-        (segments,) = chat_template(name, loaded, "tiny").render(answered).sequences
+        (segments,) = load_chat_template(name, loaded, "tiny").render(answered).sequences
         whole = "".join(segment.text for segment in segments)
         prompt = loaded.decode(PromptEncoder(loaded, "tiny", name).ids({"messages": messages}))
         assert whole.startswith(f"{prompt}X"), "as training renders it, up to the answer"
@@ -252,7 +252,7 @@ def test_a_damaged_file_is_a_fault_of_the_file(tmp_path: Path) -> None:
 
 
 def test_an_integer_of_too_many_digits_is_a_fault_of_its_row() -> None:
-    reader = QuestionReader("auto", {}, "auto", {}, None, "last")
+    reader = PromptParser("auto", {}, "auto", {}, None, "last")
     with pytest.raises(ValueError, match="Exceeds the limit") as caught:
         reader.load('{"text": "a", "id": ' + "9" * 5000 + "}")
     assert "cannot be processed: ValueError: Exceeds the limit" in str(as_row_problem(caught.value))

@@ -10,11 +10,11 @@ import pytest
 
 from raylm.cli import main
 from raylm.config.data import DataConfig
-from raylm.data.convert import convert
-from raylm.data.estimate import survey
+from raylm.data.convert import convert_dataset
+from raylm.data.estimate import estimate_dataset
 from raylm.data.preview import preview_rows
 from raylm.data.sources.rows import iterate_rows
-from raylm.data.stats import data_stats, stats_lines
+from raylm.data.stats import compute_data_stats, format_data_stats
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.errors import DataError
 from tests.data.support import bot, call, chat, result, user
@@ -42,7 +42,7 @@ def test_conversions_keep_every_value(tmp_path: Path) -> None:
     """After a conversion, tool schemas have the same keys in the same order."""
     source = _written(tmp_path / "a.jsonl", *ROWS)
     target = tmp_path / "b.jsonl"
-    assert convert(_section(source), target) == 2
+    assert convert_dataset(_section(source), target) == 2
     back = [found.row.value for found in iterate_rows(_section(target).train, {}) if found.row]
     assert back == [found.row.value for found in iterate_rows(_section(source).train, {}) if found.row]
     assert json.dumps(back[0]["tools"]) == json.dumps(TOOLS)
@@ -51,11 +51,11 @@ def test_conversions_keep_every_value(tmp_path: Path) -> None:
 def test_conversions_that_cannot_be(tmp_path: Path) -> None:
     source = _written(tmp_path / "a.jsonl", ROWS[1], {"prompt": "a", "chosen": "b", "rejected": "c"})
     with pytest.raises(DataError, match="line 2: is a row of kind preference, which cannot be converted yet"):
-        convert(_section(source), tmp_path / "b.jsonl")
+        convert_dataset(_section(source), tmp_path / "b.jsonl")
     with pytest.raises(DataError, match=r"does not end with \.jsonl"):
-        convert(_section(source), tmp_path / "b.parquet")
+        convert_dataset(_section(source), tmp_path / "b.parquet")
     with pytest.raises(DataError, match=r"a\.jsonl: line 2: column 2: not valid JSON"):
-        convert(_section(_written(tmp_path / "a.jsonl", ROWS[1], "{")), tmp_path / "b.jsonl")
+        convert_dataset(_section(_written(tmp_path / "a.jsonl", ROWS[1], "{")), tmp_path / "b.jsonl")
     assert not list(tmp_path.glob("*b.jsonl*"))
 
 
@@ -71,7 +71,7 @@ def test_preview_of_a_data_file(tiny_model_dir: Path, tmp_path: Path, capsys: py
 def test_stats_count_everything(tiny_model_dir: Path, tmp_path: Path) -> None:
     rows = [chat("hello", "yes"), chat("hello", "yes"), chat("hello", "yes " * 80), "{", chat("world", "the answer")]
     source = _written(tmp_path / "a.jsonl", *rows)
-    stats = data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))
+    stats = compute_data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))
     assert (stats["rows"], stats["used"], stats["rejected"]) == (5, 3, {"too_long": 1, "malformed": 1})
     assert any("more than data.max_seq_len" in problem for _, _, problem in stats["rejected_examples"])
     assert stats["duplicates"] == 1
@@ -81,17 +81,17 @@ def test_stats_count_everything(tiny_model_dir: Path, tmp_path: Path) -> None:
     assert stats["padding"] == pytest.approx(1 - stats["tokens"] / (64 * stats["packed_rows"]), abs=1e-4)
     assert stats["longest"][0] == (f"{source}: line 3", stats["percentiles"]["100%"])
     assert stats["percentiles"]["100%"] > 80, "rows that are too long count too"
-    assert "5: 3 used, 1 too_long, 1 malformed" in stats_lines(stats)[0]
+    assert "5: 3 used, 1 too_long, 1 malformed" in format_data_stats(stats)[0]
 
 
 def test_stats_group_unused_rows_by_problem(tiny_model_dir: Path, tmp_path: Path) -> None:
     """Numbers in a problem make no difference."""
     rows = ["{", chat("a", "yes " * 80), {"q": "a"}, chat("a", "yes " * 90), {"q": "b"}, {"q": "c"}, chat("a", "b")]
     source = _written(tmp_path / "a.jsonl", *rows)
-    stats = data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))
+    stats = compute_data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))
     found = [(count, where.rpartition(" ")[2], problem[:9]) for count, where, problem in stats["rejected_examples"]]
     assert found == [(3, "3", "has keys "), (2, "2", "has 102 t"), (1, "1", "column 2:")]
-    assert f"  3 x  {source}: line 3: has keys (q) that match no format." in "\n".join(stats_lines(stats))
+    assert f"  3 x  {source}: line 3: has keys (q) that match no format." in "\n".join(format_data_stats(stats))
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_max_rows_limits_each_dataset_and_later_rows_are_not_read(tiny_model_dir
     _written(tmp_path / "a" / "2.jsonl", chat("e", "f"), "{", "{")
     other = _written(tmp_path / "b.jsonl", chat("g", "h"), "{", chat("i", "j"), chat("k", "l"))
     section = DataConfig.model_validate({"train": [str(tmp_path / "a"), str(other)], "max_rows": 3})
-    stats = data_stats(section, TokenizerSource(str(tiny_model_dir), "tiny"))
+    stats = compute_data_stats(section, TokenizerSource(str(tiny_model_dir), "tiny"))
     assert [(source["rows"], source["used"]) for source in stats["sources"]] == [(3, 3), (3, 2)]
     assert stats["rejected"] == {"malformed": 1}
 
@@ -151,14 +151,18 @@ def test_an_estimate_reads_the_same_rows(
     _written(tmp_path / "b.jsonl", *[chat("g", "h")] * 700)
     paths = [str(tmp_path / "a"), str(tmp_path / "b.jsonl")]
     section = DataConfig.model_validate({"train": paths, "max_rows": 550, "cache": False})
-    found = survey(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train")
+    found = estimate_dataset(
+        section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train"
+    )
     assert found.num_sequences == 1100
     assert np.bincount(found.table.weights.sources).tolist() == [550, 550]
 
 
 def test_stats_without_a_usable_row(tiny_model_dir: Path, tmp_path: Path) -> None:
     source = _written(tmp_path / "a.jsonl", "{")
-    assert data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))["rejected"] == {"malformed": 1}
+    assert compute_data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))["rejected"] == {
+        "malformed": 1
+    }
 
 
 def test_previews_show_rows_and_problems(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
-from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.resolve import load_chat_template
 from raylm.engines.tool_parsers import (
     TOOL_PARSERS,
     model_may_choose,
@@ -49,7 +49,7 @@ def test_a_template_names_its_parser(template: str, tokens: list[str], parser: s
 
 @pytest.mark.parametrize("preset", ["qwen2_5", "qwen3"])
 def test_presets_that_write_calls_as_hermes_does(preset: str, tokenizer: Any) -> None:
-    assert parser_of_template(chat_template(preset, tokenizer, "tiny").jinja(), "") == "hermes"
+    assert parser_of_template(load_chat_template(preset, tokenizer, "tiny").jinja(), "") == "hermes"
 
 
 def test_vllm_has_every_parser_of_the_table() -> None:

@@ -17,7 +17,7 @@ from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import Markers
+from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.row_tokenizer import RAW_SCHEMA
@@ -163,7 +163,7 @@ def test_functions_get_completions_with_thinking_and_final_answers_without(tmp_p
     (tmp_path / "lengths.py").write_text(f"def both(completions, final_answers):\n    return {body}\n")
     path = f"{tmp_path}/lengths.py:both"
     check_reward_arguments(RolloutConfig(rewards=path), row("a"))
-    scorer = FunctionScorer(path, [Markers("((", "))")])
+    scorer = FunctionScorer(path, [ReasoningMarkers("((", "))")])
     assert rate(scorer, RolloutGroup(row("a"), ["((x)) yes", "((x", "no"])) == [903, 300, 202]
 
 

@@ -19,7 +19,7 @@ from raylm.cli.chat import HELP, chat_in_terminal
 from raylm.config.serving import ServeConfig
 from raylm.data.schema import RowProblem
 from raylm.data.templates.presets import PRESETS
-from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import ServingError
 from raylm.serving.server import serve
@@ -99,7 +99,7 @@ def test_every_preset_is_served_as_it_is_trained(server: Running, tokenizer: Any
     encoder = Encoder(tokenizer)
     compared = 0
     for name in PRESETS:
-        template = chat_template(name, tokenizer, "tiny")
+        template = load_chat_template(name, tokenizer, "tiny")
         for conversation in ASKED:
             try:
                 trained = encoder.encode(template.render(conversation).sequences)[-1]
@@ -147,7 +147,7 @@ def test_answers_are_trained_after_the_ids_that_vllm_makes_of_their_prompt(serve
     for name in OFFICIAL:
         other = copy.deepcopy(tokenizer)
         other.chat_template = (Path(os.environ["RAYLM_SHARED"]) / "chat-templates" / f"{name}.jinja").read_text()
-        sequences = chat_template("auto", other, name).render({"messages": messages}).sequences
+        sequences = load_chat_template("auto", other, name).render({"messages": messages}).sequences
         trained = Encoder(tokenizer).encode(sequences)[-1]
         assert isinstance(trained, TokenSequence)
         body = {"model": "tiny-llama", "messages": messages[:-1], "chat_template": other.chat_template}

@@ -77,10 +77,12 @@ class BatchReader:
         """Returns a batch with the tokens and the pixels of a small image, without labels."""
         from PIL import Image
 
-        from raylm.data.formats.images import position_token
+        from raylm.data.formats.images import get_placeholder_token
 
         processor = self._processor
-        inputs = processor(text=[position_token(processor)], images=[[Image.new("RGB", (32, 32))]], return_tensors="pt")
+        inputs = processor(
+            text=[get_placeholder_token(processor)], images=[[Image.new("RGB", (32, 32))]], return_tensors="pt"
+        )
         ids = inputs["input_ids"][0].numpy()
         images = {name: inputs[name] for name in MODEL_INPUTS if name in inputs}
         return replace(collate([ids], [np.zeros(len(ids), bool)]), images=images)

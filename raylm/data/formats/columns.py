@@ -8,15 +8,15 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from raylm.data.formats.content import (
-    ANSWER,
-    ANSWER_PARTS,
     CHOSEN,
+    COMPLETION,
+    COMPLETION_PARTS,
     CONTEXT,
     HEADING_WORDS,
     HISTORY,
     LABEL_COLUMNS,
     OTHER,
-    QUESTION,
+    PROMPT,
     REASONING,
     REJECTED,
     SYSTEM,
@@ -31,9 +31,9 @@ from raylm.data.formats.content import (
     is_media,
     is_messages,
     is_repeated,
+    iterate_texts,
     parse_container,
     read_name,
-    texts_in,
 )
 from raylm.data.formats.renaming import IMAGE_KEYS
 
@@ -56,8 +56,8 @@ def suggest_columns(rows: Rows, prompts: PromptUse | None = None) -> dict[str, s
     parts = _sort_columns(rows, values, prompts)
     if not parts[_CHAT] and not any(is_messages(values[name]) for name in parts[CHOSEN]):
         _complete_turn(parts, values, needs_answer=prompts is None)
-    elif not parts[QUESTION] and not parts[_CHAT]:
-        parts[QUESTION] = parts.pop(CONTEXT, [])
+    elif not parts[PROMPT] and not parts[_CHAT]:
+        parts[PROMPT] = parts.pop(CONTEXT, [])
     if _has_alternatives(parts, values):
         return {}
     columns: dict[str, str | tuple[str, ...]] = {}
@@ -105,23 +105,23 @@ def _sort_columns(rows: Rows, values: dict[str, Any], prompts: PromptUse | None)
     parts: _Names = defaultdict(list)
     for name in names:
         part = read_name(name).part
-        if is_messages(values[name]) and part not in (HISTORY, *ANSWER_PARTS):
+        if is_messages(values[name]) and part not in (HISTORY, *COMPLETION_PARTS):
             part = _CHAT
         elif part == HISTORY and not isinstance(values[name], list) and has_value(values[name]):
             part = CONTEXT
-        is_for_rewards = prompts and part in (OTHER, *ANSWER_PARTS) and prompts.may_omit(name)
+        is_for_rewards = prompts and part in (OTHER, *COMPLETION_PARTS) and prompts.may_omit(name)
         if not is_for_rewards:
             parts[part].append(name)
     if prompts:
         return parts
-    parts[_LABEL] = [name for name in LABEL_COLUMNS if _is_label(name, rows, parts[ANSWER])][:1]
+    parts[_LABEL] = [name for name in LABEL_COLUMNS if _is_label(name, rows, parts[COMPLETION])][:1]
     if not parts[REJECTED]:
-        parts[ANSWER] += parts.pop(CHOSEN, [])
+        parts[COMPLETION] += parts.pop(CHOSEN, [])
     elif not parts[CHOSEN]:
-        parts[CHOSEN] = parts.pop(ANSWER, []) or parts.pop(_CHAT, [])
-    if len(parts[_CHAT]) == 2 and not parts[ANSWER] and not parts[CHOSEN]:
-        parts[ANSWER] = [parts[_CHAT].pop()]
-    if not parts[_CHAT] and not parts[QUESTION] and not parts[CONTEXT] and not parts[OTHER]:
+        parts[CHOSEN] = parts.pop(COMPLETION, []) or parts.pop(_CHAT, [])
+    if len(parts[_CHAT]) == 2 and not parts[COMPLETION] and not parts[CHOSEN]:
+        parts[COMPLETION] = [parts[_CHAT].pop()]
+    if not parts[_CHAT] and not parts[PROMPT] and not parts[CONTEXT] and not parts[OTHER]:
         parts[_CHAT] = parts.pop(HISTORY, [])
     return parts
 
@@ -139,7 +139,7 @@ def _is_short_part(name: str, values: Mapping[str, Any]) -> bool:
     to edit, and not the origin of the row."""
     if read_name(name).stem[-1] in HEADING_WORDS:
         meanings = [read_name(other) for other in values]
-        has_answer = any(meaning.is_clear and meaning.part in ANSWER_PARTS for meaning in meanings)
+        has_answer = any(meaning.is_clear and meaning.part in COMPLETION_PARTS for meaning in meanings)
         return has_answer and any(meaning.stem[-1] == "body" for meaning in meanings)
     has_target = any(read_name(other).stem in (("target",), ("tgt",)) for other in values)
     return has_target and read_name(name).stem in (("source",), ("src",)) and not {"src", "source"} <= values.keys()
@@ -153,8 +153,8 @@ def _repeats_others(name: str, others: Sequence[str], rows: Rows, values: Mappin
         return False
     chats = [other for other in others if is_messages(values[other])]
     for row in rows:
-        said = list(texts_in([parse_container(row.get(chat)) for chat in chats]))
-        texts = list(texts_in([row.get(other) for other in others]))
+        said = list(iterate_texts([parse_container(row.get(chat)) for chat in chats]))
+        texts = list(iterate_texts([row.get(other) for other in others]))
         is_copy = bool(said) and is_repeated(name, row[name], UsedTexts(said, said))
         is_made_of_others = part == OTHER and len(texts) > 1 and all(text.strip() in str(row[name]) for text in texts)
         if not is_copy and not is_made_of_others:
@@ -167,7 +167,7 @@ def _is_label(name: str, rows: Rows, answer_columns: Sequence[str]) -> bool:
     labels = _values_of(name, rows)
     if any("completion" in row or "messages" in row for row in rows) and labels and labels[0] in (0, 1, "0", "1"):
         return True
-    answers = list(texts_in([_values_of(column, rows) for column in answer_columns]))
+    answers = list(iterate_texts([_values_of(column, rows) for column in answer_columns]))
     return bool(labels) and all(is_label(name, label, answers) for label in labels)
 
 
@@ -177,32 +177,32 @@ def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_answer: bo
     taken = {name for names in parts.values() for name in names}
     spare = [name for name in values if name not in taken and _can_be_turn(name, values[name])]
     spare.sort(key=lambda name: (not read_name(name).is_short_metadata, len(str(values[name]))), reverse=True)
-    spare_questions = [name for name in spare if read_name(name).part == QUESTION and _is_words(values[name])]
+    spare_questions = [name for name in spare if read_name(name).part == PROMPT and _is_words(values[name])]
     spare_questions = [name for name in spare_questions if not read_name(name).is_short_metadata]
-    spare_answers = [name for name in spare if read_name(name).part == ANSWER]
+    spare_answers = [name for name in spare if read_name(name).part == COMPLETION]
     unnamed = [name for name in spare if read_name(name).part == OTHER and _is_words(values[name])]
-    lacks_answer = needs_answer and not parts[ANSWER] and not parts[CHOSEN]
-    lacks_question = not parts[QUESTION] and not parts[CONTEXT]
+    lacks_answer = needs_answer and not parts[COMPLETION] and not parts[CHOSEN]
+    lacks_question = not parts[PROMPT] and not parts[CONTEXT]
     if lacks_answer and parts[REASONING]:
-        parts[ANSWER] = spare_answers[:1] or parts.pop(REASONING)
+        parts[COMPLETION] = spare_answers[:1] or parts.pop(REASONING)
     elif lacks_answer and len(parts[OTHER]) > lacks_question:
-        parts[ANSWER] = [parts[OTHER].pop()]
+        parts[COMPLETION] = [parts[OTHER].pop()]
     elif lacks_answer and spare_answers:
-        parts[ANSWER] = spare_answers[:1]
+        parts[COMPLETION] = spare_answers[:1]
     elif lacks_answer and not lacks_question:
-        parts[ANSWER] = unnamed[:1]
+        parts[COMPLETION] = unnamed[:1]
     elif lacks_answer:
         candidates = [*parts.pop(OTHER, []), *spare_questions, *unnamed][:2]
         ordered = _in_order(candidates, values)
-        parts[QUESTION] = ordered[:1]
-        parts[ANSWER] = ordered[1:]
-    if not parts[QUESTION]:
+        parts[PROMPT] = ordered[:1]
+        parts[COMPLETION] = ordered[1:]
+    if not parts[PROMPT]:
         inputs = [name for name in parts[CONTEXT] if read_name(name).stem[-1].startswith("input")]
-        short = [name for name in spare if name not in parts[ANSWER] and isinstance(values[name], str)]
+        short = [name for name in spare if name not in parts[COMPLETION] and isinstance(values[name], str)]
         choices = (inputs, [] if parts[OTHER] else spare_questions[:1], parts[CONTEXT], parts[OTHER], short[:1])
-        parts[QUESTION] = list(next(filter(None, choices), []))
+        parts[PROMPT] = list(next(filter(None, choices), []))
         for part in (CONTEXT, OTHER):
-            parts[part] = [name for name in parts[part] if name not in parts[QUESTION]]
+            parts[part] = [name for name in parts[part] if name not in parts[PROMPT]]
 
 
 def _can_be_turn(name: str, value: Any) -> bool:
@@ -218,14 +218,16 @@ def _is_words(value: Any) -> bool:
 
 def _has_alternatives(parts: _Names, values: Mapping[str, Any]) -> bool:
     """Whether the row has several answers or turns, which must not be joined to one text."""
-    for part in (QUESTION, ANSWER, CHOSEN, REJECTED):
+    for part in (PROMPT, COMPLETION, CHOSEN, REJECTED):
         stems = {read_name(name).stem for name in parts[part]}
         if len(stems) < len(parts[part]):
             return True
-    answers = [name for part in (ANSWER, CHOSEN, REJECTED) for name in parts[part] if not is_messages(values[name])]
+    answers = [name for part in (COMPLETION, CHOSEN, REJECTED) for name in parts[part] if not is_messages(values[name])]
     if any(isinstance(values[name], list) and len(values[name]) > 1 and name != "output" for name in answers):
         return True
-    return bool(parts[ANSWER] and not parts[QUESTION]) and any(_ends_with_answer(values[name]) for name in parts[_CHAT])
+    return bool(parts[COMPLETION] and not parts[PROMPT]) and any(
+        _ends_with_answer(values[name]) for name in parts[_CHAT]
+    )
 
 
 def _ends_with_answer(chat: Any) -> bool:
@@ -235,44 +237,44 @@ def _ends_with_answer(chat: Any) -> bool:
 def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool) -> _Names:
     """Returns the keys of a format that has a place for each part."""
     names = list(values)
-    first_answer = min(map(names.index, parts[ANSWER]), default=len(names))
+    first_answer = min(map(names.index, parts[COMPLETION]), default=len(names))
     after_answer = [name for name in parts[OTHER] if names.index(name) > first_answer and not parts[_CHAT]]
     context = _in_order([*parts[CONTEXT], *(name for name in parts[OTHER] if name not in after_answer)], values)
-    answer = [*parts[REASONING], *_in_order([*parts[ANSWER], *after_answer], values)]
-    if parts[ANSWER] == ["output"] and isinstance(values["output"], list) and not is_messages(values["output"]):
-        return {"input": [*parts[SYSTEM], *context, *after_answer, *parts[QUESTION]]}
+    answer = [*parts[REASONING], *_in_order([*parts[COMPLETION], *after_answer], values)]
+    if parts[COMPLETION] == ["output"] and isinstance(values["output"], list) and not is_messages(values["output"]):
+        return {"input": [*parts[SYSTEM], *context, *after_answer, *parts[PROMPT]]}
     keys = {"system": parts[SYSTEM], "tools": parts[TOOLS]}
     answer_key = "completion"
-    if not parts[QUESTION]:
+    if not parts[PROMPT]:
         chat = [*parts[HISTORY], *parts[_CHAT]]
-        if not parts[ANSWER] and any(_ends_with_answer(values[name]) for name in parts[_CHAT]):
+        if not parts[COMPLETION] and any(_ends_with_answer(values[name]) for name in parts[_CHAT]):
             context = parts[CONTEXT]  # the other columns are probably notes about the conversation
         keys["system"] = [*parts[SYSTEM], *context]
-        keys["prompt" if parts[ANSWER] or parts[CHOSEN] else "messages"] = chat
-        if chat == ["conversations"] and not parts[ANSWER] and not parts[_LABEL]:
+        keys["prompt" if parts[COMPLETION] or parts[CHOSEN] else "messages"] = chat
+        if chat == ["conversations"] and not parts[COMPLETION] and not parts[_LABEL]:
             keys = {key: columns for key, columns in keys.items() if columns != chat}
     elif context or parts[HISTORY] or parts[_CHAT]:
-        keys |= {"history": [*parts[HISTORY], *parts[_CHAT]], "instruction": parts[QUESTION], "input": context}
+        keys |= {"history": [*parts[HISTORY], *parts[_CHAT]], "instruction": parts[PROMPT], "input": context}
         answer_key = "output"
     else:
-        keys["prompt"] = parts[QUESTION]
+        keys["prompt"] = parts[PROMPT]
         answer_key = "response"
     if parts[CHOSEN]:
         return {**keys, "chosen": parts[CHOSEN], "rejected": parts[REJECTED]}
     if parts[_LABEL] and (answer or parts[_CHAT]):
         return {**keys, "completion": answer, "label": parts[_LABEL]}
     if any(is_messages(values[name]) for name in answer):
-        return {**keys, "completion": answer} if parts[QUESTION] or parts[_CHAT] else {**keys, "messages": answer}
-    if needs_answer and not parts[_CHAT] and not (parts[QUESTION] and answer):
-        texts = _in_order([*parts[SYSTEM], *parts[QUESTION], *context, *answer], values)
+        return {**keys, "completion": answer} if parts[PROMPT] or parts[_CHAT] else {**keys, "messages": answer}
+    if needs_answer and not parts[_CHAT] and not (parts[PROMPT] and answer):
+        texts = _in_order([*parts[SYSTEM], *parts[PROMPT], *context, *answer], values)
         is_plain = all(isinstance(values[name], str) and not _names_question(name) for name in texts)
         return {"text": texts} if is_plain else {}
-    return {**keys, answer_key: answer if parts[ANSWER] else []}
+    return {**keys, answer_key: answer if parts[COMPLETION] else []}
 
 
 def _names_question(name: str) -> bool:
     last_word = read_name(read_name(name).stem[-1])
-    return last_word.part == QUESTION and not last_word.is_short_metadata
+    return last_word.part == PROMPT and not last_word.is_short_metadata
 
 
 def _in_order(names: Collection[str], values: Mapping[str, Any]) -> list[str]:

@@ -10,20 +10,20 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from raylm.data.schema import from_json_text
+from raylm.data.schema import parse_if_json
 
 SYSTEM = "system"
 TOOLS = "tools"
 HISTORY = "history"
 CONTEXT = "context"
-QUESTION = "question"
+PROMPT = "question"
 REASONING = "reasoning"
-ANSWER = "answer"
+COMPLETION = "answer"
 CHOSEN = "chosen"
 REJECTED = "rejected"
 OTHER = "other"
-PROMPT_PARTS = (SYSTEM, TOOLS, HISTORY, CONTEXT, QUESTION)
-ANSWER_PARTS = (REASONING, ANSWER, CHOSEN, REJECTED)
+PROMPT_PARTS = (SYSTEM, TOOLS, HISTORY, CONTEXT, PROMPT)
+COMPLETION_PARTS = (REASONING, COMPLETION, CHOSEN, REJECTED)
 LABEL_COLUMNS = ("label", "kto_tag")
 """Names of columns in which true and false mark good and bad answers."""
 
@@ -34,8 +34,8 @@ _CLEAR_WORDS = {
     TOOLS: "tools functions",
     HISTORY: "history",
     CONTEXT: "context contexts passage passages input inputs choices options hint",
-    QUESTION: "question prompt query instruction instructions problem",
-    ANSWER: "answer answers response responses reply output outputs completion solution summary translation",
+    PROMPT: "question prompt query instruction instructions problem",
+    COMPLETION: "answer answers response responses reply output outputs completion solution summary translation",
 }
 """Part of a conversation -> words with which the name of a column says that any text in it is this part."""
 _LIKELY_WORDS = {
@@ -43,9 +43,9 @@ _LIKELY_WORDS = {
     CHOSEN: "winner winning better best good right correct accepted positive",
     SYSTEM: "sys persona preamble",
     CONTEXT: "document documents article background evidence schema table info page file paragraph story excerpt",
-    QUESTION: "q request inquiry message customer user human task source src",
+    PROMPT: "q request inquiry message customer user human task source src",
     REASONING: "reasoning thinking thought thoughts cot rationale explanation",
-    ANSWER: "a target tgt label result expected reference gold truth resolution agent assistant bot gpt",
+    COMPLETION: "a target tgt label result expected reference gold truth resolution agent assistant bot gpt",
 }
 """The same for columns that have content only if their value looks like it."""
 _METADATA = (
@@ -146,7 +146,7 @@ class PromptUse:
     def may_omit(self, column: str) -> bool:
         """Returns whether a column with content need not be in the prompt. The model writes the answers itself."""
         meaning = read_name(column)
-        if self.uses(column, has_content=True) or meaning.part in ANSWER_PARTS:
+        if self.uses(column, has_content=True) or meaning.part in COMPLETION_PARTS:
             return True
         is_test = meaning.stem[0] == "test"  # `test_inputs` check a program
         is_for_prompt = (meaning.is_clear or meaning.part == CONTEXT) and not is_test
@@ -172,7 +172,7 @@ def read_name(name: str) -> ColumnName:
     parts = [part or _find_part(word, _LIKELY_WORDS) for word, part in zip(words, clear_parts, strict=True)]
     # `system_prompt` is no question, and `rejected_answer` is no answer.
     qualifiers = [part for part in (REJECTED, CHOSEN, SYSTEM) if part in parts]
-    part = ANSWER if words == ["model"] else next(filter(None, [*qualifiers, *reversed(parts)]), OTHER)
+    part = COMPLETION if words == ["model"] else next(filter(None, [*qualifiers, *reversed(parts)]), OTHER)
     is_source_text = names_text and words == ["source"]
     is_clear = (bool(clear_parts[-1]) or is_source_text or words == ["question", "title"]) and not is_metadata
     return ColumnName(part, is_clear, is_metadata, is_short_metadata and not is_clear, tuple(words))
@@ -211,7 +211,7 @@ def is_media(name: str, value: Any) -> bool:
     value = parse_container(value)
     files = value if isinstance(value, list) else [value]
     has_data = any(isinstance(file, dict) and (file.get("bytes") or file.get("array")) for file in files)
-    return has_data or any(map(_MEDIA_FILE.search, texts_in(files)))
+    return has_data or any(map(_MEDIA_FILE.search, iterate_texts(files)))
 
 
 def is_label(name: str, value: Any, answers: Iterable[str]) -> bool:
@@ -235,12 +235,12 @@ def is_repeated(name: str, value: Any, used: UsedTexts) -> bool:
         part = OTHER
     if part in PROMPT_PARTS:
         used_texts = list(used.prompt)
-    elif part == ANSWER and used.is_plain:  # the text of a multiple-choice question contains its answer too
+    elif part == COMPLETION and used.is_plain:  # the text of a multiple-choice question contains its answer too
         used_texts = [text.rstrip()[-len(str(value)) - _MAX_END_CHARACTERS :] for text in used.answers]
-    elif part in ANSWER_PARTS:
+    elif part in COMPLETION_PARTS:
         used_texts = list(used.answers)
     joined = "\n".join(used_texts)
-    return str(value).strip() in joined or all(text.strip() in joined for text in texts_in(parse_container(value)))
+    return str(value).strip() in joined or all(text.strip() in joined for text in iterate_texts(parse_container(value)))
 
 
 def is_frequent(num_with_content: int, num_with_value: int) -> bool:
@@ -268,17 +268,17 @@ def is_messages(value: Any) -> bool:
 
 def parse_container(value: Any) -> Any:
     """Returns the list or object in a JSON text, and other values unchanged."""
-    return from_json_text(value) if isinstance(value, str) and value[:1] in ("[", "{") else value
+    return parse_if_json(value) if isinstance(value, str) and value[:1] in ("[", "{") else value
 
 
-def texts_in(value: Any) -> Iterator[str]:
+def iterate_texts(value: Any) -> Iterator[str]:
     """Yields the texts and numbers in a JSON value as text. Of messages, it yields only the content."""
     if isinstance(value, Mapping):
         keys = ("content", "value") if _is_message(value) else value.keys() - {"type"}
-        yield from texts_in([value.get(key) for key in keys])
+        yield from iterate_texts([value.get(key) for key in keys])
     elif isinstance(value, list | tuple):
         for inner in value:
-            yield from texts_in(inner)
+            yield from iterate_texts(inner)
     elif has_value(value):
         yield str(value)
 
@@ -330,7 +330,7 @@ def _names_a_score(meaning: ColumnName) -> bool:
 
 
 def _is_number(value: Any) -> bool:
-    return isinstance(from_json_text(value), int | float)
+    return isinstance(parse_if_json(value), int | float)
 
 
 def _is_sentence(text: str) -> bool:

@@ -1,9 +1,9 @@
 """Images of dataset rows.
 
 An image is text until its training step. A tokenized row has the addresses of its images, and its length follows from
-their sizes: the text that a processor writes for an image depends only on the size, so `ImageText` gets it with a blank
-image. So packing, shuffling and resuming need no special case. The worker decodes the pixels in parallel with the
-training (data/batching/prefetch.py).
+their sizes: the text that a processor writes for an image depends only on the size, so `ImageTokenExpander` gets it
+with a blank image. So packing, shuffling and resuming need no special case. The worker decodes the pixels in parallel
+with the training (data/batching/prefetch.py).
 
 Each image is already read once when the data are prepared, to find missing and damaged files before the run starts.
 """
@@ -23,14 +23,14 @@ from typing import Any
 
 import numpy as np
 
-from raylm.data.schema import IMAGE_MARK, Message, RowProblem, image_reference
+from raylm.data.schema import IMAGE_MARK, Message, RowProblem, parse_image_reference
 from raylm.data.templates.segments import Segment
 from raylm.errors import ModelError, RaylmError, first_line
 from raylm.utils.files import LFS_POINTER, is_lfs_pointer
 from raylm.utils.filesystem import key_of, open_object, reason, scheme_of, shown, with_key
 from raylm.utils.formatting import counted
 
-FORMATS = ("BMP", "GIF", "JPEG", "JPEG2000", "PNG", "PPM", "TIFF", "WEBP")
+IMAGE_FORMATS = ("BMP", "GIF", "JPEG", "JPEG2000", "PNG", "PPM", "TIFF", "WEBP")
 MAX_BYTES = 64 * 2**20
 MAX_PIXELS = 100_000_000
 PLACEHOLDER = "<image>"
@@ -53,7 +53,7 @@ def place_images(messages: Sequence[Message], images: Sequence[Any]) -> list[Mes
     if not any(IMAGE_MARK in message["content"] for message in placed):
         first = next((message for message in placed if message["role"] == "user"), placed[0])
         first["content"] = IMAGE_MARK * len(images) + first["content"]
-    remaining = [image_reference(image) for image in images]
+    remaining = [parse_image_reference(image) for image in images]
     missing = 0
     for message in placed:
         if count := message["content"].count(IMAGE_MARK):
@@ -66,7 +66,7 @@ def place_images(messages: Sequence[Message], images: Sequence[Any]) -> list[Mes
     return placed
 
 
-class ImageText:
+class ImageTokenExpander:
     """Inserts the text of images into rendered conversations, as the processor of the model does."""
 
     def __init__(self, load_processor: Callable[[], Any] | None) -> None:
@@ -117,7 +117,7 @@ class ImageText:
         dataset: path of the dataset file, to which the paths of images are relative. Raises RowProblem if an image
         cannot be used, or if the template did not write one position for each image.
         """
-        token = position_token(self._processor)
+        token = get_placeholder_token(self._processor)
         images = [(at, locate_image(ref, dataset)) for at, one in enumerate(messages) for ref in one.get("images", ())]
         result = []
         for sequence in sequences:
@@ -145,13 +145,13 @@ class ImageText:
         from PIL import Image
 
         options = {"return_text_replacement_offsets": True}
-        texts = [position_token(self._processor)]
+        texts = [get_placeholder_token(self._processor)]
         images = [[Image.new("RGB", size)]]
         written = self._processor(text=texts, images=images, text_kwargs=options)
         return str(written["text_replacement_offsets"][0][0]["replacement"])
 
 
-def position_token(processor: Any) -> str:
+def get_placeholder_token(processor: Any) -> str:
     """Returns the token that chat templates write in place of an image."""
     return str(getattr(processor, "boi_token", None) or processor.image_token)
 
@@ -203,7 +203,7 @@ def load_image(address: str) -> Any:
         return _as_rgb(_open(data))
 
 
-def images_of(messages: Sequence[Mapping[str, Any]], dataset: str) -> list[Any]:
+def load_message_images(messages: Sequence[Mapping[str, Any]], dataset: str) -> list[Any]:
     """Returns the images of messages (PIL, RGB). dataset: path of the dataset file. Raises RowProblem."""
     images = []
     for location in [locate_image(image, dataset) for message in messages for image in message.get("images", ())]:
@@ -218,10 +218,10 @@ def _naming(location: str) -> Iterator[None]:
     try:
         yield
     except RowProblem as problem:
-        raise RowProblem(f"image {image_name(location)} {problem.problem}", problem.remedy) from None
+        raise RowProblem(f"image {describe_image(location)} {problem.problem}", problem.remedy) from None
     except Exception as error:  # each format has its own decoder
         reason = first_line(error).rstrip(".")
-        raise RowProblem(f"image {image_name(location)} cannot be decoded: {reason}.") from None
+        raise RowProblem(f"image {describe_image(location)} cannot be decoded: {reason}.") from None
 
 
 def _as_rgb(image: Any) -> Any:
@@ -248,9 +248,9 @@ def _open(data: bytes) -> Any:
     from PIL import Image, UnidentifiedImageError
 
     try:
-        image = Image.open(io.BytesIO(data), formats=FORMATS)
+        image = Image.open(io.BytesIO(data), formats=IMAGE_FORMATS)
     except UnidentifiedImageError:
-        raise RowProblem(f"is not an image in a supported format ({', '.join(FORMATS)}).") from None
+        raise RowProblem(f"is not an image in a supported format ({', '.join(IMAGE_FORMATS)}).") from None
     if image.width * image.height > MAX_PIXELS:
         raise RowProblem(f"has {image.width} x {image.height} pixels, more than {MAX_PIXELS:,}.", "Make it smaller.")
     if getattr(image, "is_animated", False) and image.format != "MPO":  # photos of phones, with a preview
@@ -281,6 +281,6 @@ def _digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=8).hexdigest()
 
 
-def image_name(location: str) -> str:
+def describe_image(location: str) -> str:
     """Returns the path or address of an image for messages."""
     return f"{location[:30]}…" if location.startswith("data:") else shown(location)

@@ -18,18 +18,18 @@ from raylm.data.formats.content import (
     is_label,
     is_media,
     is_repeated,
+    iterate_texts,
     read_name,
-    texts_in,
 )
 from raylm.data.formats.images import place_images
 from raylm.data.formats.preferences import (
     RoleMap,
     parse_alpaca_prompt,
-    parse_completed,
     parse_labeled,
     parse_message_pair,
     parse_openai_pair,
     parse_preference,
+    parse_prompt_completion,
     parse_ranked,
     parse_scored,
 )
@@ -38,7 +38,7 @@ from raylm.data.formats.renaming import (
     MESSAGE_COLUMNS,
     TEXT_OR_MESSAGE_COLUMNS,
     Columns,
-    mapped_columns,
+    get_mapped_columns,
     rename_columns,
 )
 from raylm.data.schema import (
@@ -48,13 +48,13 @@ from raylm.data.schema import (
     Message,
     RowProblem,
     as_utf8,
-    conversation_of,
-    kind_of,
-    messages_under,
-    optional_text,
+    build_conversation,
+    describe_type,
+    get_messages,
+    get_optional_text,
+    get_required_text,
     parse_conversation,
     parse_messages,
-    required_text,
 )
 from raylm.errors import DataError, nearest
 
@@ -140,7 +140,7 @@ def parse_row(instance: Any, format_name: str, role_map: RoleMap, columns: Colum
     texts = (*_ANSWERS, *_QUESTIONS) if row.kind == "conversation" else _ANSWERS  # an image needs no question
     empty = [key for key in texts if key in recorded.read and not str(renamed.get(key, 0)).strip()]
     unused = {key: renamed[key] for key in renamed.keys() - recorded.read - {"images"}}
-    unused |= {key: instance[key] for key in (instance.keys() & columns.keys()) - mapped_columns(columns)}
+    unused |= {key: instance[key] for key in (instance.keys() & columns.keys()) - get_mapped_columns(columns)}
     unused = {as_utf8(key): value for key, value in unused.items() if has_value(value)}
     return ParsedRow(
         row.kind,
@@ -197,7 +197,7 @@ def _used_texts(row: ParsedRow) -> UsedTexts:
     if row.kind == "text2text":
         return UsedTexts(row.value[:1], row.value[1:])
     if row.kind in ("ranked", "scored"):
-        return UsedTexts([row.value["input"]], list(texts_in(row.value["outputs"])))
+        return UsedTexts([row.value["input"]], list(iterate_texts(row.value["outputs"])))
     messages = [message for key in MESSAGE_LISTS for message in row.value.get(key, ())]
     prompt = [message["content"] for message in messages if message["role"] != "assistant"]
     answers = [message["content"] for message in messages if message["role"] == "assistant"]
@@ -251,11 +251,11 @@ def _conversation(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
 
 
 def _sharegpt(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    return _conversation_of(parse_messages(messages_under("conversations", instance), roles), instance)
+    return _conversation_of(parse_messages(get_messages("conversations", instance), roles), instance)
 
 
 def _conversation_of(messages: list[Message], instance: Mapping[str, Any]) -> ParsedRow:
-    return ParsedRow("conversation", conversation_of(messages, instance))
+    return ParsedRow("conversation", build_conversation(messages, instance))
 
 
 def _turn(question: str, answer: str) -> list[Message]:
@@ -263,7 +263,7 @@ def _turn(question: str, answer: str) -> list[Message]:
 
 
 def _alpaca(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    answer: Message = {"role": "assistant", "content": required_text(instance, "output")}
+    answer: Message = {"role": "assistant", "content": get_required_text(instance, "output")}
     return _conversation_of([*parse_alpaca_prompt(instance, roles), answer], instance)
 
 
@@ -271,24 +271,26 @@ def _pair(question: str, answer: str) -> Parser:
     def parse(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
         for key in (question, answer):
             if not isinstance(instance[key], str | None):
-                raise LayoutProblem(f"{key} is {kind_of(instance[key])}, not text.")
-        return _conversation_of(_turn(required_text(instance, question), required_text(instance, answer)), instance)
+                raise LayoutProblem(f"{key} is {describe_type(instance[key])}, not text.")
+        return _conversation_of(
+            _turn(get_required_text(instance, question), get_required_text(instance, answer)), instance
+        )
 
     return parse
 
 
 def _prompt_completion(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
     if isinstance(instance["prompt"], list | dict) or isinstance(instance["completion"], list | dict):
-        return ParsedRow("conversation", parse_completed(instance, roles))
-    return ParsedRow("text2text", (required_text(instance, "prompt"), required_text(instance, "completion")))
+        return ParsedRow("conversation", parse_prompt_completion(instance, roles))
+    return ParsedRow("text2text", (get_required_text(instance, "prompt"), get_required_text(instance, "completion")))
 
 
 def _text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    return ParsedRow("text", required_text(instance, "text"))
+    return ParsedRow("text", get_required_text(instance, "text"))
 
 
 def _text2text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    return ParsedRow("text2text", (required_text(instance, "input"), required_text(instance, "output")))
+    return ParsedRow("text2text", (get_required_text(instance, "input"), get_required_text(instance, "output")))
 
 
 def _of_kind(kind: str, parse_value: Callable[[Mapping[str, Any], RoleMap], dict[str, Any]]) -> Parser:
@@ -323,7 +325,7 @@ def _tokens(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
             )
     kept = [position for position, counts in enumerate(padding) if counts]
     kept_ids, kept_labels = ([values[position] for position in kept] for values in (ids, labels))
-    return ParsedRow("tokens", (kept_ids, kept_labels, optional_text(instance, "trained_text")))
+    return ParsedRow("tokens", (kept_ids, kept_labels, get_optional_text(instance, "trained_text")))
 
 
 def _image_text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
@@ -334,7 +336,7 @@ def _image_text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
         return _sharegpt(instance, roles)
     if "text" not in instance:
         raise LayoutProblem("has no text.")
-    return _conversation_of(_turn("", required_text(instance, "text")), instance)
+    return _conversation_of(_turn("", get_required_text(instance, "text")), instance)
 
 
 FORMATS: dict[str, Format] = {

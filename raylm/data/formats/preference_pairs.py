@@ -12,7 +12,7 @@ from typing import Any
 
 from raylm.config.objective import LABELED, PAIRS, SUPERVISED
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.formats.preferences import without_loss
+from raylm.data.formats.preferences import mask_assistant_turns
 from raylm.data.schema import BLANK, Message, RowProblem, UnusedRow
 
 _COMPARED = ("preference", "ranked", "scored")
@@ -35,7 +35,7 @@ class RowConversations:
         return ("chosen", "rejected") if self.kind == PAIRS else ("",)
 
 
-def split_answers(row: ParsedRow) -> list[ParsedRow]:
+def split_completions(row: ParsedRow) -> list[ParsedRow]:
     """Returns a conversation or text for each answer in a row, such as the chosen and the rejected answer of a
     preference.
 
@@ -58,12 +58,12 @@ def split_answers(row: ParsedRow) -> list[ParsedRow]:
     return [ParsedRow("conversation", {**value, "messages": messages})]
 
 
-def kind_of_row(row: ParsedRow) -> str:
+def classify_row(row: ParsedRow) -> str:
     """Returns the kind of a row, a key of ROW_KINDS."""
     return PAIRS if row.kind in _COMPARED else LABELED if row.kind == "kto" else SUPERVISED
 
 
-def conversations_of_rows(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[RowConversations | RowProblem]:
+def build_row_conversations(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[RowConversations | RowProblem]:
     """Yields the conversations of each row. rows: consecutive rows of a file, or their problems."""
     others = _answers_to_other_prompts([row.value for row in rows if isinstance(row, ParsedRow) and row.kind == "kto"])
     for row in rows:
@@ -123,7 +123,7 @@ def _conversation(row: ParsedRow, answer: Sequence[Message]) -> ParsedRow:
     """Returns the prompt of a row with an answer. Only the answer carries loss."""
     prompt = row.value.get("prompt") or [{"role": "user", "content": row.value["input"]}]
     options = {key: row.value[key] for key in ("tools", "chat_template_kwargs") if key in row.value}
-    return replace(row, kind="conversation", value={"messages": [*without_loss(prompt), *answer], **options})
+    return replace(row, kind="conversation", value={"messages": [*mask_assistant_turns(prompt), *answer], **options})
 
 
 def _is_empty(answer: Sequence[Message]) -> bool:

@@ -10,15 +10,15 @@ from raylm.data.schema import (
     LayoutProblem,
     Message,
     RowProblem,
+    build_conversation,
     check_text,
-    conversation_of,
-    from_json_text,
-    kind_of,
-    messages_under,
-    optional_text,
+    describe_type,
+    get_messages,
+    get_optional_text,
+    get_required_text,
     parse_conversation,
+    parse_if_json,
     parse_messages,
-    required_text,
 )
 
 RoleMap = Mapping[str, str]
@@ -27,15 +27,15 @@ RoleMap = Mapping[str, str]
 def parse_preference(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, Any]:
     """Parses chosen and rejected answers: texts, messages, or complete conversations. The prompt is separate, or the
     messages with which both begin. Raises RowProblem."""
-    chosen = instance["chosen"] if "chosen" in instance else messages_under("messages", instance)[-1:]
+    chosen = instance["chosen"] if "chosen" in instance else get_messages("messages", instance)[-1:]
     rejected = instance["rejected" if "rejected" in instance else "rejected_response"]
     return _pair(instance, parse_prompt(instance, roles), chosen, rejected, roles)
 
 
 def parse_message_pair(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, Any]:
     """Parses `chosen_messages` and `rejected_messages`. Raises RowProblem."""
-    chosen = messages_under("chosen_messages", instance)
-    rejected = messages_under("rejected_messages", instance)
+    chosen = get_messages("chosen_messages", instance)
+    rejected = get_messages("rejected_messages", instance)
     return _pair(instance, parse_prompt(instance, roles), chosen, rejected, roles)
 
 
@@ -50,10 +50,10 @@ def parse_openai_pair(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, 
 def parse_labeled(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, Any]:
     """Parses an answer with a true or false label. Raises RowProblem."""
     label = instance["label"]
-    label = from_json_text(label.lower()) if isinstance(label, str) else label  # CSV files store booleans as text
+    label = parse_if_json(label.lower()) if isinstance(label, str) else label  # CSV files store booleans as text
     if label not in (True, False):  # also 1 and 0
         remedy = "If it does not rate the answer, rename the column or set the format of the dataset."
-        raise RowProblem(f"label is {kind_of(label)}, not true or false.", remedy)
+        raise RowProblem(f"label is {describe_type(label)}, not true or false.", remedy)
     key = "messages" if instance.get("completion") is None and "messages" in instance else "completion"
     prompt, (completion,) = _without_prompt(parse_prompt(instance, roles), _parse_side(instance.get(key), key, roles))
     if not completion or completion[-1]["role"] != "assistant":
@@ -63,42 +63,42 @@ def parse_labeled(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, Any]
     return {**_context(prompt, instance), "completion": completion, "label": bool(label)}
 
 
-def parse_completed(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, Any]:
+def parse_prompt_completion(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, Any]:
     """Parses a prompt with a completion as a conversation, in which only the completion carries loss. Raises
     RowProblem."""
     context = _context(parse_prompt(instance, roles), instance)
     completion = _parse_side(instance["completion"], "completion", roles)
-    return dict(conversation_of([*without_loss(context.pop("prompt")), *completion], context))
+    return dict(build_conversation([*mask_assistant_turns(context.pop("prompt")), *completion], context))
 
 
 def parse_ranked(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, Any]:
     """Parses a text with a list of continuations. Raises RowProblem."""
-    outputs = from_json_text(instance["output"])
+    outputs = parse_if_json(instance["output"])
     if not isinstance(outputs, list) or not outputs:
-        raise RowProblem(f"output is {kind_of(outputs)}, not a list of texts.")
+        raise RowProblem(f"output is {describe_type(outputs)}, not a list of texts.")
     texts = [check_text(text, f"output {position}") for position, text in enumerate(outputs)]
-    return {"input": required_text(instance, "input"), "outputs": texts}
+    return {"input": get_required_text(instance, "input"), "outputs": texts}
 
 
 def parse_scored(instance: Mapping[str, Any], roles: RoleMap) -> dict[str, Any]:
     """Parses a text with a list of scored continuations. Raises RowProblem."""
-    outputs = from_json_text(instance["output"])
+    outputs = parse_if_json(instance["output"])
     if not isinstance(outputs, list) or not outputs:
-        raise RowProblem(f"output is {kind_of(outputs)}, not a list of scored texts.")
+        raise RowProblem(f"output is {describe_type(outputs)}, not a list of scored texts.")
     scored = []
     for position, item in enumerate(outputs):
         score = item.get("score") if isinstance(item, dict) else None
         if isinstance(score, bool) or not isinstance(score, int | float):
             raise RowProblem(f"output {position} has no score.")
         scored.append((float(score), check_text(item.get("text"), f"output {position}: text")))
-    return {"input": required_text(instance, "input"), "outputs": scored}
+    return {"input": get_required_text(instance, "input"), "outputs": scored}
 
 
 def parse_prompt(instance: Mapping[str, Any], roles: RoleMap) -> list[Message]:
     """Returns the prompt of a row with answers, without its system text. Empty if only the answers contain it. Raises
     RowProblem."""
     if instance.get("conversations"):
-        return parse_messages(messages_under("conversations", instance), roles)
+        return parse_messages(get_messages("conversations", instance), roles)
     if instance.get("prompt") or isinstance(instance.get("prompt"), list):
         return _parse_side(instance["prompt"], "prompt", roles, role="user")
     if instance.get("instruction") is not None:
@@ -109,12 +109,12 @@ def parse_prompt(instance: Mapping[str, Any], roles: RoleMap) -> list[Message]:
 
 def parse_alpaca_prompt(instance: Mapping[str, Any], roles: RoleMap) -> list[Message]:
     """Returns the messages of `history`, `instruction` and `input`. Raises RowProblem."""
-    parts = (required_text(instance, "instruction"), optional_text(instance, "input"))
+    parts = (get_required_text(instance, "instruction"), get_optional_text(instance, "input"))
     question: Message = {"role": "user", "content": "\n".join(filter(None, parts))}
     return [*_parse_history(instance.get("history") or [], roles), question]
 
 
-def without_loss(prompt: list[Message]) -> list[Message]:
+def mask_assistant_turns(prompt: list[Message]) -> list[Message]:
     """Returns the messages of a prompt, whose answers are not trained."""
     return [{**message, "train": False} if message["role"] == "assistant" else message for message in prompt]
 
@@ -122,7 +122,7 @@ def without_loss(prompt: list[Message]) -> list[Message]:
 def _parse_history(history: Any, roles: RoleMap) -> list[Message]:
     """Parses earlier turns: messages, or pairs of question and answer."""
     if not isinstance(history, list):
-        raise RowProblem(f"history is {kind_of(history)}, not a list.")
+        raise RowProblem(f"history is {describe_type(history)}, not a list.")
     if is_messages(history):
         return parse_messages(history, roles)
     messages: list[Message] = []
@@ -147,7 +147,7 @@ def _pair(
         if not side or side[-1]["role"] != "assistant":
             raise RowProblem(f"{name} does not end with an assistant message.")
     value = {**_context(prompt, instance, request or good), "chosen": chosen, "rejected": rejected}
-    margin = from_json_text(instance.get("margin"))
+    margin = parse_if_json(instance.get("margin"))
     if margin not in (None, ""):  # CSV files have empty cells
         if isinstance(margin, bool) or not isinstance(margin, int | float) or not isfinite(margin):
             raise RowProblem(f"margin is {margin!r}, not a finite number.")
@@ -193,7 +193,7 @@ def _context(prompt: list[Message], instance: Mapping[str, Any], request: Any = 
     prompt_objects = [value for key, value in instance.items() if key == "prompt"]  # `get` would mark it as used
     request = next((value for value in (request, *prompt_objects) if isinstance(value, dict)), {})
     keys = ("system", "tools", "functions", "chat_template_kwargs")
-    conversation = conversation_of(prompt, {key: instance.get(key) or request.get(key) for key in keys})
+    conversation = build_conversation(prompt, {key: instance.get(key) or request.get(key) for key in keys})
     return {"prompt": conversation.pop("messages"), **conversation}
 
 
@@ -206,5 +206,5 @@ def _parse_side(value: Any, where: str, roles: RoleMap, role: str = "assistant")
     if isinstance(value, dict):
         value = [value]
     if not isinstance(value, list):
-        raise RowProblem(f"{where} is {kind_of(value)}, not text or messages.")
+        raise RowProblem(f"{where} is {describe_type(value)}, not text or messages.")
     return parse_messages(value, roles)

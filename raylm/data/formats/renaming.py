@@ -6,7 +6,7 @@ from typing import Any
 
 from raylm.data.formats.content import is_messages, parse_container
 from raylm.data.formats.images import PLACEHOLDER
-from raylm.data.schema import LayoutProblem, RowProblem, from_json_text, kind_of
+from raylm.data.schema import LayoutProblem, RowProblem, describe_type, parse_if_json
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined."""
@@ -20,7 +20,7 @@ _NO_TEXT_KEYS = (*IMAGE_KEYS, "history", "tools", "functions", "label")
 def rename_columns(instance: Any, columns: Columns) -> dict[str, Any]:
     """Returns a row with the keys of the format. Lists that are stored as JSON text are parsed. Raises RowProblem."""
     if not isinstance(instance, dict):
-        raise RowProblem(f"is {kind_of(instance)}, not an object.")
+        raise RowProblem(f"is {describe_type(instance)}, not an object.")
     instance = _with_columns(instance, columns) if columns else instance
     if "images" in instance or "image" in instance:
         instance = _with_image_list(instance)
@@ -28,13 +28,13 @@ def rename_columns(instance: Any, columns: Columns) -> dict[str, Any]:
     return {**instance, **lists} if lists else instance
 
 
-def mapped_columns(columns: Columns) -> set[str]:
+def get_mapped_columns(columns: Columns) -> set[str]:
     """Returns the columns of the data that `columns` names."""
     return {name for names in columns.values() for name in ([names] if isinstance(names, str) else names)}
 
 
 def _with_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:
-    mapped = mapped_columns(columns)
+    mapped = get_mapped_columns(columns)
     row = {key: value for key, value in instance.items() if key not in mapped}
     for key, names in columns.items():
         if not isinstance(names, str):
@@ -73,7 +73,7 @@ def _with_image_list(instance: Mapping[str, Any]) -> dict[str, Any]:
     images = instance.get("images") or instance.get("image")
     row = {key: value for key, value in instance.items() if key not in IMAGE_KEYS}
     if isinstance(images, str) and images[:1] == "[":
-        images = from_json_text(images)
+        images = parse_if_json(images)
     if not images:
         return {**row, "images": []} if PLACEHOLDER in str(row) else row
     return {**row, "images": images if isinstance(images, list) else [images]}
@@ -83,8 +83,8 @@ def _parse_list(key: str, text: str) -> Any:
     """Returns the list that a JSON text contains, or the text if it has to stay text. Prompts and answers are parsed
     only if they are lists of messages."""
     if key in (*MESSAGE_COLUMNS, "history"):
-        return from_json_text(text)
+        return parse_if_json(text)
     if key in TEXT_OR_MESSAGE_COLUMNS:
-        value = from_json_text(text)
+        value = parse_if_json(text)
         return value if is_messages(value) else text
     return text

@@ -21,8 +21,8 @@ from raylm.data.formats.content import PromptUse, has_value, is_content, is_freq
 from raylm.data.formats.parse import FORMATS, ParsedRow, detect_format, parse_row
 from raylm.data.formats.parse_prompts import detect_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import Columns, rename_columns
-from raylm.data.schema import ROLE_ALIASES, ROLES, LayoutProblem, RowProblem, from_json_text, guess_role
-from raylm.data.sources.readers import place_in_file, read_rows
+from raylm.data.schema import ROLE_ALIASES, ROLES, LayoutProblem, RowProblem, guess_role, parse_if_json
+from raylm.data.sources.readers import format_position, read_rows
 from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, list_files
 from raylm.errors import DataError
 from raylm.utils.filesystem import scheme_of, shown
@@ -75,7 +75,7 @@ class UnusedContent:
         if self.prompts and self.prompts.has_kwargs:
             ignore += " If only a reward function needs a column, name it as an argument."
         remedy = f"{setting} {ignore}" if setting else f"{ignore} {_OTHERWISE}"
-        return DataError(place_in_file(self.file.path, self.index, self.line), problem, remedy)
+        return DataError(format_position(self.file.path, self.index, self.line), problem, remedy)
 
 
 class ContentCounter:
@@ -196,7 +196,7 @@ def _read_examples(dataset: SourceConfig) -> list[Mapping[str, Any]]:
 
 
 def _load_rows(texts: Iterable[str | None]) -> Iterator[Mapping[str, Any]]:
-    return (row for row in map(from_json_text, texts) if isinstance(row, dict))
+    return (row for row in map(parse_if_json, texts) if isinstance(row, dict))
 
 
 def _choose_examples(rows: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:

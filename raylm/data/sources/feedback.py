@@ -23,14 +23,14 @@ from raylm.data.formats.parse import parse_row
 from raylm.data.schema import IGNORE_INDEX, Message, RowProblem, UnusedRow, as_row_problem, parse_messages
 from raylm.data.sources.records import (
     FEEDBACK_START,
-    Answer,
     ChatRecord,
     FeedbackRecord,
+    RecordedCompletion,
     SingleAnswerRecord,
+    format_timestamp,
     list_record_files,
     parse_line,
     read_lines,
-    time_text,
 )
 from raylm.errors import DataError
 from raylm.utils.filesystem import scheme_of
@@ -49,12 +49,12 @@ _CUSTOM_PROMPT = ("chat_template", "documents", "truncate_prompt_tokens", "kv_tr
 _NOT_FROM_MESSAGES = "has a prompt that does not follow from its messages."
 _FLAG = TypeAdapter(bool)
 
-AnswerKey = tuple[str, int, str]
+CompletionKey = tuple[str, int, str]
 """Id of the response, index of the answer, and name of the API key."""
 
 
 @dataclass(frozen=True, slots=True)
-class Opinion:
+class MergedFeedback:
     """The feedback on an answer. better: the correction."""
 
     rating: int | None = None
@@ -83,7 +83,7 @@ def is_recorded(source: SourceConfig) -> bool:
     return False
 
 
-def for_objective(source: SourceConfig, rows: str) -> SourceConfig:
+def resolve_recorded_format(source: SourceConfig, rows: str) -> SourceConfig:
     """Returns a dataset with the format that an objective needs, if it has recorded answers. rows: a key of
     ROW_KINDS."""
     if source.format != "auto" or not is_recorded(source):
@@ -100,10 +100,10 @@ class RecordReader:
         self.keys: set[str] = set()
         self._folder = Path(folder)
         self._source = source
-        self._since = time_text(source.since) if source.since else ""
-        self._until = time_text(source.until) if source.until else "~"  # after all digits
-        self._opinions: dict[AnswerKey, Opinion] = {}
-        self._num_single_answers = Counter[AnswerKey]()
+        self._since = format_timestamp(source.since) if source.since else ""
+        self._until = format_timestamp(source.until) if source.until else "~"  # after all digits
+        self._opinions: dict[CompletionKey, MergedFeedback] = {}
+        self._num_single_answers = Counter[CompletionKey]()
         self._filtered_ids: set[str] = set()
         self._row_digests: set[bytes] = set()
 
@@ -141,8 +141,8 @@ class RecordReader:
                     self._filtered_ids.add(record.id)
         for entry in sorted(feedback, key=lambda entry: entry.time):
             answer_key = (entry.feedback, entry.index, entry.key)  # only the key that has asked can rate
-            earlier = self._opinions.get(answer_key, Opinion())
-            self._opinions[answer_key] = Opinion(entry.rating or earlier.rating, entry.better or earlier.better)
+            earlier = self._opinions.get(answer_key, MergedFeedback())
+            self._opinions[answer_key] = MergedFeedback(entry.rating or earlier.rating, entry.better or earlier.better)
 
     def _read_chats(self) -> Iterator[ChatRecord]:
         for line in read_lines(self._folder):
@@ -171,7 +171,7 @@ class RecordReader:
             num_equal = len(selected)
             selected = selected[:1]
         for answer in selected:
-            opinion = self._opinions.get((record.id, answer.index, record.key), Opinion())
+            opinion = self._opinions.get((record.id, answer.index, record.key), MergedFeedback())
             try:
                 new_rows = list(filter(self._add_if_new, make_rows(record, answer, opinion, form)))
             except RowProblem as problem:
@@ -187,7 +187,7 @@ class RecordReader:
         self._row_digests.add(digest)
         return is_new
 
-    def _find_exclusion(self, record: ChatRecord, answer: Answer) -> str:
+    def _find_exclusion(self, record: ChatRecord, answer: RecordedCompletion) -> str:
         """Returns the reason why the dataset does not select an answer, or an empty text."""
         source = self._source
         answer_key = (record.id, answer.index, record.key)
@@ -227,7 +227,7 @@ def find_problem(request: Mapping[str, Any]) -> str:
     return ""
 
 
-def make_rows(record: ChatRecord, answer: Answer, opinion: Opinion, form: str) -> list[RecordedRow]:
+def make_rows(record: ChatRecord, answer: RecordedCompletion, opinion: MergedFeedback, form: str) -> list[RecordedRow]:
     """Returns the rows of an answer, at least one. form: the `format` of the dataset. Raises RowProblem."""
     try:
         return [_validate(row, name) for row, name in _build_rows(record, answer, opinion, form)]
@@ -235,7 +235,7 @@ def make_rows(record: ChatRecord, answer: Answer, opinion: Opinion, form: str) -
         raise as_row_problem(error) from None
 
 
-def can_use_tokens(record: ChatRecord, answer: Answer) -> bool:
+def can_use_tokens(record: ChatRecord, answer: RecordedCompletion) -> bool:
     """Returns whether an answer can be trained with its token ids, which do not contain images."""
     has_ids = bool(record.prompt_ids and answer.answer_ids)
     return has_ids and record.problem != "custom_prompt" and not _has_media(record.request["messages"])
@@ -261,7 +261,9 @@ class _Prompt:
         return message
 
 
-def _build_rows(record: ChatRecord, answer: Answer, opinion: Opinion, form: str) -> list[tuple[dict[str, Any], str]]:
+def _build_rows(
+    record: ChatRecord, answer: RecordedCompletion, opinion: MergedFeedback, form: str
+) -> list[tuple[dict[str, Any], str]]:
     """Returns rows with the names of their formats."""
     is_good = opinion.rating == 1
     better = opinion.better if opinion.better and opinion.better.strip() else None
@@ -293,7 +295,7 @@ def _build_rows(record: ChatRecord, answer: Answer, opinion: Opinion, form: str)
 
 
 def _labeled_rows(
-    record: ChatRecord, answer: Answer, prompt: _Prompt, better: str | None, *, is_good: bool
+    record: ChatRecord, answer: RecordedCompletion, prompt: _Prompt, better: str | None, *, is_good: bool
 ) -> list[tuple[dict[str, Any], str]]:
     rows = []
     try:
@@ -345,7 +347,7 @@ def _correct(prompt: _Prompt, better: str) -> Message:
     return prompt.complete(better.removeprefix(prompt.prefill))
 
 
-def _served(record: ChatRecord, answer: Answer, prompt: _Prompt) -> Message:
+def _served(record: ChatRecord, answer: RecordedCompletion, prompt: _Prompt) -> Message:
     """Returns the message that the model has written. Raises UnusedRow."""
     request = record.request
     if isinstance(record, SingleAnswerRecord) and _may_be_tool_call(request, answer.answer):
@@ -360,7 +362,7 @@ def _served(record: ChatRecord, answer: Answer, prompt: _Prompt) -> Message:
     return message
 
 
-def _finished(record: ChatRecord, answer: Answer, prompt: _Prompt) -> Message:
+def _finished(record: ChatRecord, answer: RecordedCompletion, prompt: _Prompt) -> Message:
     """Same as `_served`, but refuses an answer that was cut: a rating of its beginning says little."""
     if answer.is_cut:
         raise UnusedRow("cut", "has an answer that was cut at max_tokens.")
@@ -372,7 +374,7 @@ def _as_side(message: Message) -> str | list[Message]:
     return message["content"] if message.keys() == {"role", "content"} else [message]
 
 
-def _is_unchanged(record: ChatRecord, answer: Answer, better: str) -> bool:
+def _is_unchanged(record: ChatRecord, answer: RecordedCompletion, better: str) -> bool:
     """Returns whether a correction is the text of the answer, with or without its thinking and its prefill."""
     request = record.request
     text = _without_echo(request, answer.answer)

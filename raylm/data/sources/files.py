@@ -33,13 +33,13 @@ _SAMPLE_BYTES = 65536
 _UNPACKED_BYTES = 2**20
 
 
-def suffix_of(path: str) -> str:
+def get_suffix(path: str) -> str:
     """Returns the ending without compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
     suffixes = [suffix.lower() for suffix in Path(key_of(path)).suffixes]
     return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
 
 
-def expand(path: str, endings: tuple[str, ...], setting: str) -> list[str]:
+def expand_path(path: str, endings: tuple[str, ...], setting: str) -> list[str]:
     """Returns the files of a path: the file itself, the files in a folder (recursive, sorted, with one of the endings),
     or the matches of a pattern.
 
@@ -100,7 +100,7 @@ def _expand_remote(path: str, endings: tuple[str, ...]) -> list[str]:
 
 
 def _is_wanted(relative: str, endings: tuple[str, ...]) -> bool:
-    return suffix_of(relative) in endings and not any(part.startswith((".", "_")) for part in Path(relative).parts)
+    return get_suffix(relative) in endings and not any(part.startswith((".", "_")) for part in Path(relative).parts)
 
 
 def open_bytes(path: str) -> io.BufferedReader:
@@ -129,7 +129,7 @@ def check_readable(path: str) -> None:
         raise DataError(shown(path), f"cannot be read: {reason(error)}.", "Check the path and permissions.") from None
 
 
-def num_bytes(path: str) -> int | None:
+def get_file_size(path: str) -> int | None:
     """Returns the size of a local file. None for other files and compressed ones, whose uncompressed size is
     unknown."""
     if scheme_of(path) or Path(path).suffix.lower() in (*COMPRESSIONS, ".parquet"):
@@ -137,7 +137,7 @@ def num_bytes(path: str) -> int | None:
     return Path(path).stat().st_size
 
 
-def fingerprint(path: str) -> str:
+def fingerprint_file(path: str) -> str:
     """Returns a string that changes when the file changes. Raises DataError.
 
     For local files it consists of size, modification time, and a digest of the beginning and end; for others see
@@ -158,5 +158,5 @@ def fingerprint(path: str) -> str:
 
 
 def strip_time(version: str) -> str:
-    """Returns a `fingerprint` without the modification time of a local file, so that a copy has the same one."""
+    """Returns a `fingerprint_file` without the modification time of a local file, so that a copy has the same one."""
     return re.sub(r"^(\d+):\d+:([0-9a-f]{64})$", r"\1:\2", version)

@@ -19,7 +19,7 @@ from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.data.sources.feedback import RecordReader
-from raylm.data.sources.files import open_bytes, suffix_of
+from raylm.data.sources.files import get_suffix, open_bytes
 from raylm.errors import first_line, nearest
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.utils.filesystem import as_os_error, open_random_access, reason, scheme_of, shown
@@ -74,21 +74,21 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
             elif options and options.recorded:
                 rows = enumerate(RecordReader(path, options.recorded).rows())
                 yield from (RawRow(index, 0, row.text, format=row.format) for index, row in rows)
-            elif reader := READERS.get(suffix_of(path)):
+            elif reader := READERS.get(get_suffix(path)):
                 yield from reader(path)
             else:
                 raise RowProblem(f"has no known ending ({', '.join(READERS)}).", "Rename or convert it.")
     except RowProblem as problem:
         yield RawRow(-1, 0, None, str(problem))
     except UnicodeDecodeError as error:
-        how = " In Excel, this is the file type CSV UTF-8." if suffix_of(path) == ".csv" else ""
+        how = " In Excel, this is the file type CSV UTF-8." if get_suffix(path) == ".csv" else ""
         yield RawRow(-1, 0, None, f"is not UTF-8 text (byte {error.start}). Save it as UTF-8.{how}")
     except OSError as error:  # errors of damaged content have no errno
         unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
         yield RawRow(-1, 0, None, f"cannot be read: {reason(error)}.", unread=unread)
 
 
-def place_in_file(path: str, index: int, line: int) -> str:
+def format_position(path: str, index: int, line: int) -> str:
     """Returns the position of a row for messages: `a.jsonl: line 3`, `a.json: instance 2 (line 9)`, `a.parquet: row
     5`."""
     path = shown(path)
@@ -96,7 +96,7 @@ def place_in_file(path: str, index: int, line: int) -> str:
         return path
     if line <= 0:
         return f"{path}: row {index}"
-    return f"{path}: instance {index} (line {line})" if suffix_of(path) == ".json" else f"{path}: line {line}"
+    return f"{path}: instance {index} (line {line})" if get_suffix(path) == ".json" else f"{path}: line {line}"
 
 
 def _read_lines(path: str) -> Iterator[RawRow]:
@@ -187,7 +187,7 @@ def _read_table(path: str) -> Iterator[RawRow]:
     with open_bytes(path) as stream:
         text = io.TextIOWrapper(stream, encoding="utf-8-sig", newline="")
         first = text.readline()
-        separators = "\t" if suffix_of(path) == ".tsv" else ",;\t"
+        separators = "\t" if get_suffix(path) == ".tsv" else ",;\t"
         separator = max(separators, key=lambda sign: len(next(csv.reader([first[:_HEADER_CHARS]], delimiter=sign), [])))
         rows = csv.reader(itertools.chain([first], text), delimiter=separator, strict=True)
         try:

@@ -24,14 +24,14 @@ from raylm.utils.locks import lock_file
 
 logger = logging.getLogger(__name__)
 
-ENDING = ".traffic.jsonl"
+RECORD_SUFFIX = ".traffic.jsonl"
 """End of the names of recorded files."""
 FEEDBACK_START = b'{"feedback"'
 """First bytes of a line with feedback."""
 _BLOCK_BYTES = 2**20
 
 
-class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
+class RecordedCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
     """One completion of a request, as the client got it.
 
     answer: its content. tool_calls: in OpenAI's format. is_cut: whether it ended before the model ended it.
@@ -50,7 +50,7 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
 class ChatRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """A chat request with its answers.
 
-    key: name of the API key. time: see `time_text`. problem: reason why the messages cannot be trained.
+    key: name of the API key. time: see `format_timestamp`. problem: reason why the messages cannot be trained.
     num_dropped, dropped: number of further answers that were not stored, and the reason.
     """
 
@@ -59,7 +59,7 @@ class ChatRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     model: str
     time: str
     request: dict[str, Any]
-    answers: tuple[Answer, ...]
+    answers: tuple[RecordedCompletion, ...]
     prompt_ids: tuple[int, ...] = ()
     problem: str = ""
     num_dropped: int = 0
@@ -91,7 +91,7 @@ class DeletedRecords:
     num_feedback: int
 
 
-def time_text(moment: datetime) -> str:
+def format_timestamp(moment: datetime) -> str:
     """Returns a time in UTC as text that sorts by time. A time without a zone is in UTC."""
     aware = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
     return aware.astimezone(UTC).isoformat(timespec="milliseconds")
@@ -99,7 +99,7 @@ def time_text(moment: datetime) -> str:
 
 def list_record_files(folder: Path) -> list[Path]:
     """Returns the recorded files of a folder, by day."""
-    return sorted(folder.glob(f"*{ENDING}"))
+    return sorted(folder.glob(f"*{RECORD_SUFFIX}"))
 
 
 def read_lines(folder: Path) -> Iterator[bytes]:
@@ -193,7 +193,7 @@ def delete_records(folder: Path, key: str) -> DeletedRecords:
             except OSError as error:
                 remedy = "Some records of the key are left. Fix this, and run the command again."
                 raise DataError(str(path), f"cannot be rewritten: {error.strerror}.", remedy) from None
-    if renamed := sorted(path.name for path in folder.glob(f"*{ENDING}?*")):
+    if renamed := sorted(path.name for path in folder.glob(f"*{RECORD_SUFFIX}?*")):
         logger.warning("%s: renamed or compressed files were not searched: %s", folder, join_names(renamed))
     if not deleted:
         names = join_names([repr(name) for name in sorted(other_keys)]) if other_keys else "none"

@@ -15,10 +15,10 @@ from typing import Any
 
 from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import check_format
-from raylm.data.formats.renaming import IMAGE_KEYS, Columns, mapped_columns
-from raylm.data.schema import RowProblem, from_json_text
+from raylm.data.formats.renaming import IMAGE_KEYS, Columns, get_mapped_columns
+from raylm.data.schema import RowProblem, parse_if_json
 from raylm.data.sources.feedback import RecordReader, describe_counts, is_recorded
-from raylm.data.sources.files import HUB_SCHEME, check_readable, expand, fingerprint
+from raylm.data.sources.files import HUB_SCHEME, check_readable, expand_path, fingerprint_file
 from raylm.data.sources.readers import READERS, ReadOptions, read_rows
 from raylm.errors import DataError, nearest
 from raylm.utils.filesystem import scheme_of, shown
@@ -111,7 +111,7 @@ def count_unused_records(files: Sequence[SourceFile]) -> dict[str, int]:
     return dict(total)
 
 
-def first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
+def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
     """Returns the first local file of each dataset."""
     first_files: dict[int, SourceFile] = {}
     for file in files:
@@ -131,7 +131,7 @@ def name_files(files: Sequence[SourceFile]) -> list[str]:
     return names
 
 
-def version_of_rows(file: SourceFile) -> str:
+def fingerprint_rows(file: SourceFile) -> str:
     """Returns a string that changes when the rows of a file change; empty if changes cannot be detected."""
     if scheme_of(file.path) == HUB_SCHEME:
         return _find_hub_commit(file)
@@ -139,7 +139,7 @@ def version_of_rows(file: SourceFile) -> str:
         return hashlib.sha256(
             "".join(row.text or "" for row in read_rows(file.path, file.options)).encode()
         ).hexdigest()
-    return fingerprint(file.path)
+    return fingerprint_file(file.path)
 
 
 def _find_hub_commit(file: SourceFile) -> str:
@@ -168,14 +168,14 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
     present: set[str] = set()
     raw_rows = (raw for file in files for raw in read_rows(file.path, file.options))
     for raw in islice(raw_rows, _MAX_SEARCHED_ROWS):
-        row = from_json_text(raw.text)
+        row = parse_if_json(raw.text)
         present.update(row if isinstance(row, dict) else ())
         if present.issuperset(listed):
             return
     if not present:  # the problems of the rows are reported later
         return
     name = next(name for name in listed if name not in present)
-    if next(raw_rows, None) is None or get_close_matches(name, present - mapped_columns(source.columns)):
+    if next(raw_rows, None) is None or get_close_matches(name, present - get_mapped_columns(source.columns)):
         problem = f"no row has the column {name!r}, which is set in columns."
         raise DataError(shown(source.path), problem, nearest(name, sorted(present)))
     logger.warning("%s: the first %d rows have no column %r", shown(source.path), _MAX_SEARCHED_ROWS, name)
@@ -187,7 +187,7 @@ def _paths(path: str, setting: str) -> list[str]:
     saved = Path(path).expanduser()
     if (saved / "state.json").is_file():  # written by datasets.save_to_disk
         return _saved_dataset(saved)
-    paths = expand(path, tuple(READERS), setting)
+    paths = expand_path(path, tuple(READERS), setting)
     if (saved / "dataset_dict.json").is_file():
         raise DataError(path, "contains several splits.", "Set the path to the folder of one of them.")
     return paths

@@ -8,11 +8,17 @@ from typing import Any
 from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.formats.parse import ParsedRow, parse_row
-from raylm.data.formats.preference_pairs import kind_of_row
+from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
-from raylm.data.sources.readers import place_in_file, read_rows
-from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, count_unused_records, first_local_files, list_files
+from raylm.data.sources.readers import format_position, read_rows
+from raylm.data.sources.resolve import (
+    NUM_FIRST_ROWS,
+    SourceFile,
+    count_unused_records,
+    list_files,
+    select_first_local_files,
+)
 from raylm.data.templates.reasoning import split_reasoning
 from raylm.errors import DataError
 
@@ -33,7 +39,7 @@ class FileRow:
     @property
     def where(self) -> str:
         """File and position, for messages."""
-        return place_in_file(self.file.path, self.index, self.line)
+        return format_position(self.file.path, self.index, self.line)
 
 
 def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -> Iterator[FileRow]:
@@ -56,7 +62,7 @@ def check_unused_content(rows: Iterable[FileRow]) -> Iterator[FileRow]:
             raise unused.error()
 
 
-def first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
+def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
     """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
     return list(check_unused_content(islice(_rows_of(file, role_map), NUM_FIRST_ROWS)))
 
@@ -82,9 +88,9 @@ def check_first_rows(
 ) -> None:
     """Checks the first rows in the first local file of each dataset, to find unknown formats, unused content and rows
     for another objective before the run starts. Raises DataError."""
-    for file in first_local_files(files):
-        first = next(iter(first_rows(file, role_map)), None)
-        if first and first.row and (problem := objective.describe_kind_mismatch(kind_of_row(first.row))):
+    for file in select_first_local_files(files):
+        first = next(iter(read_first_rows(file, role_map)), None)
+        if first and first.row and (problem := objective.describe_kind_mismatch(classify_row(first.row))):
             raise DataError(first.where, *problem)
         if first and first.is_malformed and on_bad_row == "error":
             is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows

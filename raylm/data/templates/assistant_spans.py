@@ -16,7 +16,7 @@ from functools import cached_property
 from typing import Any
 
 from raylm.data.schema import Message, RowProblem
-from raylm.data.templates.jinja import Renderer
+from raylm.data.templates.jinja import JinjaRenderer
 
 _MARK = "Vx5mark5xV"
 _OTHER = "\ue000"
@@ -26,7 +26,7 @@ _EMPTY_BLOCK = re.compile(r"<([^<>\s]+)>\s*</\1>\s*")
 """An empty thinking block. Some prompts end with it to ask for an answer without thinking."""
 _REOPENED = re.compile(r"^\s*</([^<>\s]+)>\s*<\1>")
 """The end of an empty thinking block and the start of another one, at the beginning of an answer."""
-TOOL: dict[str, Any] = {
+PROBE_TOOL: dict[str, Any] = {
     "type": "function",
     "function": {
         "name": "f",
@@ -38,7 +38,7 @@ TOOL: dict[str, Any] = {
 
 
 @dataclass(slots=True)
-class Rendered:
+class AssistantSpans:
     """The text of a sequence. answers: (start, end, index of the message) of each trained answer; positions are in
     characters."""
 
@@ -47,7 +47,7 @@ class Rendered:
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class TurnEnding:
     """The end of an answer.
 
     token: the control token that ends it. extra, appended: the model's output is the rendering of the answer as the
@@ -59,18 +59,18 @@ class Ending:
     appended: str
 
 
-class AnswerRenderer:
+class AssistantTurnRenderer:
     """Renders the sequences of a conversation, with any chat template."""
 
-    def __init__(self, render: Renderer, control_tokens: Sequence[str], eos_token: str) -> None:
+    def __init__(self, render: JinjaRenderer, control_tokens: Sequence[str], eos_token: str) -> None:
         """control_tokens: control tokens of the tokenizer. eos_token: ends answers if the template does not."""
         self._render = render
         self._eos = eos_token
         self._control = re.compile("|".join(map(re.escape, control_tokens)) or r"(?!)")
 
-    def sequences(self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any]) -> list[Rendered]:
+    def sequences(self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any]) -> list[AssistantSpans]:
         """Returns the sequences of a conversation. Renders it two to four times per answer."""
-        sequences: list[Rendered] = []
+        sequences: list[AssistantSpans] = []
         rest = ""
         for position, message in enumerate(messages):
             if message["role"] != "assistant":
@@ -78,7 +78,7 @@ class AnswerRenderer:
             prompt = self._render(messages[:position], tools, options, answer_follows=True)
             answer, rest = self._answer(messages[: position + 1], tools, options, prompt)
             if not sequences or not prompt.startswith(sequences[-1].text):
-                sequences.append(Rendered(""))
+                sequences.append(AssistantSpans(""))
             sequences[-1].text = prompt + answer
             sequences[-1].answers.append((len(prompt), len(prompt) + len(answer), position))
         if sequences and messages[-1]["role"] == "assistant":
@@ -86,17 +86,17 @@ class AnswerRenderer:
         return sequences
 
     @cached_property
-    def plain_ending(self) -> Ending:
+    def plain_ending(self) -> TurnEnding:
         """The end of answers without tool calls."""
         question: Message = {"role": "user", "content": "a"}
         answered: list[Message] = [question, {"role": "assistant", "content": _MARK}]
-        for tools in (None, [TOOL]):  # some templates render only conversations with tools
+        for tools in (None, [PROBE_TOOL]):  # some templates render only conversations with tools
             with contextlib.suppress(RowProblem):
                 return self._ending(answered, question, tools)
-        return Ending(self._eos, "", "")
+        return TurnEnding(self._eos, "", "")
 
     @cached_property
-    def call_ending(self) -> Ending:
+    def call_ending(self) -> TurnEnding:
         """The end of answers with tool calls. Same as `plain_ending` if the template does not support tool calls."""
         call: Any = {"type": "function", "id": "abcde1234", "function": {"name": "f", "arguments": {"x": _MARK}}}
         asked: list[Message] = [
@@ -105,7 +105,7 @@ class AnswerRenderer:
         ]
         result: Message = {"role": "tool", "content": "b", "name": "f", "tool_call_id": "abcde1234"}
         try:
-            return self._ending(asked, result, [TOOL])
+            return self._ending(asked, result, [PROBE_TOOL])
         except RowProblem:
             return self.plain_ending
 
@@ -123,7 +123,7 @@ class AnswerRenderer:
             _, before, after, _ = self._render([question, answer, question]).split(_MARK)
         except (RowProblem, ValueError):
             return None
-        header = before[: self._token_start(before, prefix_length(prompt, before))]
+        header = before[: self._token_start(before, measure_common_prefix(prompt, before))]
         ends = self.end_tokens()
         if not any(end in after for end in ends):  # answers within a conversation end with another token
             ends += [token[0] for token in self._control.finditer(after)][:1]
@@ -136,7 +136,7 @@ class AnswerRenderer:
         """Returns the control tokens that end answers, without and with tool calls."""
         return list(dict.fromkeys(end.token for end in (self.plain_ending, self.call_ending) if end.token))
 
-    def _ending(self, messages: list[Message], next_message: Message, tools: Any) -> Ending:
+    def _ending(self, messages: list[Message], next_message: Message, tools: Any) -> TurnEnding:
         """Determines the end of answers, by comparing the text after an answer at the end of a conversation and within
         one.
 
@@ -146,14 +146,14 @@ class AnswerRenderer:
         if not shown:
             raise RowProblem("the chat template drops the answer.")
         inner = self._render([*messages, next_message], tools).rpartition(_MARK)[2]
-        for text in (last[: prefix_length(last, inner)], last):
+        for text in (last[: measure_common_prefix(last, inner)], last):
             tokens = list(self._control.finditer(text))
             if tokens:
-                return Ending(tokens[-1][0], last[tokens[-1].end() :], "")
+                return TurnEnding(tokens[-1][0], last[tokens[-1].end() :], "")
         following = self._control.match(inner, len(last)) if inner.startswith(last) else None
         if following:
-            return Ending(following[0], "", following[0])
-        return Ending(self._eos, last[len(last.rstrip()) :], self._eos)
+            return TurnEnding(following[0], "", following[0])
+        return TurnEnding(self._eos, last[len(last.rstrip()) :], self._eos)
 
     def _answer(
         self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any], prompt: str
@@ -180,9 +180,9 @@ class AnswerRenderer:
         """
         *before, answer = messages
         asked = self._render(before, tools, options)
-        header = prompt[prefix_length(prompt, asked) :]
+        header = prompt[measure_common_prefix(prompt, asked) :]
         other: Message = {"role": "assistant", "content": _OTHER}
-        limit = prefix_length(rendered, self._render([*before, other], tools, options))
+        limit = measure_common_prefix(rendered, self._render([*before, other], tools, options))
         start, matched = self._find_header(header, rendered, asked, limit)
         opened = header[matched:]
         text = rendered[start:]
@@ -223,13 +223,17 @@ class AnswerRenderer:
             return limit, 0
         first = self._control.search(header) or _TAG.search(header)
         anchor = header[: first.end()] if first else header
-        earliest = max(0, prefix_length(rendered, asked) - len(anchor))  # both texts may continue with a control token
+        earliest = max(
+            0, measure_common_prefix(rendered, asked) - len(anchor)
+        )  # both texts may continue with a control token
         at = rendered.rfind(anchor, earliest, limit + len(anchor))
         if at < 0:  # DeepSeek V3.2, RWKV
             if not rendered.startswith(asked):
                 raise RowProblem("the chat template renders the answer without the header of its prompt.")
             at = len(asked)
-        matched = prefix_length(header, rendered[at : max(at, limit)])  # the answer may begin as the header continues
+        matched = measure_common_prefix(
+            header, rendered[at : max(at, limit)]
+        )  # the answer may begin as the header continues
         matched = self._token_start(header, matched)
         return at + matched, matched
 
@@ -239,7 +243,7 @@ class AnswerRenderer:
         return min((token.start() for token in tokens if token.start() < index < token.end()), default=index)
 
 
-def prefix_length(first: str, second: str) -> int:
+def measure_common_prefix(first: str, second: str) -> int:
     """Returns the length of the common prefix of two texts."""
     pairs = enumerate(zip(first, second, strict=False))
     return next((index for index, (one, other) in pairs if one != other), min(len(first), len(second)))

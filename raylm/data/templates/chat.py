@@ -8,13 +8,13 @@ from types import MappingProxyType
 from typing import Any
 
 from raylm.data.schema import RowProblem
-from raylm.data.templates.assistant_spans import TOOL, AnswerRenderer, Rendered
+from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.dropped_text import find_dropped, mark_texts
-from raylm.data.templates.jinja import UNSUPPORTED, Renderer
-from raylm.data.templates.reasoning import Markers, split_reasoning
+from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer
+from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
-from raylm.data.templates.special_tokens import control_tokens
+from raylm.data.templates.special_tokens import list_control_tokens
 
 
 class ChatTemplate:
@@ -36,8 +36,8 @@ class ChatTemplate:
         self._options = dict(options)
         self._tokenizer = tokenizer
         choose = tokenizer.get_chat_template
-        self._render = Renderer(lambda tools: choose(jinja, tools), tokenizer.special_tokens_map, name)
-        self._answers = AnswerRenderer(self._render, control_tokens(tokenizer), tokenizer.eos_token or "")
+        self._render = JinjaRenderer(lambda tools: choose(jinja, tools), tokenizer.special_tokens_map, name)
+        self._answers = AssistantTurnRenderer(self._render, list_control_tokens(tokenizer), tokenizer.eos_token or "")
         # Limited, because rows can have variables of their own, such as a date.
         self._dropped = lru_cache(maxsize=512)(self._find_dropped)
         self._remedy = lru_cache(maxsize=512)(suggest)
@@ -77,10 +77,10 @@ class ChatTemplate:
         return names - {"messages", "tools", "documents", "add_generation_prompt", *self._tokenizer.special_tokens_map}
 
     @cached_property
-    def reasoning_markers(self) -> tuple[Markers, ...]:
+    def reasoning_markers(self) -> tuple[ReasoningMarkers, ...]:
         """The markers of thinking in this template, for `split_reasoning`; none if it shows no thinking."""
         end_token = self._answers.plain_ending.token
-        markers = find_markers(self._render, self._options, control_tokens(self._tokenizer), end_token)
+        markers = find_markers(self._render, self._options, list_control_tokens(self._tokenizer), end_token)
         return (markers,) if markers else ()
 
     def split_rendered(self, text: str) -> list[Segment]:
@@ -96,7 +96,7 @@ class ChatTemplate:
             if spans and match.start() < spans[-1][1]:  # the same answer continues after its thinking
                 start = spans.pop()[0]
             spans.append((start, match.end(2), len(spans)))
-        return _segments(Rendered(text, spans)) if spans else []
+        return _segments(AssistantSpans(text, spans)) if spans else []
 
     def is_rendered_prompt(self, text: str) -> bool:
         """Returns whether a text has the markup of this template before a question, and ends with the markup before an
@@ -122,7 +122,9 @@ class ChatTemplate:
         messages, tools, options = json.loads(marked)
         try:
             part = find_dropped(messages, self._answers.sequences(messages, tools, options))
-            return part, bool(tools) and TOOL["function"]["description"] not in self._render(messages, tools, options)
+            return part, bool(tools) and PROBE_TOOL["function"]["description"] not in self._render(
+                messages, tools, options
+            )
         except RowProblem:  # the template may support the real conversation, or its error is more specific
             return "", False
 
@@ -145,7 +147,7 @@ class ChatTemplate:
         return "".join(defaults) + (self._own or str(self._tokenizer.get_chat_template()))
 
 
-def _segments(sequence: Rendered) -> list[Segment]:
+def _segments(sequence: AssistantSpans) -> list[Segment]:
     segments = []
     done = 0
     for start, end, message in sequence.answers:
@@ -155,7 +157,7 @@ def _segments(sequence: Rendered) -> list[Segment]:
 
 
 def _shows_thinking(
-    messages: Sequence[Mapping[str, Any]], sequences: Sequence[Rendered], markers: Sequence[Markers]
+    messages: Sequence[Mapping[str, Any]], sequences: Sequence[AssistantSpans], markers: Sequence[ReasoningMarkers]
 ) -> bool:
     """Whether each answer is trained with the thinking in its text."""
     for sequence in sequences:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raylm.data.schema import Message
-from raylm.data.templates.assistant_spans import TOOL, Rendered
+from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans
 
 _MARK = re.compile(r"Vx\d+([cra])5xV")
 _NAMES = {
@@ -38,10 +38,10 @@ def mark_texts(messages: Sequence[Message], *, tools: bool) -> tuple[list[Messag
         if message["role"] == "tool":
             one |= {"name": "f", "tool_call_id": f"call{max(calls - 1, 0):05}"}
         marked.append(one)
-    return marked, [TOOL] if tools else []
+    return marked, [PROBE_TOOL] if tools else []
 
 
-def find_dropped(marked: Sequence[Message], sequences: Sequence[Rendered]) -> str:
+def find_dropped(marked: Sequence[Message], sequences: Sequence[AssistantSpans]) -> str:
     """Returns a description of the first part of a marked conversation that the template drops, or an empty string.
 
     An answer must be in the text that trains it, other messages in the last sequence. Messages after the last answer

@@ -11,7 +11,7 @@ UNSUPPORTED = "Change the row, or choose another template (`raylm data templates
 """Advice for a conversation that a template does not support."""
 
 
-class Renderer:
+class JinjaRenderer:
     """A compiled chat template. It is faster than `apply_chat_template`, which compiles the template at each call."""
 
     def __init__(self, choose: Callable[[Any], str], special_tokens: Mapping[str, Any], name: str) -> None:

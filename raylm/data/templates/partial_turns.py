@@ -7,7 +7,7 @@ from raylm.data.schema import Message, RowProblem
 from raylm.data.templates.segments import Segment
 
 
-def mark_partial_answer(sequence: list[Segment], messages: Sequence[Message], ends: Sequence[str]) -> list[Segment]:
+def mark_partial_turn(sequence: list[Segment], messages: Sequence[Message], ends: Sequence[str]) -> list[Segment]:
     """Returns a rendered conversation in which the last message has no loss on its `prefill`, and no end token if it
     `is_cut`. ends: the end tokens of the template. Raises RowProblem if the template rewrites the prefill."""
     message = messages[-1]

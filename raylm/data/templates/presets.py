@@ -75,7 +75,7 @@ class Preset(BaseConfig):
     @classmethod
     def _complete(cls, parts: Any) -> Any:
         if "base" in parts:
-            parts = get_template(parts["base"]).model_dump(exclude_unset=True) | parts
+            parts = get_preset(parts["base"]).model_dump(exclude_unset=True) | parts
         if "prompt" in parts:
             before, placeholder, header = str(parts["prompt"]).partition("{input_text}")
             if not placeholder or "{input_text}" in header:
@@ -91,7 +91,7 @@ class Preset(BaseConfig):
         return f"{{%- set preset = {parts} -%}}\n{_JINJA}"
 
 
-def get_template(name: str) -> Preset:
+def get_preset(name: str) -> Preset:
     """Returns a preset. Raises DataError for an unknown name."""
     if name not in PRESETS:
         raise DataError("data.template", f"unknown template {name!r}.", nearest(name, PRESETS))
@@ -105,7 +105,7 @@ def read_template(setting: str) -> Preset:
         return load_config(Preset, {"prompt": setting})
     if setting.endswith((".yaml", ".yml")):
         return load_config(Preset, Path(setting).expanduser())
-    return get_template(setting)
+    return get_preset(setting)
 
 
 _JINJA = files(__package__).joinpath("preset.jinja").read_text(encoding="utf-8")

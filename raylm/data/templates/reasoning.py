@@ -10,11 +10,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from typing import Any
 
-from raylm.data.templates.special_tokens import control_tokens
+from raylm.data.templates.special_tokens import list_control_tokens
 
 
 @dataclass(frozen=True, slots=True)
-class Markers:
+class ReasoningMarkers:
     """The text that a model writes around its thinking and its answer, without white space at the ends.
 
     opening, closing: before and after the thinking. separator: all text between thinking and answer, if it is more than
@@ -30,7 +30,7 @@ class Markers:
 
 
 @dataclass(frozen=True, slots=True)
-class Completion:
+class ParsedCompletion:
     """A completion and its parts.
 
     text: the full completion with its markers, including an opening marker that ends the prompt. reasoning: the
@@ -46,35 +46,37 @@ class Completion:
 _THINK_TAG = re.compile(r"</?([\w:|]*think[\w:]*)>")
 """Tags such as <think>, <seed:think> and <think:opensource>. Group 1 is the name."""
 _USUAL_MARKERS = (
-    Markers("[THINK]", "[/THINK]"),  # Mistral
-    Markers("◁think▷", "◁/think▷"),  # Kimi VL
-    Markers("<|channel>thought", "<channel|>"),  # Gemma 4
+    ReasoningMarkers("[THINK]", "[/THINK]"),  # Mistral
+    ReasoningMarkers("◁think▷", "◁/think▷"),  # Kimi VL
+    ReasoningMarkers("<|channel>thought", "<channel|>"),  # Gemma 4
     *(  # Command
-        Markers(
+        ReasoningMarkers(
             "<|START_THINKING|>", "<|END_THINKING|>", answer_start=f"<|START_{name}|>", answer_end=f"<|END_{name}|>"
         )
         for name in ("TEXT", "RESPONSE")
     ),
-    Markers(  # gpt-oss
+    ReasoningMarkers(  # gpt-oss
         "<|channel|>analysis<|message|>",
         "<|end|>",
         separator="<|end|><|start|>assistant<|channel|>final<|message|>",
         answer_start="<|channel|>final<|message|>",
     ),
-    Markers(  # Kimi K3
+    ReasoningMarkers(  # Kimi K3
         "<|open|>think<|sep|>",
         "<|close|>think<|sep|>",
         answer_start="<|open|>response<|sep|>",
         answer_end="<|close|>response<|sep|><|close|>message<|sep|>",
     ),
 )
-APRIEL_MARKERS = Markers("Here are my reasoning steps:", "[BEGIN FINAL RESPONSE]", answer_end="[END FINAL RESPONSE]")
+APRIEL_MARKERS = ReasoningMarkers(
+    "Here are my reasoning steps:", "[BEGIN FINAL RESPONSE]", answer_end="[END FINAL RESPONSE]"
+)
 """Any model can write this opening. So they apply only if the completion or the template has the closing marker."""
 _PROMPT_END_TOKENS = 64
 """Number of tokens at the end of a prompt that are searched for an opening marker."""
 
 
-def split_reasoning(text: str, markers: Sequence[Markers] = ()) -> Completion:
+def split_reasoning(text: str, markers: Sequence[ReasoningMarkers] = ()) -> ParsedCompletion:
     """Returns the thinking and the answer of a completion. A text without markers is the answer, unchanged.
 
     markers: those of the model's templates (`table.reasoning_markers`), if they are known. The answer follows the last
@@ -82,7 +84,7 @@ def split_reasoning(text: str, markers: Sequence[Markers] = ()) -> Completion:
     """
     used = _select_markers(text, markers)
     if used is None:
-        return Completion(text, None, text)
+        return ParsedCompletion(text, None, text)
     thinking, separator, answer = text.rpartition(used.separator or used.closing)
     if opening := _find_opening(answer, used):  # the thinking never ends, or something other than an answer follows
         last_part, _, after = answer[opening.end() :].partition(used.closing)
@@ -92,11 +94,11 @@ def split_reasoning(text: str, markers: Sequence[Markers] = ()) -> Completion:
     if used.answer_end and used.answer_end in answer:
         answer = answer.rpartition(used.answer_end)[0].rstrip()
     if not (separator or opening):
-        return Completion(answer, None, answer)
-    return Completion(text, thinking.strip().removeprefix(used.opening).strip(), answer)
+        return ParsedCompletion(answer, None, answer)
+    return ParsedCompletion(text, thinking.strip().removeprefix(used.opening).strip(), answer)
 
 
-def completion_of_server(content: str, reasoning: str | None, *, is_truncated: bool) -> Completion:
+def parse_server_completion(content: str, reasoning: str | None, *, is_truncated: bool) -> ParsedCompletion:
     """Returns the completion in a response of a server, whose prompt and template are unknown.
 
     reasoning: the thinking, if the server has separated it. It is enclosed in <think> tags. Thinking in `content`
@@ -104,9 +106,11 @@ def completion_of_server(content: str, reasoning: str | None, *, is_truncated: b
     the completion has reached its maximum length. If it has no content then, its thinking has not ended.
     """
     if reasoning and is_truncated and not content:
-        return Completion(f"<think>\n{reasoning.strip()}", reasoning, "")
+        return ParsedCompletion(f"<think>\n{reasoning.strip()}", reasoning, "")
     if reasoning:
-        return Completion(f"<think>\n{reasoning.strip()}\n</think>\n\n{content.lstrip()}", reasoning, content.lstrip())
+        return ParsedCompletion(
+            f"<think>\n{reasoning.strip()}\n</think>\n\n{content.lstrip()}", reasoning, content.lstrip()
+        )
     completion = split_reasoning(content)
     used = _select_markers(content, ())
     if used and completion.reasoning is not None and used.opening not in content:
@@ -114,7 +118,7 @@ def completion_of_server(content: str, reasoning: str | None, *, is_truncated: b
     return completion
 
 
-def close_reasoning(prompt: str, markers: Sequence[Markers] = ()) -> str:
+def close_reasoning(prompt: str, markers: Sequence[ReasoningMarkers] = ()) -> str:
     """Returns a prompt after which the answer follows at once: thinking that the prompt opens is closed."""
     opened = _opened_markers(prompt, markers)
     if opened is None:
@@ -123,14 +127,15 @@ def close_reasoning(prompt: str, markers: Sequence[Markers] = ()) -> str:
     return f"{prompt}\n{separator}\n\n" if prompt.endswith("\n") else prompt + separator
 
 
-def answer_fields(text: str, completion: Completion) -> dict[str, str]:
+def build_completion_fields(text: str, completion: ParsedCompletion) -> dict[str, str]:
     """Returns the keys of a completion in a file of answers (docs/generate.md). text: as the engine has returned it."""
     variants = {"full_completion": completion.text, "final_answer": completion.answer}
     return {"answer": text} | {key: variant for key, variant in variants.items() if variant != text}
 
 
-def final_answer_of(line: Mapping[str, Any]) -> str | None:
-    """Returns the answer without thinking from the keys of `answer_fields`. None if the line has no answer."""
+def get_final_answer(line: Mapping[str, Any]) -> str | None:
+    """Returns the answer without thinking from the keys of `build_completion_fields`. None if the line has no
+    answer."""
     if "final_answer" in line:
         return str(line["final_answer"])
     answer = line.get("answer")
@@ -143,13 +148,13 @@ class CompletionReader:
     The text of an engine is not enough: it lacks markers that are control tokens, and a marker that ends the prompt.
     """
 
-    def __init__(self, tokenizer: Any, markers: Sequence[Markers] = ()) -> None:
+    def __init__(self, tokenizer: Any, markers: Sequence[ReasoningMarkers] = ()) -> None:
         """tokenizer: a transformers fast tokenizer. markers: see `split_reasoning`."""
         self._tokenizer = tokenizer
         self._markers = markers
-        self._control = {tokenizer.convert_tokens_to_ids(token): token for token in control_tokens(tokenizer)}
+        self._control = {tokenizer.convert_tokens_to_ids(token): token for token in list_control_tokens(tokenizer)}
 
-    def read_output(self, prompt_ids: Sequence[int], output: Any) -> Completion:
+    def read_output(self, prompt_ids: Sequence[int], output: Any) -> ParsedCompletion:
         """Returns the completion in an output of an engine. output: vLLM's CompletionOutput, finished."""
         stop = output.stop_reason if isinstance(output.stop_reason, str) else ""
         return self.read(prompt_ids, output.token_ids, output.text, stop=stop)
@@ -159,7 +164,9 @@ class CompletionReader:
         completion = self.read(prompt_ids, token_ids, self._tokenizer.decode(token_ids, skip_special_tokens=True))
         return (completion.answer or completion.text).strip()
 
-    def read(self, prompt_ids: Sequence[int], token_ids: Sequence[int], text: str, *, stop: str = "") -> Completion:
+    def read(
+        self, prompt_ids: Sequence[int], token_ids: Sequence[int], text: str, *, stop: str = ""
+    ) -> ParsedCompletion:
         """Returns the completion of a prompt.
 
         text: the decoded `token_ids`, with or without control tokens. stop: the stop string at which `text` was cut.
@@ -184,23 +191,23 @@ class CompletionReader:
         return str(self._tokenizer.decode(list(ids), skip_special_tokens=False, clean_up_tokenization_spaces=False))
 
 
-def _candidates(text: str, markers: Sequence[Markers]) -> Iterator[Markers]:
+def _candidates(text: str, markers: Sequence[ReasoningMarkers]) -> Iterator[ReasoningMarkers]:
     yield from markers
     yield from _USUAL_MARKERS
     if APRIEL_MARKERS.closing in text:
         yield APRIEL_MARKERS
     for name in dict.fromkeys(_THINK_TAG.findall(text)):
-        yield Markers(f"<{name}>", f"</{name}>")
+        yield ReasoningMarkers(f"<{name}>", f"</{name}>")
 
 
-def _opened_markers(prompt: str, markers: Sequence[Markers]) -> Markers | None:
+def _opened_markers(prompt: str, markers: Sequence[ReasoningMarkers]) -> ReasoningMarkers | None:
     """Returns the markers of the thinking that a prompt opens at its end."""
     end = prompt.rstrip()
     candidates = _candidates(end.rpartition("\n")[2], markers)
     return next((option for option in candidates if option.opening and end.endswith(option.opening)), None)
 
 
-def _select_markers(text: str, markers: Sequence[Markers]) -> Markers | None:
+def _select_markers(text: str, markers: Sequence[ReasoningMarkers]) -> ReasoningMarkers | None:
     """Returns the markers that a completion uses. Those with which it begins come first, because thinking and answer
     can quote others."""
     start = text.lstrip()
@@ -215,13 +222,13 @@ def _select_markers(text: str, markers: Sequence[Markers]) -> Markers | None:
     return next((option for option in variants if option.answer_start in text), matching[0])
 
 
-def _has_markers(text: str, markers: Markers) -> bool:
+def _has_markers(text: str, markers: ReasoningMarkers) -> bool:
     if markers.answer_start and text.lstrip().startswith(markers.answer_start):
         return True
     return (markers.separator or markers.closing) in text or _find_opening(text, markers) is not None
 
 
-def _find_opening(text: str, markers: Markers) -> re.Match[str] | None:
+def _find_opening(text: str, markers: ReasoningMarkers) -> re.Match[str] | None:
     """Returns the first opening marker at the start of a line."""
     if not markers.opening or markers.opening not in text:
         return None

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylm.data.schema import RowProblem
-from raylm.data.templates.assistant_spans import TOOL, prefix_length
-from raylm.data.templates.jinja import Renderer
-from raylm.data.templates.reasoning import APRIEL_MARKERS, Markers
+from raylm.data.templates.assistant_spans import PROBE_TOOL, measure_common_prefix
+from raylm.data.templates.jinja import JinjaRenderer
+from raylm.data.templates.reasoning import APRIEL_MARKERS, ReasoningMarkers
 
 _QUESTION = "Vx0q5xV"
 _THINKING = "Vx1r5xV"
@@ -31,8 +31,8 @@ _THINKING_ANSWERS: tuple[dict[str, Any], ...] = (
 
 
 def find_markers(
-    render: Renderer, options: Mapping[str, Any], control_tokens: Sequence[str], end_token: str
-) -> Markers | None:
+    render: JinjaRenderer, options: Mapping[str, Any], control_tokens: Sequence[str], end_token: str
+) -> ReasoningMarkers | None:
     """Returns the markers of a template, or None if it shows no thinking.
 
     options: variables of the template. Thinking is also enabled for the search, because rows can enable it.
@@ -56,14 +56,14 @@ def find_markers(
 class _Probe:
     """Renders answers to one question. Its methods raise RowProblem if the template rejects them."""
 
-    render: Renderer
+    render: JinjaRenderer
     options: Mapping[str, Any]
     tags: re.Pattern[str]
     end_token: str
 
-    def read_answer(self, answer: Mapping[str, Any]) -> Markers | None:
+    def read_answer(self, answer: Mapping[str, Any]) -> ReasoningMarkers | None:
         """Returns the markers around the thinking of an answer, or None if the template does not mark it."""
-        tools = [TOOL] if "tool_calls" in answer else None
+        tools = [PROBE_TOOL] if "tool_calls" in answer else None
         rendered = self._after_question([answer], tools)
         before, shown, after_thinking = rendered.partition(_THINKING)
         between, has_answer, after = after_thinking.partition(_ANSWER)
@@ -81,11 +81,11 @@ class _Probe:
         first_tag = self.tags.search(between)
         closing = between[: first_tag.end()].strip() if first_tag else between.strip()
         if tools:
-            return Markers(opening, closing) if first_tag else None
+            return ReasoningMarkers(opening, closing) if first_tag else None
         if closing in opening:  # the same tag ends all parts: Kimi K3
             closing = between.strip()
         answer_start = before_plain[header_end:].strip()
-        return Markers(
+        return ReasoningMarkers(
             opening,
             closing,
             separator=between.strip(),
@@ -93,7 +93,7 @@ class _Probe:
             answer_end=after.partition(self.end_token)[0].strip() if self.end_token else "",
         )
 
-    def read_prompt(self) -> Markers | None:
+    def read_prompt(self) -> ReasoningMarkers | None:
         """Returns the markers of a template that drops thinking, but opens a tag for it in the prompt (DeepSeek R1), or
         asks for them in its system prompt (Apriel 1.5)."""
         question: list[Any] = [{"role": "user", "content": _QUESTION}]
@@ -102,7 +102,7 @@ class _Probe:
         tag = re.search(r"<(\w[\w:|]*)>\s*\Z", self._after_question([], None))
         if tag is None:
             return None
-        markers = Markers(f"<{tag[1]}>", f"</{tag[1]}>")
+        markers = ReasoningMarkers(f"<{tag[1]}>", f"</{tag[1]}>")
         before_plain = self._before_plain_answer(None)
         is_header = markers.opening in before_plain and markers.closing not in before_plain
         return None if is_header else markers
@@ -117,7 +117,7 @@ class _Probe:
 
     def _common_length(self, texts: list[str]) -> int:
         """Returns the length of the common prefix of texts, without a tag that it contains only partly."""
-        length = min(prefix_length(texts[0], text) for text in texts[1:])
+        length = min(measure_common_prefix(texts[0], text) for text in texts[1:])
         starts = [tag.start() for text in texts for tag in self.tags.finditer(text) if tag.start() < length < tag.end()]
         return min(starts, default=length)
 

@@ -12,8 +12,8 @@ from typing import Any
 from raylm.data.schema import RowProblem
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.presets import PRESETS, Preset, read_template
-from raylm.data.templates.reasoning import Markers
-from raylm.data.templates.special_tokens import control_tokens
+from raylm.data.templates.reasoning import ReasoningMarkers
+from raylm.data.templates.special_tokens import list_control_tokens
 from raylm.errors import ModelError
 
 PLAIN = "none"
@@ -38,10 +38,10 @@ def _suggest_preset(tokenizer: Any, marked: str) -> str:
 
 
 def _missing_tokens(preset: Preset, tokenizer: Any) -> list[str]:
-    return sorted(set(_TOKEN.findall(str(preset))) - {*control_tokens(tokenizer), *tokenizer.get_vocab()})
+    return sorted(set(_TOKEN.findall(str(preset))) - {*list_control_tokens(tokenizer), *tokenizer.get_vocab()})
 
 
-def chat_template(
+def load_chat_template(
     setting: str, tokenizer: Any, name: str, options: Mapping[str, Any] = MappingProxyType({})
 ) -> ChatTemplate:
     """Returns the chat template for a `data.template` setting. name: name of the model, for messages. options: as
@@ -68,30 +68,30 @@ def chat_template(
     return ChatTemplate(tokenizer, f"the template {setting}", preset.jinja(), options)
 
 
-def reasoning_markers(
+def find_reasoning_markers(
     settings: Iterable[str], tokenizer: Any, name: str, options: Mapping[str, Any] = MappingProxyType({})
-) -> tuple[Markers, ...]:
+) -> tuple[ReasoningMarkers, ...]:
     """Returns the markers of thinking in the templates of `data.template` settings, and in the tokenizer's own one,
-    because a model keeps its markers with other prompts. Arguments and errors: see `chat_template`."""
+    because a model keeps its markers with other prompts. Arguments and errors: see `load_chat_template`."""
     presets = [setting for setting in dict.fromkeys(settings) if setting != AUTO]
-    markers: list[Markers] = []
+    markers: list[ReasoningMarkers] = []
     for setting in presets:
         markers += ChatTemplate(tokenizer, f"the template {setting}", read_template(setting).jinja()).reasoning_markers
     if tokenizer.chat_template:
         # A preset may replace a template that is not valid Jinja, or named templates without a default.
         with contextlib.suppress(ModelError, ValueError):
-            markers += chat_template(AUTO, tokenizer, name, options).reasoning_markers
+            markers += load_chat_template(AUTO, tokenizer, name, options).reasoning_markers
     return tuple(dict.fromkeys(markers))
 
 
-def prompt_renderer(
+def build_prompt_renderer(
     tokenizer: Any, options: Mapping[str, Any] = MappingProxyType({})
 ) -> Callable[[Any, str], str | None] | None:
     """Returns a function from messages and a day (2026-12-24) to the prompt in the tokenizer's own template, or to None
     if it rejects them. Returns None without a template. options: as `data.chat_template_kwargs`."""
     if not tokenizer.chat_template:
         return None
-    template = chat_template(AUTO, tokenizer, tokenizer.name_or_path, options)
+    template = load_chat_template(AUTO, tokenizer, tokenizer.name_or_path, options)
 
     def render(messages: Any, day: str) -> str | None:
         try:
@@ -102,9 +102,9 @@ def prompt_renderer(
     return render
 
 
-def end_tokens(tokenizer: Any, name: str) -> list[str]:
+def find_end_tokens(tokenizer: Any, name: str) -> list[str]:
     """Returns the control tokens that end answers with the tokenizer's own template, or the end token if it has
     none."""
     if tokenizer.chat_template:
-        return chat_template(AUTO, tokenizer, name).end_tokens()
+        return load_chat_template(AUTO, tokenizer, name).end_tokens()
     return [tokenizer.eos_token] if tokenizer.eos_token else []

@@ -14,14 +14,14 @@ _PLACEHOLDER = "Qz{}zQ"
 _MARK = re.compile(r"Qz(\d+)zQ")
 
 
-def control_tokens(tokenizer: Any) -> tuple[str, ...]:
+def list_control_tokens(tokenizer: Any) -> tuple[str, ...]:
     """Returns the special tokens of a tokenizer, the longest first."""
     names = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}
     named = {token for token in tokenizer.all_special_tokens if token}
     return tuple(sorted(names | named, key=lambda token: (-len(token), token)))
 
 
-class Literals:
+class ControlTokenEscaper:
     """Replaces the names of control tokens in conversations."""
 
     def __init__(self, tokens: Sequence[str]) -> None:

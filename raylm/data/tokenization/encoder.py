@@ -21,7 +21,7 @@ import numpy as np
 
 from raylm.data.schema import RowProblem, as_row_problem
 from raylm.data.templates.segments import Segment
-from raylm.data.templates.special_tokens import control_tokens
+from raylm.data.templates.special_tokens import list_control_tokens
 
 _SIGNS = re.compile(r"\W")
 
@@ -191,7 +191,7 @@ class Encoder:
     def _special_pattern(self) -> re.Pattern[str]:
         options = {str(token): token for token in self._tokenizer.added_tokens_decoder.values()}
         parts = []
-        for name in control_tokens(self._tokenizer):
+        for name in list_control_tokens(self._tokenizer):
             token = options.get(name)
             before = r"\s*" if token is not None and token.lstrip else ""
             after = r"\s*" if token is not None and token.rstrip else ""

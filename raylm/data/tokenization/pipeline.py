@@ -21,11 +21,11 @@ import numpy as np
 import pyarrow as pa
 
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.data.sources.files import num_bytes
+from raylm.data.sources.files import get_file_size
 from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files, version_of_rows
+from raylm.data.sources.resolve import SourceFile, count_unused_records, fingerprint_rows, list_files
 from raylm.data.templates.chat import ChatTemplate
-from raylm.data.templates.resolve import AUTO, chat_template
+from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.data.tokenization.cache import Cache, resolve_cache_root
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RAW_SCHEMA, RowTokenizer
@@ -94,7 +94,7 @@ def _templates(
     templates: dict[str, ChatTemplate | None] = {}
     for name in set(names):
         try:
-            templates[name] = chat_template(name, tokenizer, source.name, section.template_options)
+            templates[name] = load_chat_template(name, tokenizer, source.name, section.template_options)
         except ModelError:
             if name != AUTO:
                 raise
@@ -146,7 +146,7 @@ def find_cache(
     """Returns the cache entry for these files. None if the cache is disabled, or if changes of a file could not be
     detected."""
     root = resolve_cache_root(section.cache, num_nodes=num_nodes)
-    versions = [version_of_rows(file) for file in files] if root else []
+    versions = [fingerprint_rows(file) for file in files] if root else []
     if root is None or not all(versions):
         return None
     templates = [template.jinja() if template else "" for template in _templates(files, section, source, tokenizer)]
@@ -184,7 +184,7 @@ def _tokenize(
     """
     import ray.data
 
-    sizes = [num_bytes(file.path) for file in files]
+    sizes = [get_file_size(file.path) for file in files]
     total = None if None in sizes else sum(size or 0 for size in sizes)
     if total is not None and total <= SMALL_BYTES:
         rows = build_row_tokenizer(files, section, source, tokenizer)

@@ -10,9 +10,9 @@ from types import MappingProxyType
 from typing import Any
 
 from raylm.data.schema import RowProblem
-from raylm.data.templates.resolve import AUTO, PLAIN, chat_template
+from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.templates.segments import Segment
-from raylm.data.templates.special_tokens import Literals, control_tokens, restore_tokens
+from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
 from raylm.data.tokenization.encoder import Encoder
 from raylm.data.tokenization.row_tokenizer import detect_added_bos
 
@@ -28,7 +28,7 @@ class PromptEncoder:
         """tokenizer: a transformers fast tokenizer. name: name of the model, for messages. template: as
         `data.template`, or `none` for plain text only. options: as `data.chat_template_kwargs`. Raises DataError and
         ModelError."""
-        self._template = None if template == PLAIN else chat_template(template, tokenizer, name, options)
+        self._template = None if template == PLAIN else load_chat_template(template, tokenizer, name, options)
         self._bos = detect_added_bos(tokenizer)
         ends = self._template.end_tokens() if self._template else []
         self.stop_token_ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in ends]
@@ -36,7 +36,7 @@ class PromptEncoder:
         if self._template and (unknown := options.keys() - self._template.variables - {"strftime_now"}):
             logger.warning("%s has no variable %s, so it is not used", self._template.name, " or ".join(unknown))
         self._encoder = Encoder(tokenizer)
-        self._literals = Literals(control_tokens(tokenizer))
+        self._literals = ControlTokenEscaper(list_control_tokens(tokenizer))
 
     def ids(self, conversation: Mapping[str, Any]) -> list[int]:
         """Returns the token ids of the prompt for the next answer. Names of control tokens in messages stay text.

@@ -15,12 +15,12 @@ from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import PROMPTS
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import describe_column
-from raylm.data.prompts import QuestionReader
+from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
-from raylm.data.sources.readers import place_in_file
+from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
-from raylm.data.templates.reasoning import Markers
-from raylm.data.templates.resolve import AUTO, PLAIN, chat_template, reasoning_markers
+from raylm.data.templates.reasoning import ReasoningMarkers
+from raylm.data.templates.resolve import AUTO, PLAIN, find_reasoning_markers, load_chat_template
 from raylm.data.tokenization.pipeline import TokenizerSource, read_files
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.data.tokenization.report import DataReport, make_table
@@ -54,9 +54,7 @@ class PromptReader:
         encoders = _encoders(names, source.load(), source.name, section)
         self._encoders = [encoders[name] for name in names]
         self._readers = [
-            QuestionReader(
-                file.format, file.columns, name, section.role_map, section.system, "last", file=file, use=use
-            )
+            PromptParser(file.format, file.columns, name, section.role_map, section.system, "last", file=file, use=use)
             for file, name in zip(files, names, strict=True)
         ]
         self._files = files
@@ -69,7 +67,7 @@ class PromptReader:
 
     def _prompt(self, raw: Mapping[str, Any]) -> dict[str, Any]:
         file = raw["file"]
-        place = place_in_file(self._files[file].path, raw["index"], raw["line"])
+        place = format_position(self._files[file].path, raw["index"], raw["line"])
         prompt = {**{name: raw[name] for name in ("file", "index", "line")}, "kind": PROMPTS, "place": place}
         ids: list[int] = []
         reason = ""
@@ -139,14 +137,14 @@ def collect_end_token_ids(tokenizer: Any, name: str, section: DataConfig) -> lis
     sessions and agents use. name: name of the model."""
     settings = {section.template, *(source.template for source in (*section.train, *section.eval) if source.template)}
     settings -= {PLAIN} if tokenizer.chat_template else {PLAIN, AUTO}
-    templates = [chat_template(setting, tokenizer, name, section.template_options) for setting in settings]
+    templates = [load_chat_template(setting, tokenizer, name, section.template_options) for setting in settings]
     return sorted({tokenizer.convert_tokens_to_ids(token) for template in templates for token in template.end_tokens()})
 
 
-def collect_reasoning_markers(tokenizer: Any, name: str, section: DataConfig) -> tuple[Markers, ...]:
+def collect_reasoning_markers(tokenizer: Any, name: str, section: DataConfig) -> tuple[ReasoningMarkers, ...]:
     """Returns the markers of thinking in answers to the prompts. name: name of the model."""
     settings = [section.template, *(source.template for source in (*section.train, *section.eval) if source.template)]
-    return reasoning_markers(settings, tokenizer, name, section.template_options)
+    return find_reasoning_markers(settings, tokenizer, name, section.template_options)
 
 
 def _encoders(names: Sequence[str], tokenizer: Any, model: str, section: DataConfig) -> dict[str, PromptEncoder]:

@@ -22,7 +22,7 @@ from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import describe_column
 from raylm.data.schema import BLANK, RECORDED
 from raylm.data.sources.advice import ContentCounter, UnusedContent
-from raylm.data.sources.readers import place_in_file
+from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
@@ -46,7 +46,7 @@ class RejectedRow:
     @property
     def where(self) -> str:
         """File and position, for messages."""
-        return place_in_file(self.file, self.index, self.line)
+        return format_position(self.file, self.index, self.line)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,16 +10,16 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED, PAIRS
-from raylm.data.formats.images import ImageText
+from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.formats.preference_pairs import RowConversations, conversations_of_rows
+from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.schema import IGNORE_INDEX, RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.chat import ChatTemplate
-from raylm.data.templates.partial_turns import mark_partial_answer
+from raylm.data.templates.partial_turns import mark_partial_turn
 from raylm.data.templates.segments import Rendering, Segment
-from raylm.data.templates.special_tokens import Literals, control_tokens, restore_tokens
+from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.written_tokens import WrittenTokens
 
@@ -92,18 +92,18 @@ class RowTokenizer:
         self._files = files
         self._encoder = Encoder(tokenizer)
         self._num_tokens = len(tokenizer)
-        self._literals = Literals(() if section.allow_special_tokens else control_tokens(tokenizer))
+        self._literals = ControlTokenEscaper(() if section.allow_special_tokens else list_control_tokens(tokenizer))
         self._bos = detect_added_bos(tokenizer)
         self._eos = tokenizer.eos_token or ""
         self._text_bos = self._bos if section.allow_special_tokens else tokenizer.bos_token or ""  # removed from texts
         self._written = WrittenTokens(tokenizer)
-        self._images = ImageText(load_processor)
+        self._images = ImageTokenExpander(load_processor)
 
     def table(self, rows: pa.Table) -> pa.Table:
         """Tokenizes rows: RAW_SCHEMA -> TOKENS_SCHEMA. The result contains unusable rows too, with the reason."""
         raw = rows.to_pylist()
         parsed_rows = [self._parse(row) for row in raw]
-        sides = conversations_of_rows(parsed_rows)
+        sides = build_row_conversations(parsed_rows)
         rendered = [self._render(side, row["file"]) for side, row in zip(sides, raw, strict=True)]
         sequences = [part for result in rendered if isinstance(result, RenderedRow) for part in result.sequences]
         encoded = iter(self._encoder.encode(sequences))
@@ -258,7 +258,7 @@ class RowTokenizer:
         sequences = rendering.sequences
         if replaced:
             sequences = [restore_tokens(sequence, replaced) for sequence in sequences]
-        sequences = [mark_partial_answer(sequence, conversation["messages"], ends) for sequence in sequences]
+        sequences = [mark_partial_turn(sequence, conversation["messages"], ends) for sequence in sequences]
         sequences = _with_loss(sequences, conversation["messages"], self._section.loss_on)
         if any("images" in message for message in conversation["messages"]):
             sequences = self._images.insert(sequences, conversation["messages"], self._files[file].path)

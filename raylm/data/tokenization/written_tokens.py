@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from raylm.data.templates.special_tokens import control_tokens
+from raylm.data.templates.special_tokens import list_control_tokens
 
 _END_OF_TEXT = re.compile(r"end.?of.?(text|sentence|sequence)|\beos\b|</s>", re.IGNORECASE)
 _MARKUP = re.compile(
@@ -22,7 +22,7 @@ class WrittenTokens:
     """Finds the tokens of a tokenizer in texts."""
 
     def __init__(self, tokenizer: Any) -> None:
-        controls = control_tokens(tokenizer)
+        controls = list_control_tokens(tokenizer)
         self._ends = [name for name in controls if name == tokenizer.eos_token or _END_OF_TEXT.search(name)]
         ends = "|".join(map(re.escape, self._ends)) or "(?!)"
         start = re.escape(tokenizer.bos_token) if tokenizer.bos_token else "(?!)"

@@ -7,12 +7,12 @@ does not give to parsers. A streamed completion arrives as one part.
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from raylm.data.templates.reasoning import Completion
+from raylm.data.templates.reasoning import ParsedCompletion
 
 _NAME = "raylm"
 
 
-def register_parser(completion_of: Callable[[str], Completion]) -> str:
+def register_parser(completion_of: Callable[[str], ParsedCompletion]) -> str:
     """Registers the parser in this process and returns its name.
 
     completion_of: returns the completion for a text that the engine has returned.

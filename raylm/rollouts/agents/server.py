@@ -16,8 +16,8 @@ from http import HTTPStatus
 from typing import Any, NamedTuple
 
 from raylm.config.data import DataConfig
-from raylm.data.templates.reasoning import Completion, CompletionReader
-from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion
+from raylm.data.templates.resolve import load_chat_template
 from raylm.engines.tool_parsers import parser_of_template
 from raylm.rollouts.agents.reasoning_parser import register_parser
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL
@@ -82,7 +82,7 @@ class ConversationRecorder:
         self.is_full = False
         """Whether the last prompt was refused as too long."""
         self._reader = reader
-        self._completions: list[tuple[str, Completion]] = []
+        self._completions: list[tuple[str, ParsedCompletion]] = []
         """The engine's text and the completion of each call."""
         self._calls: list[_Call] = []
         self._continued: set[int] = set()
@@ -119,9 +119,9 @@ class ConversationRecorder:
         self._messages = messages if isinstance(messages, list) else []
         self._num_given = self._num_given or len(self._messages)
 
-    def completion_of(self, text: str) -> Completion:
+    def completion_of(self, text: str) -> ParsedCompletion:
         """Returns the completion of the latest call for which the engine has returned this text."""
-        return dict(self._completions).get(text) or Completion(text, None, text)
+        return dict(self._completions).get(text) or ParsedCompletion(text, None, text)
 
     async def ask(self, generate: Callable[..., Any], prompt: Any, params: Any, *args: Any, **options: Any) -> Any:
         """Does the same as `generate`, with the recorded tokens and the sampling parameters of the training."""
@@ -176,7 +176,7 @@ class ConversationRecorder:
         return text
 
 
-def _restore_reasoning(messages: list[dict[str, Any]], completions: list[Completion]) -> list[dict[str, Any]]:
+def _restore_reasoning(messages: list[dict[str, Any]], completions: list[ParsedCompletion]) -> list[dict[str, Any]]:
     """Returns the messages, with the thinking in the content of those that repeat a completion.
 
     Messages are matched from the end, because a program can drop or change earlier ones.
@@ -206,7 +206,7 @@ def _restore_reasoning(messages: list[dict[str, Any]], completions: list[Complet
 _CURRENT: ContextVar[ConversationRecorder | None] = ContextVar("raylm_conversation", default=None)
 
 
-def _completion_of(text: str) -> Completion:
+def _completion_of(text: str) -> ParsedCompletion:
     conversation = _CURRENT.get()
     assert conversation is not None, "each request belongs to a conversation"
     return conversation.completion_of(text)
@@ -287,7 +287,7 @@ class AgentServer:
 
 def resolve_template_and_parser(tokenizer: Any, data: DataConfig) -> tuple[str, str | None]:
     """Returns the chat template of the training, and vLLM's parser for its tool calls. None: the format is unknown."""
-    template = chat_template(data.template, tokenizer, _MODEL, data.template_options).jinja()
+    template = load_chat_template(data.template, tokenizer, _MODEL, data.template_options).jinja()
     return template, parser_of_template(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
-from raylm.data.preview import mark_trained, token_texts
+from raylm.data.preview import decode_tokens, mark_trained
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files, name_files
 from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
@@ -143,7 +143,7 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
                         *([slice(line["first"], None)] if line["kind"] == PAIRS else []),
                     ]
                     texts[one.tobytes()] = "\n".join(
-                        mark_trained(token_texts(tokenizer, line["input_ids"][part]), line["loss_mask"][part])
+                        mark_trained(decode_tokens(tokenizer, line["input_ids"][part]), line["loss_mask"][part])
                         for part in parts
                     )
     return texts

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from raylm.data.sources.records import Answer
+from raylm.data.sources.records import RecordedCompletion
 from raylm.serving.middleware.asgi import Message
 
 _EVENT = b"data: {"
@@ -64,10 +64,10 @@ class ChatResponse:
             self._add_event(msgspec.json.decode(self._pending) or {})  # null if the client has disconnected
         return bool(self._choices) and all(choice.finish_reason for choice in self._choices.values())
 
-    def answers(self) -> tuple[Answer, ...]:
+    def answers(self) -> tuple[RecordedCompletion, ...]:
         """Returns the answers, without token ids."""
         return tuple(
-            Answer(
+            RecordedCompletion(
                 index,
                 "".join(choice.content),
                 reasoning="".join(choice.reasoning),

@@ -14,8 +14,8 @@ from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig
 from raylm.data.schema import RowProblem, as_utf8
-from raylm.data.sources.feedback import Opinion, can_use_tokens, make_rows
-from raylm.data.sources.records import Answer, ChatRecord, FeedbackRecord, time_text
+from raylm.data.sources.feedback import MergedFeedback, can_use_tokens, make_rows
+from raylm.data.sources.records import ChatRecord, FeedbackRecord, RecordedCompletion, format_timestamp
 from raylm.serving.middleware.asgi import CONSENT
 from raylm.serving.recording.completion_ids import AnswerId, Storage, parse_id, tag_model
 from raylm.serving.recording.filter import FAILED, NotKept
@@ -113,7 +113,7 @@ def _store(recorder: Recorder, feedback: Feedback, record: ChatRecord | None, ke
     if record is None:
         raise HTTPException(410, "The answer has no record: it was deleted, not completed, or could not be written.")
     answer = _find_answer(record, feedback.index)
-    now = time_text(datetime.now(UTC))
+    now = format_timestamp(datetime.now(UTC))
     entry = FeedbackRecord(feedback.id, key, feedback.index, now, feedback.rating, feedback.better, feedback.comment)
     try:
         entry = recorder.filter.filter_feedback(entry) if recorder.filter else entry
@@ -127,14 +127,14 @@ def _store(recorder: Recorder, feedback: Feedback, record: ChatRecord | None, ke
     # Any other rating can still select the question for online training.
     is_for_sft = has_correction or (entry.rating == 1 and can_use_tokens(record, answer))
     try:
-        make_rows(record, answer, Opinion(entry.rating, entry.better), "tokens" if is_for_sft else "auto")
+        make_rows(record, answer, MergedFeedback(entry.rating, entry.better), "tokens" if is_for_sft else "auto")
     except RowProblem as problem:
         message = f"Training cannot use this feedback ({problem.reason}): the conversation {problem.problem}"
         raise HTTPException(422, message) from None
     recorder.write_feedback(entry)
 
 
-def _find_answer(record: ChatRecord, index: int) -> Answer:
+def _find_answer(record: ChatRecord, index: int) -> RecordedCompletion:
     num_answers = len(record.answers) + record.num_dropped
     if index >= num_answers:
         raise HTTPException(400, f"index must be below {num_answers}, the number of answers in the response.")

@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from raylm.data.schema import as_utf8, from_json_text
-from raylm.data.sources.records import Answer, ChatRecord, FeedbackRecord
+from raylm.data.schema import as_utf8, parse_if_json
+from raylm.data.sources.records import ChatRecord, FeedbackRecord, RecordedCompletion
 from raylm.utils.imports import load_function
 
 logger = logging.getLogger("ray.serve")  # the replica's log
@@ -54,7 +54,7 @@ class RecordFilter:
     def filter_chat(self, record: ChatRecord, decoded: Mapping[tuple[int, ...], str]) -> ChatRecord:
         """Returns what may be stored of a record. decoded: the text of each sequence of token ids in it."""
         requests: list[dict[str, Any]] = []
-        answers: list[Answer] = []
+        answers: list[RecordedCompletion] = []
         reason = ""
         num_calls_left = _count_allowed_calls(record.request)
         for answer in record.answers:
@@ -89,7 +89,9 @@ class RecordFilter:
         fixed = {"feedback": record.feedback, "key": record.key, "index": record.index, "time": record.time}
         return self._call(record, lambda values: msgspec.convert({**values, **fixed}, FeedbackRecord))
 
-    def _filter_answer(self, record: ChatRecord, answer: Answer, requests: list[dict[str, Any]]) -> Answer:
+    def _filter_answer(
+        self, record: ChatRecord, answer: RecordedCompletion, requests: list[dict[str, Any]]
+    ) -> RecordedCompletion:
         """Returns an answer with filtered texts. Raises NotKept.
 
         requests: gets the filtered request of the first answer that is kept. It is stored once for all answers.
@@ -136,7 +138,9 @@ class RecordFilter:
         except NotKept:
             return False
 
-    def _filter_text(self, record: ChatRecord, answer: Answer, request: Mapping[str, Any], text: str) -> _FilteredText:
+    def _filter_text(
+        self, record: ChatRecord, answer: RecordedCompletion, request: Mapping[str, Any], text: str
+    ) -> _FilteredText:
         fixed = {"id": record.id, "index": answer.index, "key": record.key, "model": record.model, "time": record.time}
         return self._call({**fixed, "request": request, "answer": text, "is_cut": answer.is_cut}, _read_filtered_text)
 
@@ -214,6 +218,6 @@ def _remove_padding(text: str) -> str:
 def _edit_escapes(text: str, edit: Callable[[str], str]) -> str:
     """Edits the JSON text of an object or a list, and returns other text unchanged. edit: gets the text without its
     escaped backslashes, so that each backslash begins an escape."""
-    if "\\" not in text or not isinstance(from_json_text(text), dict | list):
+    if "\\" not in text or not isinstance(parse_if_json(text), dict | list):
         return text
     return edit(text.replace("\\\\", "\0")).replace("\0", "\\\\")  # JSON cannot contain this character

@@ -20,14 +20,14 @@ from msgspec.structs import replace
 
 from raylm.data.sources.feedback import find_problem, read_flag
 from raylm.data.sources.records import (
-    ENDING,
-    Answer,
+    RECORD_SUFFIX,
     ChatRecord,
     FeedbackRecord,
+    RecordedCompletion,
     append_record,
     find_record,
+    format_timestamp,
     open_locked,
-    time_text,
 )
 from raylm.errors import ServingError
 from raylm.serving.middleware.access_log import json_line
@@ -86,7 +86,7 @@ class Recorder:
         """Filters, validates and writes a record. decoded: see `RecordFilter.filter_chat`. Raises OSError."""
         problem = find_problem(record.request)
         request = {name: value for name, value in record.request.items() if name not in _NOT_STORED}
-        record = replace(record, request=request, time=time_text(datetime.now(UTC)))
+        record = replace(record, request=request, time=format_timestamp(datetime.now(UTC)))
         if self.filter is not None:
             record = self.filter.filter_chat(record, decoded)
             if problem != "custom_prompt" and record.request != request:
@@ -104,7 +104,7 @@ class Recorder:
         return find_record(self._path(answer_id.day, answer_id.writer), PREFIX + answer_id.encode())
 
     def _path(self, day: int, writer: bytes) -> Path:
-        return self._folder / f"{date.fromordinal(day)}-{writer.hex()}{ENDING}"
+        return self._folder / f"{date.fromordinal(day)}-{writer.hex()}{RECORD_SUFFIX}"
 
 
 @dataclass(slots=True)
@@ -221,7 +221,7 @@ def _with_tokens(record: ChatRecord, states: Sequence[Any]) -> ChatRecord:
     if by_index.keys() != {answer.index for answer in record.answers} or not by_index[0].prompt_token_ids:
         return record
 
-    def add_tokens(answer: Answer) -> Answer:
+    def add_tokens(answer: RecordedCompletion) -> RecordedCompletion:
         state = by_index[answer.index]
         ids = tuple(state.detokenizer.output_token_ids)
         text = getattr(state.detokenizer, "output_text", "")  # missing if the engine has no tokenizer

@@ -10,7 +10,7 @@ from importlib import metadata
 
 from raylm.config.engine import gpus_of_engine
 from raylm.config.train import TrainConfig
-from raylm.data.sources.files import expand
+from raylm.data.sources.files import expand_path
 from raylm.data.sources.readers import READERS
 from raylm.errors import ClusterError, RaylmError, first_line
 from raylm.runs.checkpoints.mirror import check_writable
@@ -103,7 +103,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
             if scheme_of(mirror):
                 check_writable(mirror)
             for address in addresses:
-                expand(address, tuple(READERS), "data.train")
+                expand_path(address, tuple(READERS), "data.train")
         except RaylmError as error:
             missing = join_names([name for name in variables if name not in os.environ]) or "none"
             return f"{error.where}: {error.problem} Variables that only the driver has: {missing}."

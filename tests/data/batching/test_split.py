@@ -7,7 +7,7 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.data.batching.split import select_eval_sequences
-from raylm.data.estimate import survey
+from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from tests.data.support import chat
@@ -63,7 +63,9 @@ def test_all_answers_to_a_prompt_are_on_the_same_side(tiny_model_dir: Path, tmp_
     rows = [*(first for first, _ in prompts), *(second for _, second in reversed(prompts))]
     (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     section = DataConfig.model_validate({"train": str(tmp_path / "a.jsonl"), "eval_ratio": 0.2, "cache": False})
-    found = survey(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train")
+    found = estimate_dataset(
+        section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train"
+    )
     _, counts = np.unique(found.table.lengths, return_counts=True)
     assert counts.tolist() == [2] * 80
 

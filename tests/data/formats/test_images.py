@@ -12,7 +12,7 @@ from PIL import Image
 
 from examples.vision.tiny import draw_question, write_data
 from raylm.config.data import DataConfig
-from raylm.data.convert import convert
+from raylm.data.convert import convert_dataset
 from raylm.data.formats.images import inspect_image, load_image
 from raylm.data.formats.parse import parse_row
 from raylm.data.preview import preview_rows
@@ -188,7 +188,7 @@ def test_preferences_have_the_images_of_their_prompt(vision_model_dir: Path, tmp
     assert row["problem"] == ""
     assert (row["kind"], row["num_images"], len(set(row["images"]))) == ("pairs", 2, 1)
     with pytest.raises(DataError, match="is a row of kind preference, which cannot be converted yet"):
-        convert(DataConfig(train=(str(data),)), tmp_path / "out.jsonl")
+        convert_dataset(DataConfig(train=(str(data),)), tmp_path / "out.jsonl")
 
 
 def test_sequences_are_never_cut_inside_an_image(vision_model_dir: Path, tmp_path: Path) -> None:

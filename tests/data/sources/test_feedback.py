@@ -10,10 +10,10 @@ import pytest
 from raylm.cli.entry import main
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
-from raylm.data.estimate import survey
+from raylm.data.estimate import estimate_dataset
 from raylm.data.preview import preview_rows
-from raylm.data.sources.feedback import for_objective
-from raylm.data.sources.records import Answer, ChatRecord, append_record
+from raylm.data.sources.feedback import resolve_recorded_format
+from raylm.data.sources.records import ChatRecord, RecordedCompletion, append_record
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.pipeline import TokenizerSource, read_files
 from raylm.data.tokenization.prompts import PromptReader
@@ -49,15 +49,15 @@ def texts(rows: list[Any], key: str) -> list[Any]:
 
 def test_each_objective_gets_its_rows(traffic: Traffic) -> None:
     source = SourceConfig(path=str(traffic.folder))
-    assert for_objective(source, SUPERVISED).format == "tokens"
+    assert resolve_recorded_format(source, SUPERVISED).format == "tokens"
     assert sorted(texts(traffic.rows("tokens"), "completion")) == ["answer 1", "short"]
-    assert for_objective(source, PAIRS).format == "preference"
+    assert resolve_recorded_format(source, PAIRS).format == "preference"
     [pair] = traffic.rows("preference")
     assert (pair["prompt"][0]["content"], pair["chosen"], pair["rejected"]) == ("question 3", "short", "answer 3")
-    assert for_objective(source, LABELED).format == "kto"
+    assert resolve_recorded_format(source, LABELED).format == "kto"
     labeled = {(row["completion"], row["label"]) for row in traffic.rows("kto")}
     assert labeled == {("answer 1", True), ("answer 2", False), ("answer 3", False), ("short", True)}
-    assert for_objective(source, PROMPTS).format == "auto"
+    assert resolve_recorded_format(source, PROMPTS).format == "auto"
     assert sorted(texts(traffic.rows("auto"), "messages")) == [f"question {number}" for number in range(4)]
 
 
@@ -186,7 +186,7 @@ def test_one_client_cannot_stop_a_training(kind: str, tmp_path: Path, tiny_model
     traffic.rate(1, better="yes")
     model = TokenizerSource(str(tiny_model_dir), "tiny")
     section = DataConfig(train=(traffic.source("tokens"),), max_seq_len=128, cache=False)
-    assert survey(section.train, section, model, seed=0, where="data.train").report.used == 1
+    assert estimate_dataset(section.train, section, model, seed=0, where="data.train").report.used == 1
     files = list_files([traffic.source("auto")])
     reader = PromptReader(files, section, model, max_tokens=128)
     _, report = make_table([reader.table(raw) for raw in read_files([0], files, section, 0)], files, section.train)
@@ -202,7 +202,7 @@ def test_the_token_of_an_image_is_not_trained_without_its_image(tmp_path: Path, 
         traffic.answer(number, text, ids=model.load().encode(text, add_special_tokens=False))
         traffic.rate(number, rating=1)
     section = DataConfig(train=(traffic.source("tokens"),), cache=False)
-    assert survey(section.train, section, model, seed=0, where="data.train").report.used == 1
+    assert estimate_dataset(section.train, section, model, seed=0, where="data.train").report.used == 1
 
 
 def test_one_client_cannot_stop_an_evaluation(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -222,7 +222,7 @@ def test_one_client_cannot_stop_an_evaluation(tmp_path: Path, caplog: pytest.Log
 
 def test_the_answers_of_a_request_share_its_question(tmp_path: Path) -> None:
     traffic = Traffic(tmp_path / "traffic")
-    answers = tuple(Answer(index, "a") for index in range(3))
+    answers = tuple(RecordedCompletion(index, "a") for index in range(3))
     for name, body in (("a0", {"messages": [USER]}), ("a1", UNTRAINABLE["unknown role"])):
         append_record(traffic.folder / "0.traffic.jsonl", ChatRecord(name, "k", "m", "2026", body, answers))
     traffic.rate(0, index=2, rating=1)
@@ -236,7 +236,9 @@ def test_the_same_row_in_a_file_of_the_operator_stops_a_training(tmp_path: Path,
     (tmp_path / "rows.jsonl").write_text("\n".join(lines))
     section = DataConfig(train=(SourceConfig(path=str(tmp_path / "rows.jsonl")),), cache=False)
     with pytest.raises(DataError, match="system message after the first"):
-        survey(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train")
+        estimate_dataset(
+            section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train"
+        )
 
 
 @pytest.mark.parametrize("better", [" Paris.", "It is Paris."])

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raylm.data.sources import readers
-from raylm.data.sources.readers import place_in_file, read_rows
+from raylm.data.sources.readers import format_position, read_rows
 
 ROW = {"messages": [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]}
 TEXT = json.dumps({"type": "conversation", "instances": [ROW, ROW]})
@@ -196,7 +196,7 @@ def test_parts_and_sums_of_splits(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_places() -> None:
-    assert place_in_file("a.jsonl.gz", 2, 7) == "a.jsonl.gz: line 7"
-    assert place_in_file("a.json", 2, 7) == "a.json: instance 2 (line 7)"
-    assert place_in_file("a.parquet", 2, 0) == "a.parquet: row 2"
-    assert place_in_file("a.json", -1, 0) == "a.json"
+    assert format_position("a.jsonl.gz", 2, 7) == "a.jsonl.gz: line 7"
+    assert format_position("a.json", 2, 7) == "a.json: instance 2 (line 7)"
+    assert format_position("a.parquet", 2, 0) == "a.parquet: row 2"
+    assert format_position("a.json", -1, 0) == "a.json"

@@ -9,14 +9,14 @@ import pytest
 
 import raylm
 from raylm.cli.entry import main
-from raylm.data.sources.records import Answer, ChatRecord, append_record, find_record
-from raylm.data.sources.resolve import list_files, version_of_rows
+from raylm.data.sources.records import ChatRecord, RecordedCompletion, append_record, find_record
+from raylm.data.sources.resolve import fingerprint_rows, list_files
 from raylm.errors import DataError
 from tests.data.traffic import Traffic
 
 
 def chat(name: str, key: str = "k", **request: object) -> ChatRecord:
-    return ChatRecord(name, key, "m", "2026", {"messages": [], **request}, (Answer(0, "a"),))
+    return ChatRecord(name, key, "m", "2026", {"messages": [], **request}, (RecordedCompletion(0, "a"),))
 
 
 def test_a_record_is_found_wherever_a_block_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,12 +43,12 @@ def test_the_records_of_one_key_are_deleted(
         stream.write('{"id":"torn","key":"alice","request":"for alice.')
     os.utime(file, (1000, 1000))
     [source_file] = list_files([traffic.source()])
-    cache_key = version_of_rows(source_file)
+    cache_key = fingerprint_rows(source_file)
     assert main(["data", "delete", str(tmp_path), "--key", "alice", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {"num_requests": 3, "num_feedback": 2}
     assert not any("for alice." in path.read_text() for path in tmp_path.iterdir())
     assert sorted(row["completion"][0]["content"] for row in traffic.rows()) == ["for alice2.", "for bob."]
-    assert version_of_rows(source_file) != cache_key
+    assert fingerprint_rows(source_file) != cache_key
     assert file.stat().st_mtime == 1000
     with pytest.raises(DataError, match=r"has no records of the key 'alice'\. Keys with records: 'alice2'"):
         raylm.delete_records(tmp_path, key="alice")

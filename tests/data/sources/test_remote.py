@@ -10,8 +10,8 @@ from urllib.request import Request, urlopen
 import pytest
 
 from raylm.config.data import DataConfig
-from raylm.data.sources.files import fingerprint
-from raylm.data.sources.readers import place_in_file
+from raylm.data.sources.files import fingerprint_file
+from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
 from raylm.utils.filesystem import inner_path, shown
@@ -83,7 +83,7 @@ def test_an_endpoint_in_the_address(bucket: Any, s3_server: str, monkeypatch: py
 def test_faults_name_the_address_and_the_line(bucket: Any) -> None:
     put(bucket, "in/a.jsonl.gz", gzip.compress(LINES + b'\n{"a": "\xff"}\n'))
     bad = next(row for row in read("s3://data/in") if row.text is None)
-    assert place_in_file("s3://data/in/a.jsonl.gz", bad.index, bad.line) == "s3://data/in/a.jsonl.gz: line 22"
+    assert format_position("s3://data/in/a.jsonl.gz", bad.index, bad.line) == "s3://data/in/a.jsonl.gz: line 22"
     put(bucket, "in/a.jsonl.gz", gzip.compress(LINES)[:-20])
     assert read("s3://data/in")[-1].problem == "cannot be read: Truncated compressed stream."
     put(bucket, "b.parquet", FORMATS["a.parquet"][0][:-30])
@@ -132,7 +132,7 @@ def test_passwords_stay_out_of_addresses_and_messages() -> None:
             paths(path)
         assert ":pass" not in str(fault.value)
     assert shown("https://host/a.jsonl?X-Amz-Signature=1") == "https://host/a.jsonl"
-    assert place_in_file("https://host/a.jsonl?sig=1", 0, 3) == "https://host/a.jsonl: line 3"
+    assert format_position("https://host/a.jsonl?sig=1", 0, 3) == "https://host/a.jsonl: line 3"
     assert shown("data/what?.jsonl") == "data/what?.jsonl"
 
 
@@ -154,7 +154,7 @@ def test_google_storage_gives_up() -> None:
 def test_another_object_has_another_fingerprint(bucket: Any) -> None:
     """The test writes two objects of the same size within one second, so their times are equal."""
     put(bucket, "a.jsonl", b'{"text": "a"}\n')
-    before = fingerprint("s3://data/a.jsonl")
-    assert fingerprint("s3://data/a.jsonl") == before
+    before = fingerprint_file("s3://data/a.jsonl")
+    assert fingerprint_file("s3://data/a.jsonl") == before
     put(bucket, "a.jsonl", b'{"text": "b"}\n')
-    assert fingerprint("s3://data/a.jsonl") != before
+    assert fingerprint_file("s3://data/a.jsonl") != before

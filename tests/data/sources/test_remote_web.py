@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raylm.config.data import DataConfig
-from raylm.data.sources.files import fingerprint
+from raylm.data.sources.files import fingerprint_file
 from raylm.data.tokenization import pipeline as store_module
 from raylm.data.tokenization.cache import MANIFEST
 from raylm.data.tokenization.report import DataReport, RejectedRow
@@ -104,12 +104,12 @@ def test_another_web_file_has_another_fingerprint(web: Any) -> None:
     address, handler = web
     handler.files["a.jsonl"] = LINES
     path = f"{address}/a.jsonl"
-    assert fingerprint(path) == ""
+    assert fingerprint_file(path) == ""
     seen = set()
     for headers in ({"ETag": "1"}, {"ETag": "2"}, {"Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT"}):
         handler.headers_of["a.jsonl"] = headers
-        assert fingerprint(path) == fingerprint(path)
-        seen.add(fingerprint(path))
+        assert fingerprint_file(path) == fingerprint_file(path)
+        seen.add(fingerprint_file(path))
     assert len(seen) == 3
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from raylm.data.schema import RowProblem
 from raylm.data.templates.chat import ChatTemplate
-from raylm.data.templates.jinja import Renderer
-from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.jinja import JinjaRenderer
+from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import ModelError
 from tests.data.support import bot, call, result, user
 
@@ -28,7 +28,7 @@ def _with(tokenizer: Any, template: Any) -> Any:
 
 
 def _template(tokenizer: Any, jinja: Any = None, **options: Any) -> ChatTemplate:
-    return chat_template("auto", _with(tokenizer, jinja) if jinja else tokenizer, "m", options)
+    return load_chat_template("auto", _with(tokenizer, jinja) if jinja else tokenizer, "m", options)
 
 
 def _shown(template: ChatTemplate, messages: list[Any], **more: Any) -> list[str]:
@@ -380,7 +380,7 @@ def test_a_template_that_fails_for_tools_still_trains_conversations_without_tool
 
 def test_no_template_is_an_error(tokenizer: Any) -> None:
     with pytest.raises(ModelError, match="its tokenizer has no chat template"):
-        chat_template("auto", _with(tokenizer, None), "my-model")
+        load_chat_template("auto", _with(tokenizer, None), "my-model")
 
 
 @pytest.mark.parametrize(
@@ -407,7 +407,7 @@ def test_templates_run_in_a_sandbox(tokenizer: Any, jinja: str) -> None:
 )
 def test_rendering_is_that_of_apply_chat_template(tokenizer: Any, jinja: Any, tools: Any, answer_follows: bool) -> None:
     other = _with(tokenizer, jinja)
-    render = Renderer(lambda listed: other.get_chat_template(None, listed), other.special_tokens_map, "m")
+    render = JinjaRenderer(lambda listed: other.get_chat_template(None, listed), other.special_tokens_map, "m")
     for _ in range(2):  # nothing is kept from one conversation to the next
         assert render(CHAT, tools, answer_follows=answer_follows) == other.apply_chat_template(
             CHAT, tools=tools, tokenize=False, add_generation_prompt=answer_follows
@@ -415,7 +415,7 @@ def test_rendering_is_that_of_apply_chat_template(tokenizer: Any, jinja: Any, to
 
 
 def test_a_preset_whose_tokens_the_tokenizer_lacks_warns(tokenizer: Any, caplog: pytest.LogCaptureFixture) -> None:
-    chat_template("qwen2_5", tokenizer, "m")
+    load_chat_template("qwen2_5", tokenizer, "m")
     assert not caplog.messages
-    chat_template("llama3", tokenizer, "m")
+    load_chat_template("llama3", tokenizer, "m")
     assert any("m has no token <|eot_id|>, which template llama3 uses" in text for text in caplog.messages)

@@ -10,9 +10,9 @@ import pytest
 
 from raylm.data.schema import RowProblem, parse_conversation
 from raylm.data.templates.reasoning import CompletionReader
-from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
-from raylm.data.templates.special_tokens import control_tokens
+from raylm.data.templates.special_tokens import list_control_tokens
 from tests.data.support import bot, call, user
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
@@ -68,7 +68,7 @@ def _tokenizer(file: Path) -> Any:
 def _sequences(file: Path, chat: dict[str, Any]) -> list[list[Segment]] | None:
     """Returns None if the template does not support the conversation."""
     try:
-        rendering = chat_template("auto", _tokenizer(file), file.stem).render(parse_conversation(chat, {}))
+        rendering = load_chat_template("auto", _tokenizer(file), file.stem).render(parse_conversation(chat, {}))
     except RowProblem:
         return None
     return rendering.sequences
@@ -124,7 +124,7 @@ def test_an_answer_is_trained_after_the_prompt_of_a_server(file: Path, kind: str
                 assert all(
                     part in segment.text for part in (message["content"], message.get("reasoning", ""), arguments)
                 )
-                assert segment.text.endswith(control_tokens(_tokenizer(file)))
+                assert segment.text.endswith(list_control_tokens(_tokenizer(file)))
                 trained.append(segment.turn)
             before += segment.text
     assert sequences is None or trained == [
@@ -151,7 +151,7 @@ WRITTEN_BY_HAND = {
 def test_thinking_is_split_from_the_answer(file: Path) -> None:
     """The completions are the labels of a training, and the engine's text has no control tokens."""
     tokenizer = _tokenizer(file)
-    template = chat_template("auto", tokenizer, file.stem)
+    template = load_chat_template("auto", tokenizer, file.stem)
     reader = CompletionReader(tokenizer, template.reasoning_markers)
 
     def read(prompt: str, completion: str) -> tuple[str | None, str]:

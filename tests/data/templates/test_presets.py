@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from raylm.data.schema import RowProblem
-from raylm.data.templates.presets import PRESETS, get_template, read_template
-from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.presets import PRESETS, get_preset, read_template
+from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import ModelError, RaylmError
 from tests.data.support import bot, call, chat, result, user
 
@@ -163,7 +163,7 @@ def complete(tokenizer: Any) -> Any:
 
 def _shown(tokenizer: Any, name: str, conversation: Any) -> str:
     """Returns the last sequence as text, with brackets around the trained parts."""
-    sequence = chat_template(name, tokenizer, "m").render(conversation).sequences[-1]
+    sequence = load_chat_template(name, tokenizer, "m").render(conversation).sequences[-1]
     return "".join(f"[{segment.text}]" if segment.loss else segment.text for segment in sequence)
 
 
@@ -199,12 +199,12 @@ def test_thinking(complete: Any) -> None:
     inline = [user("q1"), bot("<think>\nhm\n</think>\n\na1"), user("q2"), bot("<think>\nwell\n</think>\n\na2")]
     apart = [user("q1"), bot("a1", reasoning="hm"), user("q2"), bot("a2", reasoning="well")]
     for messages in (inline, apart):
-        sequences = chat_template("qwen3", complete, "m").render({"messages": messages}).sequences
+        sequences = load_chat_template("qwen3", complete, "m").render({"messages": messages}).sequences
         assert [[segment.text for segment in sequence if segment.loss] for sequence in sequences] == [
             ["<think>\nhm\n</think>\n\na1<|im_end|>"],
             ["<think>\nwell\n</think>\n\na2<|im_end|>"],
         ]
-    assert chat_template("deepseek_r1", complete, "m").render({"messages": inline}).dropped
+    assert load_chat_template("deepseek_r1", complete, "m").render({"messages": inline}).dropped
 
 
 @pytest.mark.parametrize(
@@ -235,16 +235,16 @@ def test_placeholders_in_the_data_are_text(complete: Any) -> None:
 
 
 def test_one_line_and_yaml_templates(tmp_path: Path, tokenizer: Any) -> None:
-    shown = chat_template("###Human: {input_text}###Assistant:", tokenizer, "m").render(chat("q", "a")).sequences
+    shown = load_chat_template("###Human: {input_text}###Assistant:", tokenizer, "m").render(chat("q", "a")).sequences
     assert [segment.text for segment in shown[0]] == ["###Human: q###Assistant:", "a<|im_end|>"]
-    assert chat_template("Q {input_text} A ", tokenizer, "m").prompt(chat("q")) == "Q q A"
+    assert load_chat_template("Q {input_text} A ", tokenizer, "m").prompt(chat("q")) == "Q q A"
     file = tmp_path / "mine.yaml"
     file.write_text("prompt: '###Human: {input_text}###Assistant:'\nend: '###'\n")
     assert read_template(str(file)).end == "###"
     file.write_text("base: qwen2_5\ndefault_system: Be kind.\n")
-    assert "Be kind." in chat_template(str(file), tokenizer, "m").prompt(chat("q"))
+    assert "Be kind." in load_chat_template(str(file), tokenizer, "m").prompt(chat("q"))
     file.write_text("user: '<u>{content}'\nheader: '<a>'\nend: '{eos}'\n")
-    assert chat_template(str(file), tokenizer, "m").prompt(chat("q")) == "<u>q<a>"
+    assert load_chat_template(str(file), tokenizer, "m").prompt(chat("q")) == "<u>q<a>"
 
 
 @pytest.mark.parametrize(
@@ -268,10 +268,10 @@ def test_faulty_yaml_templates(tmp_path: Path, text: str, problem: str) -> None:
 
 def test_unknown_presets_name_the_nearest(tokenizer: Any) -> None:
     with pytest.raises(RaylmError, match=r"unknown template 'llama_3'. Did you mean llama3\?"):
-        get_template("llama_3")
+        get_preset("llama_3")
     import copy
 
     other = copy.deepcopy(tokenizer)
     other.eos_token = None
     with pytest.raises(ModelError, match="has no end token, which template llama2 needs"):
-        chat_template("llama2", other, "m")
+        load_chat_template("llama2", other, "m")

@@ -5,8 +5,14 @@ from typing import Any
 
 import pytest
 
-from raylm.data.templates.reasoning import Completion, CompletionReader, Markers, close_reasoning, split_reasoning
-from raylm.data.templates.resolve import chat_template, reasoning_markers
+from raylm.data.templates.reasoning import (
+    CompletionReader,
+    ParsedCompletion,
+    ReasoningMarkers,
+    close_reasoning,
+    split_reasoning,
+)
+from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
 from tests.data.support import bot, user
 from tests.tiny import build_tokenizer
 
@@ -77,12 +83,12 @@ def tokenizer_of(family: Family) -> Any:
     return tokenizer
 
 
-def read(tokenizer: Any, written: str, setting: str = "auto", stop: str = "") -> Completion:
+def read(tokenizer: Any, written: str, setting: str = "auto", stop: str = "") -> ParsedCompletion:
     """Returns the completion for tokens, of which an engine returns the text without control tokens."""
-    prompt = chat_template(setting, tokenizer, "m").prompt({"messages": [user("2 + 2?")]})
+    prompt = load_chat_template(setting, tokenizer, "m").prompt({"messages": [user("2 + 2?")]})
     prompt_ids, ids = tokenizer([prompt, written])["input_ids"]
     text = tokenizer.decode(ids, skip_special_tokens=True).removesuffix(stop)
-    reader = CompletionReader(tokenizer, reasoning_markers([setting], tokenizer, "m"))
+    reader = CompletionReader(tokenizer, find_reasoning_markers([setting], tokenizer, "m"))
     return reader.read(prompt_ids, ids, text, stop=stop)
 
 
@@ -90,12 +96,12 @@ def read(tokenizer: Any, written: str, setting: str = "auto", stop: str = "") ->
 def test_the_template_says_where_thinking_ends(name: str) -> None:
     family = FAMILIES[name]
     tokenizer = tokenizer_of(family)
-    expected = Completion(family.opened + family.written, "5, or 4?", "4")
+    expected = ParsedCompletion(family.opened + family.written, "5, or 4?", "4")
     assert read(tokenizer, f"{family.written}<|im_end|>") == expected
     assert read(tokenizer, f"{family.written}<|noise|><|im_end|>") == expected
-    assert split_reasoning(expected.text, reasoning_markers(["auto"], tokenizer, "m")) == expected
+    assert split_reasoning(expected.text, find_reasoning_markers(["auto"], tokenizer, "m")) == expected
     cut = family.written.partition(", or")[0]
-    assert read(tokenizer, cut) == Completion(family.opened + cut, "5", "")
+    assert read(tokenizer, cut) == ParsedCompletion(family.opened + cut, "5", "")
 
 
 @pytest.mark.parametrize(
@@ -107,7 +113,7 @@ def test_the_template_says_where_thinking_ends(name: str) -> None:
     ],
 )
 def test_a_completion_without_thinking_is_the_answer(name: str, written: str, answer: str) -> None:
-    assert read(tokenizer_of(FAMILIES[name]), f"{written}<|im_end|>") == Completion(answer, None, answer)
+    assert read(tokenizer_of(FAMILIES[name]), f"{written}<|im_end|>") == ParsedCompletion(answer, None, answer)
 
 
 def test_a_stop_string_is_not_part_of_the_answer() -> None:
@@ -125,14 +131,14 @@ def test_a_stop_string_is_not_part_of_the_answer() -> None:
     ],
 )
 def test_presets(setting: str, written: str, text: str) -> None:
-    assert read(tokenizer_of(FAMILIES["tags"]), written, setting) == Completion(text, "5?", "4")
+    assert read(tokenizer_of(FAMILIES["tags"]), written, setting) == ParsedCompletion(text, "5?", "4")
 
 
 def test_a_prompt_that_closes_the_thinking_or_ends_with_a_header_opens_nothing() -> None:
     closed = Family("<hm>{{ m.reasoning }}</hm>{{ m.content }}", "<hm></hm>", "4")
     header = Family("<bot>{{ m.content }}", "<bot>", "4")
     for family in (closed, header):
-        assert read(tokenizer_of(family), "4") == Completion("4", None, "4")
+        assert read(tokenizer_of(family), "4") == ParsedCompletion("4", None, "4")
 
 
 @pytest.mark.parametrize(
@@ -154,7 +160,7 @@ def test_usual_markers_need_no_template(text: str, answer: str) -> None:
 @pytest.mark.parametrize("start", ["", "Sure.\n"])
 def test_a_sentence_alone_is_no_marker(start: str) -> None:
     text = f"{start}Here are my reasoning steps:\n1. Two pairs.\nThe answer is 4."
-    assert split_reasoning(text) == Completion(text, None, text)
+    assert split_reasoning(text) == ParsedCompletion(text, None, text)
     assert split_reasoning(f"{text}\n[BEGIN FINAL RESPONSE]4[END FINAL RESPONSE]").answer == "4"
     tokenizer = tokenizer_of(FAMILIES["tags"])
     assert read(tokenizer, text).answer == text
@@ -168,15 +174,15 @@ def test_a_template_that_asks_for_a_final_response_makes_the_sentence_a_marker()
 
 
 def test_thinking_can_be_closed_for_an_answer_that_follows_at_once() -> None:
-    markers = [Markers("<|muse|>", "<|.|>", separator="<|.|><|say|>")]
+    markers = [ReasoningMarkers("<|muse|>", "<|.|>", separator="<|.|><|say|>")]
     assert close_reasoning("bot<|muse|>", markers) == "bot<|muse|><|.|><|say|>"
     assert close_reasoning("<|muse|>?<|.|>bot", markers) == "<|muse|>?<|.|>bot"
 
 
 def test_training_reports_dropped_thinking_with_any_markers() -> None:
     family = Family("{{ m.content.split('</ponder>')[-1] }}", "<ponder>", "")
-    template = chat_template("auto", tokenizer_of(family), "m")
+    template = load_chat_template("auto", tokenizer_of(family), "m")
     assert not template.render({"messages": [user("a"), bot("<ponder>5?</ponder>4")]}).dropped
     family = Family("{{ m.content.split('[/THINK]')[-1] }}", "", "")
-    template = chat_template("auto", tokenizer_of(family), "m")
+    template = load_chat_template("auto", tokenizer_of(family), "m")
     assert "thinking" in template.render({"messages": [user("a"), bot("[THINK]5?[/THINK]4")]}).dropped

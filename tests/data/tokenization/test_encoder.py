@@ -15,7 +15,7 @@ from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import iterate_rows
-from raylm.data.templates.resolve import chat_template
+from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
@@ -40,7 +40,7 @@ def _decoded(tokenizer: Any, row: TokenSequence) -> str:
 
 def test_ids_are_those_of_the_whole_rendering(tokenizer: Any) -> None:
     conversation = chat("hello world", "yes", "who are you?", "the answer")
-    (row,) = _encoded(tokenizer, *chat_template("auto", tokenizer, "m").render(conversation).sequences)
+    (row,) = _encoded(tokenizer, *load_chat_template("auto", tokenizer, "m").render(conversation).sequences)
     expected = tokenizer.apply_chat_template(conversation["messages"], tokenize=True, return_dict=False)
     assert row.input_ids.tolist() == expected
     assert _decoded(tokenizer, row) == "yes<|im_end|>the answer<|im_end|>"
@@ -51,7 +51,7 @@ def test_ids_are_those_of_the_whole_rendering(tokenizer: Any) -> None:
 def test_marked_tokens_decode_to_what_the_assistant_says(tokenizer: Any, turns: list[tuple[str, str]]) -> None:
     """For any text."""
     conversation = chat(*[text for turn in turns for text in turn])
-    (row,) = _encoded(tokenizer, *chat_template("auto", tokenizer, "m").render(conversation).sequences)
+    (row,) = _encoded(tokenizer, *load_chat_template("auto", tokenizer, "m").render(conversation).sequences)
     assert _decoded(tokenizer, row) == "".join(f"{answer}<|im_end|>" for _, answer in turns)
 
 
@@ -127,7 +127,7 @@ def test_a_text_that_the_tokenizer_refuses_costs_one_row(tokenizer: Any) -> None
 def test_pad_equal_to_eos_does_not_unlabel_the_end(tokenizer: Any) -> None:
     other = copy.deepcopy(tokenizer)
     other.pad_token = other.eos_token
-    (row,) = _encoded(other, *chat_template("auto", other, "m").render(chat("hi", "yes")).sequences)
+    (row,) = _encoded(other, *load_chat_template("auto", other, "m").render(chat("hi", "yes")).sequences)
     ends = np.flatnonzero(row.input_ids == other.eos_token_id)
     assert row.loss_mask[ends].tolist() == [False, True]
 
@@ -191,7 +191,7 @@ def test_masks_of_real_tokenizers_on_all_demo_data(name: str, template: str) -> 
     """Same ids as the tokenizer, one BOS token, a label for the end token, and exact masks for all
     answers."""
     tokenizer = _real(name)
-    chosen = chat_template(template, tokenizer, name)
+    chosen = load_chat_template(template, tokenizer, name)
     rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=10**6), [SourceFile("a")], [chosen])
     encoder = Encoder(tokenizer)
     segments: list[list[Segment]] = []

@@ -10,7 +10,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from raylm.data.templates.resolve import prompt_renderer
+from raylm.data.templates.resolve import build_prompt_renderer
 from raylm.models.export.comparison import compare_with_files, compare_with_trainer, distance
 from raylm.models.export.log_probs import log_probs_of, rounding_outputs
 from raylm.models.export.probe import Probe, make_prompts, read_probe, with_tokenizer
@@ -66,7 +66,7 @@ def probe(models: dict[str, Any], tokenizer: Any) -> Probe:
     trained = log_probs_of(models["trained"], prompts)
     rounding = distance(trained, log_probs_of(models["trained"], prompts, rounding_outputs(models["trained"])))
     probe = Probe(prompts, trained, log_probs_of(models["base"], prompts), written=trained, rounding=rounding)
-    return with_tokenizer(replace(probe, kept_share=1.0), tokenizer, prompt_renderer(tokenizer), len(tokenizer))
+    return with_tokenizer(replace(probe, kept_share=1.0), tokenizer, build_prompt_renderer(tokenizer), len(tokenizer))
 
 
 @torch.no_grad()
@@ -169,7 +169,7 @@ def test_a_quantized_folder_is_compared_with_its_own_values(
 def test_a_template_with_the_date_matches_on_any_day(probe: Probe, tokenizer: Any) -> None:
     dated = copy.deepcopy(tokenizer)
     dated.chat_template = "Today: {{ strftime_now('%d %b %Y') }}\n" + tokenizer.chat_template
-    chat = with_tokenizer(probe, dated, prompt_renderer(dated), len(dated)).encodings[-1]
+    chat = with_tokenizer(probe, dated, build_prompt_renderer(dated), len(dated)).encodings[-1]
     assert chat.matches(dated.apply_chat_template(chat.prompt, add_generation_prompt=True, return_dict=False))
     assert not chat.matches(dated.apply_chat_template(chat.prompt, return_dict=False))
     assert not chat.matches(probe.encodings[-1].ids)
