@@ -148,7 +148,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
     )
     rows = build_row_tokenizer([SourceFile("pairs.jsonl")], config.data, TokenizerSource(folder, folder))
     texts = [json.dumps(row) for row in preferences(steps * pairs)]
-    table = rows.table(
+    table = rows.tokenize(
         build_raw_table(0, [RawRow(place, place + 1, text) for place, text in enumerate(texts)])
     ).to_pylist()
 
@@ -164,7 +164,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
     try_shared_prompts(module)
     batches = [batch(step) for step in range(steps)]
     if config.objective.spec.needs_reference:
-        with torch.no_grad(), module.computing(lambda *states: compute_sequence_log_probs(*states)[0]):
+        with torch.no_grad(), module.override_objective(lambda *states: compute_sequence_log_probs(*states)[0]):
             before = torch.cat([module(each).view(-1, 2) for each in batches])
         reference = ReferenceLogProbs(np.arange(len(before), dtype=np.uint64), before)
         module.objective.reference = reference  # type: ignore[attr-defined]
@@ -173,7 +173,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
     found: dict[str, Any] = {"seconds": [], "loss": [], "margin": [], "grad_norm": []}
     for step, each in enumerate(batches):
         if objective == "ipo":  # TRL's metric is that of DPO: sums, not means over tokens
-            with torch.no_grad(), module.computing(lambda *states: compute_sequence_log_probs(*states)[0]):
+            with torch.no_grad(), module.override_objective(lambda *states: compute_sequence_log_probs(*states)[0]):
                 moved = (module(each).view(-1, 2) - module.objective.reference(each).view(-1, 2)).mean(0)  # type: ignore[attr-defined]
                 margin = float(moved[0] - moved[1])
         started = time.perf_counter()

@@ -40,7 +40,10 @@ def bare(model: str, data: Path, max_tokens: int) -> dict[str, Any]:
     encoder = PromptEncoder(load_tokenizer(folder), model)
     rows = [json.loads(line)["question"] for line in data.read_text().splitlines()]
     started = time.perf_counter()
-    prompts = [{"prompt_token_ids": encoder.ids({"messages": [{"role": "user", "content": text}]})} for text in rows]
+    prompts = [
+        {"prompt_token_ids": encoder.encode_conversation({"messages": [{"role": "user", "content": text}]})}
+        for text in rows
+    ]
     outputs = engine.generate(prompts, SamplingParams(max_tokens=max_tokens, temperature=0.0), use_tqdm=False)
     tokens = sum(len(output.outputs[0].token_ids) for output in outputs)
     return {"tokens_per_second": tokens / (time.perf_counter() - started)}

@@ -78,7 +78,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
     module = LossModule(model)
     optimizer = OptimizerConfig(learning_rate=RATES[method])
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, optimizer), device)
-    lisa = Lisa(LisaConfig(interval_steps=options.interval_steps), model, module.trainable(), seed=0)
+    lisa = Lisa(LisaConfig(interval_steps=options.interval_steps), model, module.named_trainable_parameters(), seed=0)
     gradients = 0
     update = strategy.optimizer_step
 

@@ -149,7 +149,7 @@ def _work(options: argparse.Namespace) -> None:
         *worker.strategy_settings(config, model, "fp32", world),
     )
     if config.training.method == "lisa":
-        lisa = Lisa(config.lisa_or_default, module.model, module.trainable(), seed=0)
+        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0)
         strategy.train_only(lisa.names(0))
     held = 0
     update = strategy.optimizer_step

@@ -134,7 +134,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     for step in range(steps):
         batches = []
         for place in range(rank, rows, ranks):
-            members = plan.rows(step, place)[1]
+            members = plan.get_sequences(step, place)[1]
             batches.append(collate([tokens[m].input_ids for m in members], [tokens[m].loss_mask for m in members]))
         started = time.perf_counter()
         (loss,), _, count, labels = train_step(strategy, batches, max_grad_norm=1.0, precision=precision, step=step)
@@ -147,7 +147,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     return {
         "tokens_per_second": rate,
         "loss": losses[-1],
-        "mfu": rate * module.flops(tokens=1, loss_tokens=share) / peak,
+        "mfu": rate * module.count_flops(tokens=1, loss_tokens=share) / peak,
         "matmul_gflops": peak / 1e9,
         "loss_token_share": share,
     }

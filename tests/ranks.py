@@ -126,7 +126,7 @@ def train_rank(
     micro = config.training.micro_batch_size
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
-    steps = tuple(plan.steps_in_epoch(epoch) for epoch in range(len(plan.epochs)))
+    steps = tuple(plan.count_steps_in_epoch(epoch) for epoch in range(len(plan.epochs)))
     job = WorkerJob(config, run, plan.num_steps, steps, {"setting": 1}, start_from)
     evaluation = None
     if config.data.eval:

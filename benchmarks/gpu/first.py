@@ -69,7 +69,9 @@ def build(size: str, attention: str, *settings: str) -> Strategy:
     strategy = Strategy(module.train(), lambda trained: build_optimizer(trained, config.optimizer), GPU)
     if config.training.method == "lisa":
         last = {id(parameter) for parameter in decoder_blocks(model)[-2:].parameters()}
-        strategy.train_only(frozenset(name for name, parameter in module.trainable() if id(parameter) in last))
+        strategy.train_only(
+            frozenset(name for name, parameter in module.named_trainable_parameters() if id(parameter) in last)
+        )
     return strategy
 
 
@@ -101,7 +103,7 @@ def measure(size: str, attention: str, *settings: str, rows: int = 1) -> dict[st
     strategy = build(size, attention, *settings)
     (first_s, *_), _, *found = steps(strategy, 3 if IS_REHEARSAL else 10, rows)
     seconds, tokens, labels = (statistics.median(column) for column in zip(*found, strict=True))
-    flops = strategy.module.flops(tokens=tokens, loss_tokens=labels)
+    flops = strategy.module.count_flops(tokens=tokens, loss_tokens=labels)
     peak = 1e12 if IS_REHEARSAL else matmul_peak_flops(PRECISION, GPU)
     return {
         "tokens_per_second": round(tokens / seconds),

@@ -143,7 +143,7 @@ def _prepare(options: Any) -> None:
                 _, report = tokenize_files(sources, config.data, source, seed=config.run.seed)
                 section = config.data
                 report.check(name, on_bad_row=section.on_bad_row, max_bad_ratio=section.max_bad_ratio)
-                summaries[name] = report.summary()
+                summaries[name] = report.summarize()
                 print(f"{name}: {report.describe()}", file=sys.stderr)
     if options.json:
         print(json.dumps(summaries))

@@ -133,11 +133,11 @@ RULES: tuple[Rule, ...] = (
         "checkpoint.keep_best=true. Set training.evals_per_epoch and checkpoint.keep_best, or export.which=last",
     ),
     (
-        lambda c: c.objective.spec.rows != SUPERVISED and (c.loss != LossConfig() or c.data.loss_on == "all"),
+        lambda c: c.objective.spec.row_kind != SUPERVISED and (c.loss != LossConfig() or c.data.loss_on == "all"),
         "section loss and data.loss_on=all are for objective.name=sft, not {0.objective.name}. Remove them",
     ),
     (
-        lambda c: c.objective.spec.rows in (PAIRS, LABELED) and c.data.truncation in ("keep_end", "split"),
+        lambda c: c.objective.spec.row_kind in (PAIRS, LABELED) and c.data.truncation in ("keep_end", "split"),
         "data.truncation={0.data.truncation} excludes objective.name={0.objective.name}: both answers need the same "
         "prompt. Set data.truncation=drop or keep_start",
     ),
@@ -288,7 +288,7 @@ class TrainConfig(BaseConfig):
     def row_tokens(self) -> int:
         """Length of a packed row in tokens: `data.max_seq_len`, or twice as much for objectives that need two sequences
         per row."""
-        return self.data.max_seq_len * (2 if self.objective.spec.rows in (PAIRS, LABELED) else 1)
+        return self.data.max_seq_len * (2 if self.objective.spec.row_kind in (PAIRS, LABELED) else 1)
 
     @property
     def exports_best(self) -> bool:

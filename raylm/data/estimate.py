@@ -112,7 +112,7 @@ def estimate_dataset(
 def _read_cached_heads(cache: Cache) -> list[pa.Table] | None:
     """Returns the blocks of a cache entry without their tokens; None if it is absent or damaged."""
     try:
-        shards = cache.shards()
+        shards = cache.list_shards()
         return None if shards is None else [cache.read(shard, HEAD_SCHEMA.names) for shard in shards]
     except (OSError, ValueError, KeyError):
         return None  # a run would tokenize again
@@ -155,4 +155,4 @@ def _sample_files(
 
 
 def _head(rows: RowTokenizer, raw: pa.Table) -> pa.Table:
-    return rows.table(raw).select(HEAD_SCHEMA.names)
+    return rows.tokenize(raw).select(HEAD_SCHEMA.names)

@@ -40,7 +40,7 @@ def preview_rows(section: DataConfig, source: TokenizerSource, *, count: int) ->
     count_unused_records(files)
     rows = build_row_tokenizer(files, section, source, tokenizer)
     for raw in read_files(range(len(files)), files, section, seed=0):
-        for row in rows.table(raw.slice(0, count)).to_pylist():
+        for row in rows.tokenize(raw.slice(0, count)).to_pylist():
             where = format_position(files[row["file"]].path, row["index"], row["line"])
             first = row["first"]
             parts = {"": slice(first or None)}  # the second answer of a labeled row belongs to another row

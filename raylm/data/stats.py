@@ -36,13 +36,15 @@ def compute_data_stats(section: DataConfig, source: TokenizerSource, *, checks_c
     """
     files = list_files(section.train)
     rows = build_row_tokenizer(files, section, source)
-    heads = [rows.table(raw).select(HEAD_SCHEMA.names) for raw in read_files(range(len(files)), files, section, seed=0)]
+    heads = [
+        rows.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files(range(len(files)), files, section, seed=0)
+    ]
     table, report = make_table(heads, files, section.train)
     if fault := next((row for row in report.rejected if row.index < 0), None):
         raise DataError(fault.where, fault.problem)
     if checks_columns:
         report.check_unused_content()
-    counts = {**report.summary(), "rejected_examples": _group_by_problem(report.rejected)}
+    counts = {**report.summarize(), "rejected_examples": _group_by_problem(report.rejected)}
     del counts["for_evaluation"]  # these statistics are computed before the split
     if unused_records := count_unused_records(files):
         counts["unused_records"] = unused_records

@@ -125,7 +125,7 @@ class Scorer:
         from raylm.utils.device import autocast
 
         raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
-        sequences = self._rows.table(pa.concat_tables(raw)).to_pylist()
+        sequences = self._rows.tokenize(pa.concat_tables(raw)).to_pylist()
         lines = {row.number: _new_line(row) for row in rows}
         answered = {row.number for row in rows if row.is_answered}
         asked = {}
@@ -220,7 +220,7 @@ class Scorer:
         images = [image for part in parts for image in part.images]
         pixels = self._images.pixels(images)
         batch = replace(batch, group_sizes=tuple(map(len, groups)), images=pixels).to(self._device)
-        with torch.no_grad(), autocast(self._precision, self._device), self._module.computing(_score_tokens):
+        with torch.no_grad(), autocast(self._precision, self._device), self._module.override_objective(_score_tokens):
             log_probs, is_best = self._run(batch)
         counts = [int(part.loss_mask[1:].sum()) for part in parts]  # nothing predicts the first token
         return [

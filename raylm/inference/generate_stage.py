@@ -187,10 +187,10 @@ class Answerer:
         try:
             with self._encoding:
                 if row.question.text is not None:
-                    ids = encoder.text_ids(row.question.text)
+                    ids = encoder.encode_text(row.question.text)
                 else:
                     question = row.question
-                    ids = encoder.ids(
+                    ids = encoder.encode_conversation(
                         {
                             "messages": row.history,
                             "tools": list(question.tools),

@@ -34,7 +34,7 @@ def prepare_model(model: Any, config: TrainConfig) -> Any:
         parts[0].requires_grad_(False)
     if config.training.freeze:
         freeze(model, config.training.freeze)
-    if config.objective.spec.rows != SUPERVISED:
+    if config.objective.spec.row_kind != SUPERVISED:
         disable_dropout(model)
     if config.training.gradient_checkpointing:
         every = int(config.training.gradient_checkpointing)

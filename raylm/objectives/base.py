@@ -62,7 +62,7 @@ def map_labels_to_sequences(batch: PackedBatch) -> Tensor:
 
 def compute_row_losses(objective: Objective, batch: PackedBatch) -> Tensor:
     """Returns the loss of each row of the last batch, (rows,) fp32: the mean over its labels, or that of the pair."""
-    if len(batch.values):
+    if len(batch.margins_or_labels):
         return objective.losses[: len(batch.rows)]
     sums = sum_by_sequence(objective.losses, batch)
     if batch.group is not None:  # sequence parallelism: other ranks have the other labels

@@ -63,7 +63,7 @@ def check_model_use(use: ModelUse) -> Any:
 
     Raises ModelError if the model cannot be loaded or does not fit its use: its head, its context or its attention.
     """
-    section = use.section
+    section = use.config
     model_config = _load_config(use)
     check_quantization(model_config, section.path)
     _check_head(use, model_config)
@@ -92,8 +92,8 @@ def load_weights(use: ModelUse, device: torch.device, precision: str) -> Any:
     """Returns the transformers model in the data type of its files: on `device`, or memory-mapped on the CPU if
     `use.kept_rows` is set. Raises ModelError."""
     if use.kept_rows:
-        return load_for_sharding(use.section, device, precision=precision, scores=use.scores, rows=use.kept_rows)
-    return load_model(use.section, device, precision=precision, scores=use.scores, dtype=stored_dtype(use.section))
+        return load_for_sharding(use.config, device, precision=precision, scores=use.scores, rows=use.kept_rows)
+    return load_model(use.config, device, precision=precision, scores=use.scores, dtype=stored_dtype(use.config))
 
 
 def freeze_model(model: Any, precision: str) -> FrozenModel:
@@ -113,7 +113,7 @@ def locate_tokenizer(section: ModelConfig) -> TokenizerSource:
 def _load_config(use: ModelUse) -> Any:
     """Calls `load_config`. Its errors name the settings of the role instead of those of the section `model`."""
     try:
-        return load_config(use.section)
+        return load_config(use.config)
     except ModelError as error:
         remedy = error.remedy.replace("model.path", use.role.path_setting)
         if "custom code" in error.problem and use.role.trust_setting:
@@ -122,7 +122,7 @@ def _load_config(use: ModelUse) -> Any:
 
 
 def _check_head(use: ModelUse, model_config: Any) -> None:
-    path = use.section.path
+    path = use.config.path
     is_reward_model = has_score_head(model_config.architectures)
     if is_reward_model and not use.scores:
         remedy = "Set objective.name=reward, or use another model." if use.role is POLICY else "Use a language model."
@@ -137,10 +137,10 @@ def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
     with exact_inputs(module.model):
         verify_model_outputs(
             module,
-            use.section.path,
+            use.config.path,
             packing=use.packs_sequences,
             precision=precision,
-            may_change=use.section.attention == "auto",
+            may_change=use.config.attention == "auto",
             remedy=use.packing_remedy,
         )
         if use.shares_prompts:

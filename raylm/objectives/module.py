@@ -148,9 +148,11 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
     was_training = module.training
     module.eval()
     with autocast(precision, device):
-        expected = module.hidden(causal, batch)
+        expected = module.compute_hidden_states(causal, batch)
         module.shares_prompts = True
-        module.shares_prompts = _close(module.hidden(causal, batch), expected, PROBE_TOLERANCE[precision])
+        module.shares_prompts = _close(
+            module.compute_hidden_states(causal, batch), expected, PROBE_TOLERANCE[precision]
+        )
     module.train(was_training)
 
 
@@ -242,7 +244,7 @@ def _decoder(causal: Any) -> Any:
 
 def _states(module: LossModule, sequences: list[np.ndarray], device: torch.device) -> Tensor:
     batch = collate(sequences, [np.ones(len(ids), bool) for ids in sequences])
-    return module.hidden(unwrap_model(module.model), batch.to(device))
+    return module.compute_hidden_states(unwrap_model(module.model), batch.to(device))
 
 
 def _close(one: Tensor, other: Tensor, tolerance: float) -> bool:

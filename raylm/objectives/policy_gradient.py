@@ -46,7 +46,7 @@ class PolicyGradientObjective:
     def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """See Objective."""
         settings = self._settings
-        samples = batch.samples
+        samples = batch.rollout_inputs
         log_probs = self.log_probs(causal, hidden, batch)
         self.losses = log_probs.detach()
         if samples is None:  # a batch without labels

@@ -37,13 +37,13 @@ class PairObjective:
 
     def count(self, batch: PackedBatch) -> int:
         """See Objective."""
-        return len(batch.values)
+        return len(batch.margins_or_labels)
 
     def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """See Objective."""
         rewards, mean_log_probs = self._rewards_and_log_probs(causal, hidden, batch)
         chosen, rejected = rewards.unbind(1)
-        losses = self._losses(chosen - rejected, batch.values)
+        losses = self._losses(chosen - rejected, batch.margins_or_labels)
         if centering := self._settings.get("centering"):
             losses = losses + centering * (chosen + rejected).square()
         if weight := 1.0 if self._name == "orpo" else self._settings.get("nll_weight"):
@@ -107,12 +107,12 @@ class KtoObjective:
 
     def count(self, batch: PackedBatch) -> int:
         """See Objective."""
-        return len(batch.values)
+        return len(batch.margins_or_labels)
 
     def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """See Objective."""
         settings = self._settings
-        labels = batch.values
+        labels = batch.margins_or_labels
         margins = settings["beta"] * labels * (self.log_ratios(causal, hidden, batch)[:, 0] - self.baseline)
         weights = torch.where(labels > 0, settings["desirable_weight"], settings["undesirable_weight"])
         metrics = (margins > 0, margins, torch.full_like(labels, self.baseline))
@@ -123,8 +123,8 @@ class KtoObjective:
     def log_ratios(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the log-probabilities minus those before training, (rows, sequences per row) fp32."""
         assert self.reference is not None, "the reference log-probabilities are missing"
-        per_row = len(batch.seq_lengths) // max(1, len(batch.values))
-        log_probs = compute_sequence_log_probs(causal, hidden, batch)[0][: per_row * len(batch.values)].view(
+        per_row = len(batch.seq_lengths) // max(1, len(batch.margins_or_labels))
+        log_probs = compute_sequence_log_probs(causal, hidden, batch)[0][: per_row * len(batch.margins_or_labels)].view(
             -1, per_row
         )
         return log_probs - self.reference(batch).view(-1, 2)[:, :per_row]
@@ -141,4 +141,4 @@ def compute_sequence_scores(causal: Any, hidden: Tensor, batch: PackedBatch) -> 
 def _as_pairs(values: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the values of the chosen and the rejected sequences, (pairs, 2). Micro-batches without labels have no
     pairs, and DeepSpeed adds a sequence with a blank image."""
-    return values[: 2 * len(batch.values)].view(-1, 2)
+    return values[: 2 * len(batch.margins_or_labels)].view(-1, 2)

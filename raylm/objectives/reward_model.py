@@ -58,7 +58,7 @@ class RewardModel:
             with (
                 torch.no_grad(),
                 autocast(self._precision, self._device),
-                self._module.computing(compute_sequence_scores),
+                self._module.override_objective(compute_sequence_scores),
             ):
                 values = self._module(packed.to(self._device)).tolist()
             for place, score in zip(members, values, strict=True):

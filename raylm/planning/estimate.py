@@ -113,7 +113,7 @@ def plan_training(
     if data.source != "beginning":  # else the number of steps is unknown
         warn_of_length(config, steps)
     tokens = tokens_per_step * steps
-    flops = module.flops(tokens=1.0, loss_tokens=data.loss_share)
+    flops = module.count_flops(tokens=1.0, loss_tokens=data.loss_share)
     workers = config.cluster.max_workers
     rate = tokens_per_second
     rate_source = "given"
@@ -195,11 +195,11 @@ def _meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
     with torch.device("meta"):
         module = LossModule(prepare_model(model, config))
     convert_weights(module.model, precision)
-    trainable = sum(parameter.numel() for _, parameter in module.trainable())
+    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     if config.training.method == "lisa":
-        lisa = Lisa(config.lisa_or_default, module.model, module.trainable(), seed=config.run.seed)
+        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
         active = lisa.names(0)
-        for name, parameter in module.trainable():
+        for name, parameter in module.named_trainable_parameters():
             parameter.requires_grad_(name in active)
     return module, trainable
 

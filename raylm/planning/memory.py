@@ -177,7 +177,7 @@ def _memory(
     gradients = _elements(shapes) * FP32
     exchanged = 0
     if stage:  # DeepSpeed's buffers include the blocks that LISA freezes
-        gradients = _elements(_shapes([p for _, p in module.trainable()], ranks, by_rows=False)) * FP32
+        gradients = _elements(_shapes([p for _, p in module.named_trainable_parameters()], ranks, by_rows=False)) * FP32
     if shards_state and get_optimizer_spec(config.optimizer.name).from_full_weight:
         optimizer, exchanged = owned_bytes(named, config, ranks)
     else:

@@ -80,7 +80,7 @@ def trace_micro_batch(
     batch = _batch(tokens, sequences, loss_tokens)
     try:
         with _Operators(loss_tokens, dtype), live:
-            hidden = module.hidden(causal, batch)
+            hidden = module.compute_hidden_states(causal, batch)
             activations = live.now
             in_forward = live.peak
             live.peak = live.now

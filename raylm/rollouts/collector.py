@@ -168,7 +168,7 @@ class RolloutCollector:
         known = self.recorded(number)
         size = self._plan.global_batch_size
         missing = [step for step in steps if step not in known["step"].to_pylist()]
-        indices = [(step, index) for step in missing for index in self._plan.rows(step, 0, size)[1].tolist()]
+        indices = [(step, index) for step in missing for index in self._plan.get_sequences(step, 0, size)[1].tolist()]
         self._folder.mkdir(parents=True, exist_ok=True)
         keys = [f"{step}:{index}" for step, index in indices]
         groups = self._sample([index for _, index in indices], keys, weights, number)

@@ -220,7 +220,7 @@ class ModelScorer:
 
         path = section.path
         use = make_reward_model_use(section)
-        source = locate_tokenizer(use.section)
+        source = locate_tokenizer(use.config)
         tokenizer = source.load()
         self._rows = build_row_tokenizer(
             [SourceFile(path)], DataConfig(train=(SourceConfig(path=path),)), source, tokenizer, text_only=True

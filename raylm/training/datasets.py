@@ -75,7 +75,7 @@ def prepare_data(resolved: ResolvedRun, folder: Path) -> PreparedData:
             raise DataError("data.eval_ratio", "leaves no row to train on.", "Lower it, or add data.")
         num_rows = len(np.unique(store.rows[chosen]))
         logger.info("data.eval_ratio: %s for evaluation", counted(num_rows, "row"))
-        if config.objective.spec.rows == SUPERVISED:
+        if config.objective.spec.row_kind == SUPERVISED:
             write_held_out(store.take(chosen), folder)
         sets = np.zeros(int(chosen.sum()), np.int32)
         data = PreparedData(store.take(~chosen), replace(report, for_evaluation=num_rows))
@@ -167,9 +167,11 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
     if not resolved.eval_files:
         return data
     eval_store, eval_report = _tokenize(resolved, "data.eval", folder / "rejected-eval.jsonl")
-    write_whole(folder / "data-eval.json", json.dumps(eval_report.summary(), indent=1))
+    write_whole(folder / "data-eval.json", json.dumps(eval_report.summarize(), indent=1))
     # A labeled answer is stored with the answer of another row, so its copies differ.
-    ours, known = (t.digests if config.objective.spec.rows == SUPERVISED else t.prompts for t in (eval_store, training))
+    ours, known = (
+        t.digests if config.objective.spec.row_kind == SUPERVISED else t.prompts for t in (eval_store, training)
+    )
     if copies := int(np.isin(ours, known).sum()):
         found = f"{copies} of {len(ours)} {'sequences' if ours is eval_store.digests else 'prompts'}"
         logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", found)
@@ -247,7 +249,7 @@ def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights)
 
 def describe_steps(plan: BatchOrder) -> str:
     """Returns the number of steps of an epoch and of the run, and of examples (sequences or pairs) in a step."""
-    steps = plan.steps_in_epoch(0)
+    steps = plan.count_steps_in_epoch(0)
     examples = counted(round(len(plan.epochs[0].sequences) / max(1, steps)), "example")
     return f"an epoch has {counted(steps, 'step')} of about {examples}, the run has {counted(plan.num_steps, 'step')}"
 
@@ -293,7 +295,7 @@ def expected_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tupl
         config = config.model_copy(update={"training": training})
     if sample.num_sequences <= SAMPLE_SEQUENCES or sample.exact:
         order = plan_order(config, lengths, weights)
-        return order.steps_per_epoch, order.num_steps, round(order.tokens_per_step(lengths))
+        return order.steps_per_epoch, order.num_steps, round(order.compute_tokens_per_step(lengths))
     chosen = np.linspace(0, len(lengths) - 1, min(len(lengths), SAMPLE_SEQUENCES)).astype(np.int64)
     scale = sample.num_sequences / len(chosen)
     lengths = lengths[chosen]

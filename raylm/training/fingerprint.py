@@ -42,7 +42,7 @@ def compute_run_fingerprint(config: TrainConfig, table: TokenTable, *, loss_toke
     only those in MAY_CHANGE (runs/checkpoints/layout.py). table: the training rows. loss_tokens: number of their
     labels."""
     rows = hashlib.sha256(table.lengths.tobytes() + str(loss_tokens).encode())
-    if config.objective.spec.rows != SUPERVISED:  # pairs with swapped sides have the same lengths
+    if config.objective.spec.row_kind != SUPERVISED:  # pairs with swapped sides have the same lengths
         rows.update(table.digests.tobytes())
     tokens = hashlib.sha256(table.digests.tobytes())
     return {**settings_identity(config), ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}

@@ -60,14 +60,14 @@ def check_embedding(config: TrainConfig, tokenizer: Any, model_config: Any, name
 
 def _check_teacher(config: TrainConfig, model_config: Any, tokenizer: Any) -> None:
     use = make_teacher_use(config)
-    path = use.section.path
+    path = use.config.path
     teacher_config = check_model_use(use)
-    teacher_tokenizer = locate_tokenizer(use.section).load()
+    teacher_tokenizer = locate_tokenizer(use.config).load()
     _check_vocabulary(path, tokenizer.get_vocab(), teacher_tokenizer.get_vocab())
     check_embedding(config, tokenizer, teacher_config, path)
     if teacher_tokenizer.chat_template != tokenizer.chat_template:
         logger.warning("objective.teacher: %s has another chat template than the model, whose template is used", path)
-    teacher_ends = learned_end_ids(use.section, teacher_config, teacher_tokenizer)
+    teacher_ends = learned_end_ids(use.config, teacher_config, teacher_tokenizer)
     template_ends = set(collect_end_token_ids(tokenizer, config.model.path, config.data))
     model_ends = learned_end_ids(config.model, model_config, tokenizer) if config.objective.is_online else template_ends
     if not teacher_ends or not model_ends or teacher_ends & model_ends:

@@ -102,7 +102,7 @@ def with_absolute_inputs(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with absolute paths of the files that a run reads, the content of the DeepSpeed JSON
     file, and the LoRA settings of `lora.adapter`. For callers that do not use the run directory."""
     data = config.data
-    rows = config.objective.spec.rows
+    rows = config.objective.spec.row_kind
     resume = config.training.resume
     sources = [
         tuple(resolve_recorded_format(_at_absolute_path(one), rows) for one in some) for some in (data.train, data.eval)

@@ -350,7 +350,7 @@ class Session:
         import ray
 
         raw = _raw_table(rows)
-        found = self._rows.table(raw)
+        found = self._rows.tokenize(raw)
         table, report = make_table([found], [_FILE], [SourceConfig(path=_FILE.path)])
         if not has_own_loss:  # which gets all columns
             report.check_unused_content(raw["text"].to_pylist())
@@ -394,7 +394,7 @@ def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[Trai
     training = config.training
     optimizer = config.optimizer
     unsupported = {
-        f"objective.name={objective.name}": objective.spec.rows not in (SUPERVISED, PAIRS) or objective.distills,
+        f"objective.name={objective.name}": objective.spec.row_kind not in (SUPERVISED, PAIRS) or objective.distills,
         f"optimizer.name={optimizer.name}": get_optimizer_spec(optimizer.name).estimates_curvature,
         "training.strategy=deepspeed": config.strategy == "deepspeed",
         "training.precision=fp16": training.precision == "fp16",

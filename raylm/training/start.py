@@ -119,7 +119,7 @@ def start_run(
             set_stale_rounds_aside(run, earlier, attempt)  # first, so that the next start does it after a kill
             append_attempt(run.path, attempt)
             if data:
-                data.write_summary(run, data.prepared.report.summary())
+                data.write_summary(run, data.prepared.report.summarize())
             yield StartedRun(job, resources, data)
 
 

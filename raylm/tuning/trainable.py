@@ -53,7 +53,7 @@ class RunningTrial:
         planned = self._started.data
         assert planned is not None
         assert isinstance(planned.order, BatchOrder), "trials are not read in windows"
-        self._step_tokens = planned.order.tokens_per_step(planned.prepared.store.lengths)
+        self._step_tokens = planned.order.compute_tokens_per_step(planned.prepared.store.lengths)
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)
         self._thread.start()

@@ -42,7 +42,7 @@ def data_key(config: TrainConfig) -> str:
     data = config.data.model_dump(mode="json", exclude={"shuffle", "cache"})
     seed = config.run.seed if config.data.sample < 1 or config.data.eval_ratio else None
     parts = [data, config.model.path, config.model.revision, config.training.micro_batch_size, seed]
-    parts += [config.objective.spec.rows]
+    parts += [config.objective.spec.row_kind]
     parts += [config.rollout.max_tokens] if config.rollout else []  # which limits prompts
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16]
 

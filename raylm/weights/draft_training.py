@@ -86,7 +86,7 @@ def run_distillation(config: DistillConfig) -> DistillResult:
         rows = _generate_rows(config, work)
         train, held_out = split_rows(rows, eval_rows=config.eval_rows, max_tokens=config.max_tokens)
         encoder = PromptEncoder(load_tokenizer(target), config.model)
-        prompts = [encoder.ids(_conversation(row, row["messages"])) for row in held_out]
+        prompts = [encoder.encode_conversation(_conversation(row, row["messages"])) for row in held_out]
         export = _train(config, train, str(untrained), work)
         alone, _, seconds_alone = _measure(ray, config, target, prompts)
         paired, accepted, seconds = _measure(ray, config, target, prompts, draft=export)

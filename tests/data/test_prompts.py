@@ -184,9 +184,9 @@ def test_options_of_the_template_reach_the_prompt(tiny_model_dir: Any, caplog: p
     assert caplog.messages == ["the chat template of tiny has no variable enable_thinkng, so it is not used"]
     row = asked({"messages": [turn("user", "hello")], "chat_template_kwargs": {"enable_thinking": False}})
     messages = list(row.messages)
-    assert loaded.decode(encoder.ids({"messages": messages})) == "hello world"
+    assert loaded.decode(encoder.encode_conversation({"messages": messages})) == "hello world"
     own = {"messages": messages, "chat_template_kwargs": row.chat_template_kwargs}
-    assert loaded.decode(encoder.ids(own)) == "hello yes"
+    assert loaded.decode(encoder.encode_conversation(own)) == "hello yes"
 
 
 def test_batches_skip_what_is_done_and_count_rows() -> None:

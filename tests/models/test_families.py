@@ -283,9 +283,11 @@ def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None
             module, lambda named: build_optimizer(named, OptimizerConfig(learning_rate=0.01)), CPU
         )
         if method == "lora":
-            adapted = sorted({name.partition(".lora_")[0].rpartition(".")[2] for name, _ in module.trainable()})
+            adapted = sorted(
+                {name.partition(".lora_")[0].rpartition(".")[2] for name, _ in module.named_trainable_parameters()}
+            )
         if method == "lisa":
-            lisa = Lisa(LisaConfig(num_active_layers=1), module.model, module.trainable(), seed=0)
+            lisa = Lisa(LisaConfig(num_active_layers=1), module.model, module.named_trainable_parameters(), seed=0)
             strategy.train_only(lisa.names(0))
         torch.manual_seed(0)  # some families have dropout
         losses = [train_step(strategy, [BATCH], max_grad_norm=1, precision="fp32", step=n)[0][0] for n in range(4)]

@@ -49,5 +49,5 @@ def test_the_count_is_that_of_the_products_that_run(case: str) -> None:
     batch = collate([rng.integers(0, 1000, 16).astype(np.int32)] * 8, [np.arange(16) >= 12] * 8)
     with FlopCounterMode(display=False) as counter:
         module(batch).backward()
-    counted = module.flops(tokens=batch.num_tokens, loss_tokens=batch.loss_tokens)
+    counted = module.count_flops(tokens=batch.num_tokens, loss_tokens=batch.loss_tokens)
     assert counted == pytest.approx(counter.get_total_flops(), rel=0.05)

@@ -177,10 +177,10 @@ NAN = math.nan
 def test_weights_average_over_all_answers_of_a_step(name: str, expected: list[float]) -> None:
     table = make_round([[1, 0, 0], [1, 1, 1], [NAN, 1, 1]])
     [batch] = build_step_batches(table, 0, config_of(name), rank=0, world_size=1)
-    assert batch.samples is not None
+    assert batch.rollout_inputs is not None
     assert batch.group_sizes == (3,)  # the others have no gradient
-    torch.testing.assert_close(batch.samples.weights / batch.loss_tokens, torch.tensor(expected))
-    assert batch.samples.log_probs.tolist() == [-1, -2, -2, -3, -3, -3]
+    torch.testing.assert_close(batch.rollout_inputs.weights / batch.loss_tokens, torch.tensor(expected))
+    assert batch.rollout_inputs.log_probs.tolist() == [-1, -2, -2, -3, -3, -3]
     assert batch.labels[batch.labels >= 0].tolist() == [100] * 6
 
 
@@ -190,8 +190,8 @@ def test_weights_average_over_all_answers_of_a_step(name: str, expected: list[fl
 )
 def test_a_replayed_round_has_the_advantages_of_the_new_objective(name: str, expected: list[float]) -> None:
     [batch] = build_step_batches(make_round([[1, 0, 0]]), 0, config_of(name), rank=0, world_size=1)
-    assert batch.samples is not None
-    assert batch.samples.advantages[[0, 1, 3]].tolist() == pytest.approx(expected, abs=1e-4)
+    assert batch.rollout_inputs is not None
+    assert batch.rollout_inputs.advantages[[0, 1, 3]].tolist() == pytest.approx(expected, abs=1e-4)
 
 
 def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
@@ -206,17 +206,17 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
         world_size=1,
         shares_prompts=True,
     )
-    assert batch.samples is not None
-    assert batch.samples.advantages[3:].tolist() == pytest.approx([-0.5773] * 5, abs=1e-4)
-    weights = batch.samples.weights / batch.loss_tokens
+    assert batch.rollout_inputs is not None
+    assert batch.rollout_inputs.advantages[3:].tolist() == pytest.approx([-0.5773] * 5, abs=1e-4)
+    weights = batch.rollout_inputs.weights / batch.loss_tokens
     torch.testing.assert_close(weights, torch.tensor([1 / 3, 1 / 6, 1 / 6, *[1 / 15] * 5]))
 
 
 def test_truncated_answers_can_be_masked() -> None:
     table = make_round([[1, 0, 0]], truncated=(0, 2))
     [batch] = build_step_batches(table, 0, config_of("dapo"), rank=0, world_size=1)
-    assert batch.samples is not None
-    torch.testing.assert_close(batch.samples.weights / batch.loss_tokens, torch.full((3,), 1 / 3))
+    assert batch.rollout_inputs is not None
+    torch.testing.assert_close(batch.rollout_inputs.weights / batch.loss_tokens, torch.full((3,), 1 / 3))
 
 
 def test_online_dpo_gets_the_best_and_the_worst_answer() -> None:
@@ -226,7 +226,7 @@ def test_online_dpo_gets_the_best_and_the_worst_answer() -> None:
     first = [10, 11]
     last = [10, 11, 12, 13]
     assert chosen == [first + [100] * 3, first + [100] * 2, last + [102] * 3, last + [102] * 2]
-    assert (len(batch.values), batch.digests.tolist(), batch.samples) == (2, [0, 1], None)
+    assert (len(batch.margins_or_labels), batch.digests.tolist(), batch.rollout_inputs) == (2, [0, 1], None)
 
 
 @pytest.mark.parametrize("world_size", [1, 2, 5])

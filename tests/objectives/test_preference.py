@@ -125,7 +125,7 @@ def test_losses_and_gradients_equal_the_formulas_of_the_papers(name: str, tiny_m
     """With one packed batch, and with several, one of which has no labels."""
     module = _module(tiny_model_dir, **OBJECTIVES[name])
     values = module.objective.reference.values  # type: ignore[attr-defined]
-    wanted = [parameter for _, parameter in module.trainable()]
+    wanted = [parameter for _, parameter in module.named_trainable_parameters()]
     expected = sum(_by_formula(name, module.model, row, values[row]) for row in range(7))
     gradients = torch.autograd.grad(expected, wanted)
     for groups in ([range(7)], [range(3), (), range(3, 4), range(4, 7)]):
@@ -248,7 +248,7 @@ def test_kto_has_one_baseline_for_the_whole_batch(tiny_model_dir: Path) -> None:
     good = torch.from_numpy(rows.margins) > 0
     margins = 0.3 * (moved[:, 0] - baseline)
     expected = torch.where(good, 1 - torch.sigmoid(margins), 1.5 * (1 - torch.sigmoid(-margins))).sum()
-    wanted = [parameter for _, parameter in module.trainable()]
+    wanted = [parameter for _, parameter in module.named_trainable_parameters()]
     gradients = torch.autograd.grad(expected, wanted)
     assert baseline > 0
     strategy = SingleStrategy(module, lambda named: torch.optim.SGD([p for _, p in named]), CPU)
@@ -256,7 +256,7 @@ def test_kto_has_one_baseline_for_the_whole_batch(tiny_model_dir: Path) -> None:
         batches = [rows.batch(group) if len(group) else make_empty_batch() for group in groups]
         run = Run(None, strategy, micro_batches=batches)  # type: ignore[arg-type]
         KtoBaseline().before_step(run)
-        assert sum(len(batch.seq_lengths) for batch in run.micro_batches if len(batch.values)) == 7
+        assert sum(len(batch.seq_lengths) for batch in run.micro_batches if len(batch.margins_or_labels)) == 7
         sums = sum(module(batch) for batch in run.micro_batches)
         torch.testing.assert_close(sums[0].double(), expected.detach(), rtol=1e-5, atol=1e-5)
         assert sums[3].item() / 7 == pytest.approx(float(baseline), rel=1e-4)

@@ -52,7 +52,7 @@ def test_the_loss_is_bradley_terry_with_margin_and_centering(tiny_model_dir: Pat
         chosen, rejected = _scores(module.model, row)
         expected = expected - torch.log(torch.sigmoid(chosen - rejected - float(ROWS.margins[row])))
         expected = expected + 0.1 * (chosen + rejected) ** 2
-    wanted = [parameter for _, parameter in module.trainable()]
+    wanted = [parameter for _, parameter in module.named_trainable_parameters()]
     loss = module(ROWS.batch(range(5)))[0]
     torch.testing.assert_close(loss, expected, rtol=1e-5, atol=1e-5)
     found = torch.autograd.grad(loss, wanted)

@@ -43,7 +43,7 @@ def test_losses_and_gradients_are_the_same(settings: dict[str, object], tiny_mod
         config._attn_implementation = resolve_attention("segments", CPU)
         torch.manual_seed(0)
         module = LossModule(AutoModelForCausalLM.from_config(config), module.objective)
-    wanted = [parameter for _, parameter in module.trainable()]
+    wanted = [parameter for _, parameter in module.named_trainable_parameters()]
     expected = module(rows.batch(range(8)))
     gradients = torch.autograd.grad(expected[0], wanted)
     try_shared_prompts(module)

@@ -60,7 +60,7 @@ def _scaler() -> LossScaler:
 def _reference(folder: Path) -> tuple[list[float], dict[str, torch.Tensor]]:
     """The loop in PyTorch's documentation: unscale, clip, step, update."""
     module = _module(folder).train()
-    optimizer = build_optimizer(module.trainable(), OPTIMIZER)
+    optimizer = build_optimizer(module.named_trainable_parameters(), OPTIMIZER)
     scaler = torch.amp.GradScaler("cpu", init_scale=INITIAL, growth_interval=INTERVAL)
     scales = []
     for step in range(STEPS):
@@ -75,7 +75,7 @@ def _reference(folder: Path) -> tuple[list[float], dict[str, torch.Tensor]]:
         scaler.update()
         optimizer.zero_grad()
         scales.append(scaler.get_scale())
-    return scales, dict(module.trainable())
+    return scales, dict(module.named_trainable_parameters())
 
 
 def test_it_is_torchs_scaler(tiny_model_dir: Path) -> None:
@@ -87,7 +87,7 @@ def test_it_is_torchs_scaler(tiny_model_dir: Path) -> None:
     assert [scale for scale, _ in found] == scales
     assert found[-1][1] == sum(after < before for before, after in pairwise([INITIAL, *scales])) > 2
     assert any(after > before for before, after in pairwise(scales)), "it grows again"
-    for name, parameter in strategy.module.trainable():
+    for name, parameter in strategy.module.named_trainable_parameters():
         assert torch.equal(parameter, weights[name])
     half = _single(tiny_model_dir)
     first = _scaler()
@@ -97,7 +97,10 @@ def test_it_is_torchs_scaler(tiny_model_dir: Path) -> None:
     again.load_state({**whole_state(half), **first.state()})
     second.load_state(first.state())
     assert _run(again, second, range(5, STEPS)) == found[5:]
-    assert all(torch.equal(p, dict(strategy.module.trainable())[name]) for name, p in again.module.trainable())
+    assert all(
+        torch.equal(p, dict(strategy.module.named_trainable_parameters())[name])
+        for name, p in again.module.named_trainable_parameters()
+    )
 
 
 @pytest.mark.parametrize(("name", "more"), [("ddp", 2), ("fsdp", 1)])
@@ -118,7 +121,7 @@ def _rank(rank: int, world_size: int, folder: str, name: str, more: int) -> list
 def test_gradients_that_are_never_finite_stop_the_run(tiny_model_dir: Path) -> None:
     strategy = _single(tiny_model_dir)
     scaler = LossScaler(initial=4.0)
-    weight = strategy.module.trainable()[0][1]
+    weight = strategy.module.named_trainable_parameters()[0][1]
     weight.register_hook(lambda grad: grad * float("inf"))
     before = weight.detach().clone()
     with pytest.raises(TrainingError, match="step 2: the gradients are not finite at any loss scale"):

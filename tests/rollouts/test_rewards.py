@@ -201,7 +201,7 @@ def prompts_of(model: Path, *rows: dict[str, Any]) -> list[str]:
     section = DataConfig(train=(SourceConfig(path="a.json"),))
     reader = PromptReader([SourceFile("a.json")], section, TokenizerSource(str(model), "tiny"), max_tokens=99)
     raw = [{"file": 0, "index": 0, "line": 1, "text": json.dumps(row)} for row in rows]
-    return reader.table(pa.Table.from_pylist(raw, RAW_SCHEMA))["row"].to_pylist()
+    return reader.tokenize(pa.Table.from_pylist(raw, RAW_SCHEMA))["row"].to_pylist()
 
 
 def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir: Path, tmp_path: Path) -> None:

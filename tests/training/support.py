@@ -45,7 +45,7 @@ class Rows:
         for step in range(start, plan.num_steps):
             for number in range(per_step):
                 if ((step - start) * per_step + number) % world == rank:
-                    epoch, sequences = plan.rows(step, number * micro, micro)
+                    epoch, sequences = plan.get_sequences(step, number * micro, micro)
                     yield replace(self.batch(sequences), step=step, epoch=epoch)
 
     def batch(self, rows: Iterable[int]) -> PackedBatch:

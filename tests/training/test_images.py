@@ -35,7 +35,7 @@ class PictureRows(Rows):
         section = DataConfig(train=str(data), max_seq_len=64)
         files = list_files(section.train)
         rows = build_row_tokenizer(files, section, TokenizerSource(str(model), "m"))
-        (table,) = (rows.table(raw) for raw in read_files([0], files, section, 0))
+        (table,) = (rows.tokenize(raw) for raw in read_files([0], files, section, 0))
         self.ids = [np.array(ids, np.int32) for ids in table["input_ids"].to_pylist()]
         self.masks = [np.array(mask) for mask in table["loss_mask"].to_pylist()]
         self.images = [images or [] for images in table["images"].to_pylist()]
@@ -61,12 +61,12 @@ def test_packed_rows_equal_rows_alone(vision_model_dir: Path, rows: PictureRows,
     verify_model_outputs(module, "m", packing=True)
     chosen = [0, 17, 1, 2, 18, 3]
     with torch.no_grad():
-        alone = torch.cat([module.hidden(module.model, rows.batch([row])) for row in chosen])
-        packed = module.hidden(module.model, rows.batch(chosen))
+        alone = torch.cat([module.compute_hidden_states(module.model, rows.batch([row])) for row in chosen])
+        packed = module.compute_hidden_states(module.model, rows.batch(chosen))
         torch.testing.assert_close(packed, alone, atol=1e-5, rtol=0)
         batch = rows.batch(chosen)
         black = replace(batch, images={**batch.images, "pixel_values": batch.images["pixel_values"] * 0 - 1})
-        assert (module.hidden(module.model, black) - packed).abs().max() > 0.1
+        assert (module.compute_hidden_states(module.model, black) - packed).abs().max() > 0.1
 
 
 def test_answers_to_the_same_images(vision_model_dir: Path, rows: PictureRows) -> None:
@@ -74,10 +74,10 @@ def test_answers_to_the_same_images(vision_model_dir: Path, rows: PictureRows) -
     module = LossModule(load_model(ModelConfig(path=str(vision_model_dir)), CPU)).eval()
     pair = replace(rows.batch([0, 0]), group_sizes=(2,))
     with torch.no_grad():
-        expected = module.hidden(module.model, pair)
+        expected = module.compute_hidden_states(module.model, pair)
         try_shared_prompts(module)
         assert module.shares_prompts
-        torch.testing.assert_close(module.hidden(module.model, pair), expected)
+        torch.testing.assert_close(module.compute_hidden_states(module.model, pair), expected)
 
 
 def test_a_resumed_run_is_equal_bit_for_bit(vision_model_dir: Path, rows: PictureRows, tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ def test_an_evaluation_has_the_loss_of_training(vision_model_dir: Path, tmp_path
 )
 def test_trained_parts(vision_model_dir: Path, tmp_path: Path, options: tuple[str, ...], trained: set[str]) -> None:
     module = load_module(make_config(vision_model_dir, tmp_path, *options), CPU, "fp32")
-    names = [name for name, _ in module.trainable() if "lm_head" not in name]
+    names = [name for name, _ in module.named_trainable_parameters() if "lm_head" not in name]
     assert {part for part in ("vision_model", "connector", "text_model") if any(part in n for n in names)} == trained
 
 
@@ -145,7 +145,7 @@ def test_batches_without_images_give_the_projector_a_gradient(vision_model_dir: 
     """Otherwise, ranks that have images would wait for the gradients of the others."""
     module = load_module(make_config(vision_model_dir, tmp_path), CPU, "fp32")
     module(collate([np.arange(10, 20, dtype=np.int32)], [np.ones(10, bool)])).backward()
-    for name, parameter in module.trainable():
+    for name, parameter in module.named_trainable_parameters():
         assert parameter.grad is not None, name
         assert ("connector" in name) == (not parameter.grad.any()), name
 
@@ -156,16 +156,18 @@ def test_with_a_blank_image_gradients_have_the_order_of_a_batch_with_images(
     """DeepSpeed sums gradients of different ranks in this order."""
     module = load_module(make_config(vision_model_dir, tmp_path, "training.vision_tower=true"), CPU, "fp32")
     order: list[str] = []
-    for name, parameter in module.trainable():
+    for name, parameter in module.named_trainable_parameters():
         parameter.register_post_accumulate_grad_hook(lambda _, name=name: order.append(name))
     module(rows.batch([0])).backward()
     expected = order.copy()
     text = rows.batch([17])
     module.zero_grad()
     order.clear()
-    states = module.hidden(module.model, text)
+    states = module.compute_hidden_states(module.model, text)
     text = append_sequences(text, BatchReader(ModelConfig(path=str(vision_model_dir))).blank_image())
-    torch.testing.assert_close(module.hidden(module.model, text)[: len(states)], states)
+    torch.testing.assert_close(module.compute_hidden_states(module.model, text)[: len(states)], states)
     module(text).backward()
     assert order == expected
-    assert not any(parameter.grad.any() for name, parameter in module.trainable() if "vision_model" in name)
+    assert not any(
+        parameter.grad.any() for name, parameter in module.named_trainable_parameters() if "vision_model" in name
+    )

@@ -106,7 +106,7 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
         total = torch.zeros(())
         count = 0
         for place in range(4):
-            for sequence in plan.rows(step, place)[1]:
+            for sequence in plan.get_sequences(step, place)[1]:
                 ids = rows.ids[sequence]
                 mask = rows.masks[sequence]
                 tokens = torch.tensor(ids.astype(np.int64))[None]

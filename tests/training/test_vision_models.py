@@ -50,7 +50,7 @@ def test_packed_rows_equal_those_of_transformers(architecture: str, tmp_path: Pa
             inputs = _inputs(processor, tmp_path, lines[row])
             assert inputs["input_ids"][0].tolist() == rows.ids[row].tolist()
             expected.append(model.model(**inputs, use_cache=False).last_hidden_state[0])
-        packed = module.hidden(module.model, rows.batch(chosen))
+        packed = module.compute_hidden_states(module.model, rows.batch(chosen))
     torch.testing.assert_close(packed, torch.cat(expected), atol=1e-5, rtol=1e-4)
 
 
@@ -66,6 +66,6 @@ def test_attention_of_gemma3_follows_the_batch(tmp_path: Path) -> None:
         for row in (0, 17, 1):  # row 17 has no image
             module(rows.batch([row]))[0].backward()
             used.append(module.model.config.get_text_config()._attn_implementation)
-        gradients.append([parameter.grad for _, parameter in module.trainable()])
+        gradients.append([parameter.grad for _, parameter in module.named_trainable_parameters()])
     assert used == ["sdpa", SEGMENTS, "sdpa", "sdpa", "sdpa", "sdpa"]
     torch.testing.assert_close(*gradients)

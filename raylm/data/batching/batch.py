@@ -112,7 +112,7 @@ def append_sequences(batch: PackedBatch, others: PackedBatch) -> PackedBatch:
 
 def keep_first_sequences(batch: PackedBatch) -> PackedBatch:
     """Removes the second sequence of each row from a batch with two sequences per row."""
-    if not len(batch.values):
+    if not len(batch.margins_or_labels):
         return batch
     lengths = batch.seq_lengths
     kept = torch.arange(len(lengths)) % 2 == 0

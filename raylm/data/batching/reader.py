@@ -31,7 +31,7 @@ def iter_planned_batches(
     """Yields the micro-batches of a plan from `start_step` on. size: number of packed rows in each."""
     for step in range(start_step, plan.num_steps):
         for position in range(0, plan.global_batch_size, size):
-            epoch, rows = plan.rows(step, position, size)
+            epoch, rows = plan.get_sequences(step, position, size)
             yield BatchIndices(table, rows, step, epoch)
 
 

@@ -22,26 +22,28 @@ class BatchOrder:
     num_steps: int
     """Number of steps, limited by `max_steps`."""
 
-    def steps_in_epoch(self, epoch: int) -> int:
+    def count_steps_in_epoch(self, epoch: int) -> int:
         """Returns the number of global batches in an epoch, including a smaller last one."""
         return -(-self.epochs[epoch].num_rows // self.global_batch_size)
 
     @property
     def steps_per_epoch(self) -> tuple[int, ...]:
         """Number of global batches of each epoch."""
-        return tuple(map(self.steps_in_epoch, range(len(self.epochs))))
+        return tuple(map(self.count_steps_in_epoch, range(len(self.epochs))))
 
     def tokens_per_step(self, lengths: np.ndarray) -> float:
         """Returns the mean number of tokens in a global batch of the first epoch. lengths: tokens of each sequence."""
-        return float(lengths[self.epochs[0].sequences].sum()) / max(1, self.steps_in_epoch(0))
+        return float(lengths[self.epochs[0].sequences].sum()) / max(1, self.count_steps_in_epoch(0))
 
     def used(self) -> np.ndarray:
         """Returns the indices of all sequences that the run uses, ascending and without duplicates."""
         sequences: list[np.ndarray] = [np.zeros(0, np.int64)]
         left = self.num_steps
         for epoch, plan in enumerate(self.epochs):
-            sequences.append(plan.rows(0, min(left, self.steps_in_epoch(epoch)) * self.global_batch_size))
-            left -= min(left, self.steps_in_epoch(epoch))
+            sequences.append(
+                plan.get_sequences(0, min(left, self.count_steps_in_epoch(epoch)) * self.global_batch_size)
+            )
+            left -= min(left, self.count_steps_in_epoch(epoch))
         return np.unique(np.concatenate(sequences))
 
     def rows(self, step: int, position: int, count: int = 1) -> tuple[int, np.ndarray]:
@@ -49,9 +51,9 @@ class BatchOrder:
         (from 0). Rows after the end of the epoch are empty."""
         first = 0
         for epoch, plan in enumerate(self.epochs):
-            steps = self.steps_in_epoch(epoch)
+            steps = self.count_steps_in_epoch(epoch)
             if step < first + steps:
-                return epoch, plan.rows((step - first) * self.global_batch_size + position, count)
+                return epoch, plan.get_sequences((step - first) * self.global_batch_size + position, count)
             first += steps
         raise IndexError(f"step {step} is past the end of the run ({first} steps)")
 

@@ -298,7 +298,7 @@ def _log_window(folder: Path, start: Position, report: DataReport) -> None:
     if all(Position(**note["start"]).order() != start.order() for note in _read_log(folder)):
         report.write_rejected(folder / REJECTED_FILE, append=True)
         with (folder / WINDOWS_FILE).open("a") as notes:
-            notes.write("\n" + json.dumps({"start": asdict(start), "data": report.summary()}))
+            notes.write("\n" + json.dumps({"start": asdict(start), "data": report.summarize()}))
 
 
 def _sum(one: Any, other: Any) -> Any:

@@ -188,7 +188,7 @@ def _tokenize(
     total = None if None in sizes else sum(size or 0 for size in sizes)
     if total is not None and total <= SMALL_BYTES:
         rows = build_row_tokenizer(files, section, source, tokenizer)
-        return [ray.put(rows.table(raw)) for raw in read_files(range(len(files)), files, section, seed)]
+        return [ray.put(rows.tokenize(raw)) for raw in read_files(range(len(files)), files, section, seed)]
     cpus = int(ray.cluster_resources().get("CPU", 1))
     actors = max(1, cpus if total is None else min(cpus, -(-total // BYTES_PER_ACTOR)))
     groups = groupby(range(len(files)), lambda number: files[number].source if section.max_rows else number)
@@ -309,7 +309,7 @@ class _TokenizeStage:
         gc.set_threshold(10**6)  # garbage collection would take a fifth of the time
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        return self._rows.table(batch)
+        return self._rows.tokenize(batch)
 
 
 def _write_cache(cache: Cache, refs: list[Any]) -> None:
@@ -330,7 +330,7 @@ def _read_cache(cache: Cache) -> tuple[list[Any], list[pa.Table]] | None:
 
     read = ray.remote(num_cpus=TOKENIZE_CPUS)(lambda shard: cache.read(shard))
     try:
-        shards = cache.shards()
+        shards = cache.list_shards()
         if shards is None:
             return None
         blocks = _fetch_heads([read.remote(shard) for shard in shards])

@@ -167,6 +167,6 @@ def read_prompts(
     files = files or list_files(sources)
     count_unused_records(files)
     reader = PromptReader(files, section, source, max_tokens=max_tokens, use=use)
-    blocks = [reader.table(raw) for raw in read_files(range(len(files)), files, section, seed)]
+    blocks = [reader.tokenize(raw) for raw in read_files(range(len(files)), files, section, seed)]
     table, report = make_table(blocks, files, sources, use)
     return replace(table, refs=[ray.put(block) for block in blocks]), report

@@ -34,7 +34,9 @@ class MovingAverage(Callback):
     def start(self, run: Run) -> None:
         """See Callback."""
         # Not stored in the optimizer state yet, because optimizers initialize their state only if it is empty.
-        self._first = {parameter: parameter.detach().clone() for _, parameter in run.strategy.module.trainable()}
+        self._first = {
+            parameter: parameter.detach().clone() for _, parameter in run.strategy.module.named_trainable_parameters()
+        }
 
     @torch.no_grad()
     def after_step(self, run: Run, result: StepResult) -> None:
@@ -42,7 +44,7 @@ class MovingAverage(Callback):
         if result.grad_norm == float("inf"):  # a skipped step
             return
         decay = min(self._decay, (1 + result.step) / (10 + result.step))
-        for _, parameter in run.strategy.module.trainable():
+        for _, parameter in run.strategy.module.named_trainable_parameters():
             slots = run.strategy.optimizer.state[parameter]
             slots.setdefault(EMA, self._first.get(parameter)).lerp_(parameter.detach(), 1.0 - decay)
         self._first = {}
@@ -59,7 +61,7 @@ def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[No
     kept = []
     beta = get_averaging_beta(config.optimizer)
     with torch.no_grad():
-        for _, parameter in strategy.module.trainable():
+        for _, parameter in strategy.module.named_trainable_parameters():
             slots = strategy.optimizer.state.get(parameter, {})
             average = _average_of(parameter, slots, beta)
             if EMA in slots:

@@ -38,7 +38,7 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
     strategy = run.strategy
     num_labels = int(strategy.sum_numbers([sum(batch.loss_tokens for batch in run.micro_batches)]))
     options: Any = {"precision": run.precision, "beat": run.beat, "scaler": run.scaler}
-    with strategy.module.computing(partial(_loss_of_samples, seed)):
+    with strategy.module.override_objective(partial(_loss_of_samples, seed)):
         accumulate_gradients(strategy, run.micro_batches, units=num_labels, **options)
     if not math.isfinite(float(strategy.grad_norm())):  # DeepSpeed skips such a step itself
         strategy.optimizer.zero_grad()

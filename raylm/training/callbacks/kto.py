@@ -20,9 +20,9 @@ class KtoBaseline(Callback):
         objective = run.strategy.module.objective
         assert isinstance(objective, KtoObjective)
         totals = torch.zeros(2, device=run.strategy.device)
-        with run.strategy.module.computing(objective.log_ratios):
+        with run.strategy.module.override_objective(objective.log_ratios):
             for batch, log_ratios in forward_all(run, run.micro_batches, "computes the baseline"):
-                totals += torch.stack([log_ratios[:, -1].sum(), log_ratios.new_tensor(len(batch.values))])
+                totals += torch.stack([log_ratios[:, -1].sum(), log_ratios.new_tensor(len(batch.margins_or_labels))])
         total, count = run.strategy.sum_over_ranks(totals).tolist()
         objective.baseline = max(0.0, total / count)
         run.micro_batches = [keep_first_sequences(batch) for batch in run.micro_batches]

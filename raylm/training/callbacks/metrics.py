@@ -32,7 +32,7 @@ class Metrics(Callback):
         """See Callback."""
         if run.step % run.config.metrics.log_interval_steps and run.step != run.job.num_steps:
             return
-        flops = run.strategy.module.flops(tokens=result.tokens, loss_tokens=result.loss_tokens)
+        flops = run.strategy.module.count_flops(tokens=result.tokens, loss_tokens=result.loss_tokens)
         metrics = {
             "train/loss": result.loss,
             **{f"train/{name}": value for name, value in result.metrics.items()},

@@ -35,7 +35,7 @@ class OnlineReference(Callback):
         objective: Any = run.strategy.module.objective
         is_pairs = isinstance(objective, PairObjective)
         compute = (lambda *states: compute_sequence_log_probs(*states)[0]) if is_pairs else objective.log_probs
-        with self._initial_weights(run.strategy), run.strategy.module.computing(compute):
+        with self._initial_weights(run.strategy), run.strategy.module.override_objective(compute):
             found = list(forward_all(run, run.micro_batches, "computes the log-probabilities before training"))
         if is_pairs:
             digests = np.concatenate([batch.digests for batch, _ in found])
@@ -44,7 +44,9 @@ class OnlineReference(Callback):
             objective.reference = ReferenceLogProbs(digests[order], torch.cat(pairs).cpu()[torch.from_numpy(order)])
         else:
             run.micro_batches = [
-                replace(batch, samples=batch.samples and replace(batch.samples, reference=log_probs.cpu()))
+                replace(
+                    batch, samples=batch.rollout_inputs and replace(batch.rollout_inputs, reference=log_probs.cpu())
+                )
                 for batch, log_probs in found
             ]
 

@@ -72,7 +72,7 @@ class Reference(Callback):
     def _compute(self, run: Run, known: np.ndarray) -> list[pa.Table]:
         digests = [np.zeros(0, np.uint64)]
         values = [np.zeros((0, 2), np.float32)]
-        with run.strategy.module.computing(lambda *states: compute_sequence_log_probs(*states)[0]):
+        with run.strategy.module.override_objective(lambda *states: compute_sequence_log_probs(*states)[0]):
             for batch, log_probs in forward_all(run, self._read(known), "computes reference log-probabilities"):
                 digests.append(batch.digests)
                 values.append(log_probs[: 2 * len(batch.digests)].view(-1, 2).cpu().numpy())
@@ -89,7 +89,7 @@ def _join(tables: list[pa.Table]) -> pa.Table:
 
 def _load(cache: Cache) -> pa.Table:
     try:
-        return _join([cache.read(shard) for shard in cache.shards() or ()])
+        return _join([cache.read(shard) for shard in cache.list_shards() or ()])
     except (OSError, ValueError, KeyError) as error:
         logger.warning("%s: is damaged, so the log-probabilities are computed again: %s", cache.where, last_line(error))
         return _SCHEMA.empty_table()
@@ -102,7 +102,7 @@ def _store_new_rows(cache: Cache, table: pa.Table, stored: pa.Table) -> None:
         return
     try:
         cache.create()
-        cache.commit([*((cache.shards() or ()) if stored.num_rows else ()), cache.write(new)])
+        cache.commit([*((cache.list_shards() or ()) if stored.num_rows else ()), cache.write(new)])
     except OSError as error:
         logger.warning("%s: cannot be written: %s", cache.where, last_line(error))
 

@@ -58,7 +58,10 @@ class RolloutEvaluation(Callback):
         self._dtype = self._wait(run, self._submit(lambda maker: maker.start()), "starts the engines")
         folder = None
         if run.strategy.rank == 0:
-            size = sum(parameter.numel() for _, parameter in run.strategy.module.trainable()) * self._dtype.itemsize
+            size = (
+                sum(parameter.numel() for _, parameter in run.strategy.module.named_trainable_parameters())
+                * self._dtype.itemsize
+            )
             place = choose_weights_folder(run.job.run.rounds, size * (self._num_kept + 1))
             folder = self._folders.enter_context(work_folder(place))
         self._folder = run.strategy.broadcast(folder)

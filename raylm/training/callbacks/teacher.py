@@ -31,7 +31,7 @@ class Teacher(Callback):
         )
         objective: Any = strategy.module.objective
         if isinstance(objective, DistillObjective):
-            self._num_rows = _num_shared_rows(run.config.model, use.section)
+            self._num_rows = _num_shared_rows(run.config.model, use.config)
             objective.teacher = self
 
     def before_step(self, run: Run) -> None:
@@ -45,9 +45,11 @@ class Teacher(Callback):
         batches = []
         for batch in run.micro_batches:
             run.beat("computes the log-probabilities of the teacher")
-            with torch.no_grad(), autocast(run.precision, device), module.computing(objective.log_probs):
+            with torch.no_grad(), autocast(run.precision, device), module.override_objective(objective.log_probs):
                 reference = module(batch.to(device)).cpu()
-            batches.append(replace(batch, samples=batch.samples and replace(batch.samples, reference=reference)))
+            batches.append(
+                replace(batch, samples=batch.rollout_inputs and replace(batch.rollout_inputs, reference=reference))
+            )
         run.micro_batches = batches
         self._teacher.release()
 
@@ -56,7 +58,7 @@ class Teacher(Callback):
         """Yields the last hidden states of the teacher, (tokens, hidden_size), and its output layer without the tokens
         that the model lacks."""
         module = self._teacher.module
-        with torch.no_grad(), module.computing(lambda causal, hidden, batch: hidden):
+        with torch.no_grad(), module.override_objective(lambda causal, hidden, batch: hidden):
             hidden = module(batch)
         try:
             head = output_layer(unwrap_model(module.model))

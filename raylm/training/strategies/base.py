@@ -39,7 +39,7 @@ class Strategy:
         """section: settings of the strategy."""
         self.module = module
         self.device = device
-        self.optimizer: Any = build_optimizer(module.trainable())
+        self.optimizer: Any = build_optimizer(module.named_trainable_parameters())
         self.rank: int = dist.get_rank() if dist.is_initialized() else 0
         self.world_size: int = dist.get_world_size() if dist.is_initialized() else 1
 
@@ -99,7 +99,7 @@ class Strategy:
     def train_only(self, names: frozenset[str]) -> None:
         """Selects the parameters to train from now on (LISA). Freezes the others, and deletes their optimizer state.
         All ranks must call it."""
-        select_trained(self.optimizer, self.module.trainable(), names)
+        select_trained(self.optimizer, self.module.named_trainable_parameters(), names)
 
     def pieces(self) -> dict[str, Piece]:
         """Returns this rank's pieces of the trainable weights and the optimizer state (runs/checkpoints/state.py).
@@ -107,12 +107,12 @@ class Strategy:
         If several ranks have the same tensor, only one returns it. The pieces are not copies, so the next step changes
         them. All ranks must call this method.
         """
-        state = collect_state(self.module.trainable(), self.optimizer)
+        state = collect_state(self.module.named_trainable_parameters(), self.optimizer)
         return share_of(state, rank=self.rank, world_size=self.world_size)
 
     def get_local_weights(self) -> list[Tensor]:
         """Returns this rank's part of each trainable weight. After writing to them, call `refresh_gathered_weights`."""
-        parameters = [parameter.detach() for _, parameter in self.module.trainable()]
+        parameters = [parameter.detach() for _, parameter in self.module.named_trainable_parameters()]
         return [one.to_local() if isinstance(one, DTensor) else one for one in parameters]
 
     def refresh_gathered_weights(self) -> None:
@@ -120,7 +120,7 @@ class Strategy:
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores the weights and the optimizer state. state: full tensors by name, which may be read on access."""
-        restore_state(self.module.trainable(), self.optimizer, state)
+        restore_state(self.module.named_trainable_parameters(), self.optimizer, state)
 
 
 def select_trained(optimizer: Any, trainable: Iterable[tuple[str, nn.Parameter]], names: frozenset[str]) -> None:

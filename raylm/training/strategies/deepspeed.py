@@ -59,7 +59,7 @@ class DeepspeedStrategy(Strategy):
         self.has_full_weights = self._stage < 3
         state_device = torch.device("cpu") if "offload_optimizer" in section["zero_optimization"] else device
         kind = ShardedOptimizer if self.optimizer.needs_full_weights else RangeOptimizer
-        shapes = {name: parameter.shape for name, parameter in module.trainable()}
+        shapes = {name: parameter.shape for name, parameter in module.named_trainable_parameters()}
         self._sharded = kind(shapes, build_optimizer, state_device=state_device, device=device)
         self._running: Any = None
         self._ranges: dict[str, tuple[int, int]] = {}
@@ -167,7 +167,7 @@ class DeepspeedStrategy(Strategy):
     def pieces(self) -> dict[str, Piece]:
         """See Strategy."""
         self._engine()
-        trainable: list[tuple[str, Any]] = self.module.trainable()
+        trainable: list[tuple[str, Any]] = self.module.named_trainable_parameters()
         if self._stage < 3:
             weights = {f"model/{name}": parameter.detach() for name, parameter in trainable}
             return self._sharded.pieces() | share_of(weights, rank=self.rank, world_size=self.world_size)
@@ -182,7 +182,7 @@ class DeepspeedStrategy(Strategy):
         """See Strategy."""
         if self._stage < 3:
             return super().get_local_weights()
-        trainable: list[tuple[str, Any]] = self.module.trainable()
+        trainable: list[tuple[str, Any]] = self.module.named_trainable_parameters()
         return [parameter.ds_tensor.detach() for _, parameter in trainable]
 
     def refresh_gathered_weights(self) -> None:
@@ -196,7 +196,7 @@ class DeepspeedStrategy(Strategy):
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """See Strategy. Must be called before the first step."""
-        trainable: list[tuple[str, Any]] = self.module.trainable()
+        trainable: list[tuple[str, Any]] = self.module.named_trainable_parameters()
         if self._stage == 3:
             check_weights({name: parameter.ds_shape for name, parameter in trainable}, state)
             for name, parameter in trainable:
@@ -217,7 +217,7 @@ class DeepspeedStrategy(Strategy):
 
     def _start_engine(self) -> None:
         deepspeed = init_deepspeed(self.device)
-        trainable = self.module.trainable()
+        trainable = self.module.named_trainable_parameters()
         frozen = [parameter.requires_grad_() for _, parameter in trainable if not parameter.requires_grad]
         zero_config = {**self._config["zero_optimization"]}
         for part in ("offload_optimizer", "offload_param"):

@@ -71,10 +71,12 @@ class FsdpStrategy(Strategy):
         super().__init__(module, build_optimizer, device)
         self._owned: ShardedOptimizer | None = None
         if self.optimizer.needs_full_weights:  # `optimizer` then has only learning rates and averages
-            shapes = {name: parameter.shape for name, parameter in module.trainable()}
+            shapes = {name: parameter.shape for name, parameter in module.named_trainable_parameters()}
             state_device = torch.device("cpu") if section.cpu_offload else device
             self._owned = ShardedOptimizer(shapes, build_optimizer, state_device=state_device, device=device)
-            self._owned.set_ranges({name: (self._start(p), p.to_local().numel()) for name, p in module.trainable()})
+            self._owned.set_ranges(
+                {name: (self._start(p), p.to_local().numel()) for name, p in module.named_trainable_parameters()}
+            )
 
     def _shard(self, module: LossModule, device: torch.device, precision: str) -> list[Any]:
         """Shards a module in place. Returns the parts that stay gathered after a forward pass."""
@@ -151,7 +153,7 @@ class FsdpStrategy(Strategy):
             return
         parts = {
             name: ParameterShard(parameter.detach().to_local().view(-1), parameter.grad.to_local().reshape(-1))
-            for name, parameter in self.module.trainable()
+            for name, parameter in self.module.named_trainable_parameters()
             if parameter.grad is not None
         }
         self._owned.step(parts, self.optimizer.param_groups)
@@ -167,7 +169,7 @@ class FsdpStrategy(Strategy):
         for part in self.module.modules():  # one at a time, because together they need the memory of the full model
             if isinstance(part, FSDPModule):
                 part.unshard()
-                for name, parameter in self.module.trainable():
+                for name, parameter in self.module.named_trainable_parameters():
                     parameter.requires_grad_(name in names)
                 part.reshard()
         super().train_only(names)
@@ -177,7 +179,7 @@ class FsdpStrategy(Strategy):
     def pieces(self) -> dict[str, Piece]:
         """See Strategy. Parameters are sharded by rows. Tensors that are not sharded are returned by rank 0."""
         found: dict[str, Piece] = self._owned.pieces() if self._owned else {}
-        for name, tensor in collect_state(self.module.trainable(), self.optimizer).items():
+        for name, tensor in collect_state(self.module.named_trainable_parameters(), self.optimizer).items():
             shape = tuple(tensor.shape)
             start = 0
             if isinstance(tensor, DTensor) and tensor.placements[-1] == Shard(0):
@@ -200,7 +202,7 @@ class FsdpStrategy(Strategy):
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """See Strategy."""
         only = EMA if self._owned else None
-        restore_state(self.module.trainable(), self.optimizer, state, read=self._read, only=only)
+        restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=self._read, only=only)
         if self._owned:
             self._owned.load(state)
 

@@ -64,7 +64,7 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
     if training.method == "lisa":
         from raylm.training.callbacks.lisa import Lisa
 
-        yield Lisa(config.lisa_or_default, module.model, module.trainable(), seed=config.run.seed)
+        yield Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
     if config.objective.spec.needs_reference and not data.session:
         from raylm.training.callbacks.reference import Reference
 
@@ -187,7 +187,7 @@ def run_worker(
 
 def _report_parameters(module: LossModule, events: EventsWriter) -> None:
     total = sum(parameter.numel() for parameter in module.parameters())
-    trained = sum(parameter.numel() for _, parameter in module.trainable())
+    trained = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     events.write("placing the model", parameters=total, trainable_parameters=trained)
     logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
 

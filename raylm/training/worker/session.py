@@ -173,7 +173,7 @@ class SessionSteps:
             results.append(BatchResult(sums.tolist(), units, batch.num_tokens, batch.loss_tokens, tensors))
             return sums
 
-        with strategy.module.computing(compute):
+        with strategy.module.override_objective(compute):
             if trains:
                 torch.manual_seed(get_step_seed(run) + strategy.rank)
                 accumulate_gradients(strategy, batches, units=1, precision=run.precision, beat=run.beat)
@@ -230,7 +230,7 @@ def _own_loss(
     remaining = iter(sequences)
     losses = [log_probs.sum() * 0]  # a batch without rows takes part in the backward pass
     for row, num_stored in rows:
-        is_pair = len(batch.values) > 0
+        is_pair = len(batch.margins_or_labels) > 0
         answers = list(islice(remaining, 2)) if is_pair else [torch.cat(list(islice(remaining, num_stored)))]
         loss = function(answers, row)
         if not isinstance(loss, Tensor) or loss.shape:

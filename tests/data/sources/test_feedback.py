@@ -189,7 +189,7 @@ def test_one_client_cannot_stop_a_training(kind: str, tmp_path: Path, tiny_model
     assert estimate_dataset(section.train, section, model, seed=0, where="data.train").report.used == 1
     files = list_files([traffic.source("auto")])
     reader = PromptReader(files, section, model, max_tokens=128)
-    _, report = make_table([reader.table(raw) for raw in read_files([0], files, section, 0)], files, section.train)
+    _, report = make_table([reader.tokenize(raw) for raw in read_files([0], files, section, 0)], files, section.train)
     report.check("data.train", on_bad_row="error", max_bad_ratio=0)
     assert report.used == 1
 

@@ -25,9 +25,9 @@ def cache(tmp_path: Path) -> Cache:
 
 def test_an_entry_is_complete_or_absent(cache: Cache) -> None:
     shard = cache.write(TABLE)
-    assert cache.shards() is None
+    assert cache.list_shards() is None
     cache.commit([shard])
-    assert cache.shards() == [shard]
+    assert cache.list_shards() == [shard]
     assert cache.read(shard) == TABLE
     assert Cache(cache.root, "other").shards() is None
 
@@ -47,7 +47,7 @@ def test_a_damaged_shard_is_found(cache: Cache, damage: str) -> None:
 
 def test_two_runs_at_once_leave_a_whole_entry(cache: Cache) -> None:
     at_once(lambda: cache.commit([cache.write(TABLE) for _ in range(5)]))
-    shards = cache.shards()
+    shards = cache.list_shards()
     assert shards is not None
     assert [cache.read(shard) for shard in shards] == [TABLE] * 5
 

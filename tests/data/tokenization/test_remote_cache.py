@@ -27,9 +27,9 @@ def _cache(root: str = "s3://data/cache") -> Cache:
 def test_an_entry_on_s3_is_complete_or_absent(bucket: Any) -> None:
     cache = _cache()
     shard = cache.write(TABLE)
-    assert cache.shards() is None
+    assert cache.list_shards() is None
     cache.commit([shard])
-    assert cache.shards() == [shard]
+    assert cache.list_shards() == [shard]
     assert cache.read(shard) == TABLE
     content = bucket.Object(f"cache/key/{shard}").get()["Body"].read()
     put(bucket, f"cache/key/{shard}", content[:-1] + b"x")
@@ -40,7 +40,7 @@ def test_an_entry_on_s3_is_complete_or_absent(bucket: Any) -> None:
 def test_two_runs_at_once_leave_a_whole_entry_on_s3(bucket: Any) -> None:
     cache = _cache()
     at_once(lambda: cache.commit([cache.write(TABLE) for _ in range(3)]))
-    shards = cache.shards()
+    shards = cache.list_shards()
     assert shards is not None
     assert [cache.read(shard) for shard in shards] == [TABLE] * 3
 
@@ -96,7 +96,7 @@ def test_data_and_cache_on_s3_through_ray(
         plan = plan_run(
             store.lengths, max_seq_len=64, packing=True, shuffle=True, seed=3, num_epochs=2, global_batch_size=8
         )
-        order = [plan.rows(step, place)[1].tolist() for step in range(plan.num_steps) for place in range(8)]
+        order = [plan.get_sequences(step, place)[1].tolist() for step in range(plan.num_steps) for place in range(8)]
         return report.rows, [x.tolist() for x in found.input_ids], [x.tolist() for x in found.loss_masks], order
 
     local = run(str(tmp_path / "in"), str(tmp_path / "cache"))

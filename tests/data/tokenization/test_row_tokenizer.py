@@ -18,7 +18,7 @@ from tests.data.support import bot, chat, rows_of, table_of, user
 
 def _table(rows: RowTokenizer, *instances: Any) -> dict[str, list[Any]]:
     texts = [None if row is None else row if isinstance(row, str) else json.dumps(row) for row in instances]
-    table = rows.table(table_of(texts))
+    table = rows.tokenize(table_of(texts))
     assert table.schema == TOKENS_SCHEMA
     return dict(table.to_pydict())
 

@@ -156,8 +156,8 @@ def test_what_becomes_of_it(tokenizer: Any, text: str, problem: str) -> None:
 def test_all_together_one_result_each(tokenizer: Any) -> None:
     """A bad row does not affect other rows."""
     rows = rows_of(tokenizer)
-    together = rows.table(table_of([text for _, text, _ in NASTY])).drop_columns(["index", "line"]).to_pylist()
-    apart = [rows.table(table_of([text])).drop_columns(["index", "line"]).to_pylist()[0] for _, text, _ in NASTY]
+    together = rows.tokenize(table_of([text for _, text, _ in NASTY])).drop_columns(["index", "line"]).to_pylist()
+    apart = [rows.tokenize(table_of([text])).drop_columns(["index", "line"]).to_pylist()[0] for _, text, _ in NASTY]
     assert together == apart
 
 

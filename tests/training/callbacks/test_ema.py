@@ -24,7 +24,7 @@ SETTINGS = (f"training.ema_decay={DECAY}", "checkpoint.interval_steps=1", "check
 def _averages(model_dir: Path, run_dir: Path) -> dict[str, torch.Tensor]:
     """Computes the averages from the base model and the weights after each step."""
     module = LossModule(load_model(ModelConfig(path=str(model_dir)), torch.device("cpu")))
-    average = {f"model/{name}": parameter.detach().clone() for name, parameter in module.trainable()}
+    average = {f"model/{name}": parameter.detach().clone() for name, parameter in module.named_trainable_parameters()}
     decays = [2 / 11, 3 / 12, DECAY, DECAY]
     for path, decay in zip(list_checkpoints(run_dir / "checkpoints"), decays, strict=True):
         state = read_checkpoint(path)

@@ -72,9 +72,9 @@ def test_the_plan_goes_through_one_set_after_the_other() -> None:
     config = make_config(Path("m"), Path("r"), "data.eval=[a.json,b.json]", "data.packing=false")
     lengths = np.array([9, 8, 7, 6, 5])
     plan = evaluation_plan(config, lengths, np.array([0, 0, 1, 1, 1]))
-    assert [(plan.rows(step, 0)[0], plan.rows(step, 0)[1].tolist()) for step in range(plan.num_steps)] == [
-        *((0, [0]), (0, [1]), (1, [2]), (1, [3]), (1, [4]))
-    ]
+    assert [
+        (plan.get_sequences(step, 0)[0], plan.get_sequences(step, 0)[1].tolist()) for step in range(plan.num_steps)
+    ] == [*((0, [0]), (0, [1]), (1, [2]), (1, [3]), (1, [4]))]
     with pytest.raises(DataError, match=r"data\.eval: b\.json: no row can be used"):
         evaluation_plan(config, lengths, np.zeros(5, int))
 

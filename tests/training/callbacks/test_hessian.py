@@ -61,7 +61,7 @@ def _strategy(model_dir: Path, extras: LossConfig | None = None, **options: Any)
 
 
 def _hessians(strategy: SingleStrategy) -> dict[str, torch.Tensor]:
-    return {name: strategy.optimizer.state[p]["hessian"] for name, p in strategy.module.trainable()}
+    return {name: strategy.optimizer.state[p]["hessian"] for name, p in strategy.module.named_trainable_parameters()}
 
 
 def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) -> None:
@@ -75,14 +75,14 @@ def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) 
         single = collate([ids], [mask])
         with torch.no_grad():
             causal = unwrap_model(strategy.module.model)
-            hidden = strategy.module.hidden(causal, single)
+            hidden = strategy.module.compute_hidden_states(causal, single)
             drawn.append(draw_labels(hidden, output_layer(causal), single.labels, _uniforms(single, 5)))
     number = sum(int((labels != IGNORE_INDEX).sum()) for labels in drawn)
     total = torch.zeros(())
     for (ids, _), labels in zip(rows, drawn, strict=True):
         logits = strategy.module.model(torch.from_numpy(ids.astype(np.int64))[None]).logits[0]
         total = total + torch.nn.functional.cross_entropy(logits, labels, ignore_index=IGNORE_INDEX, reduction="sum")
-    named = strategy.module.trainable()
+    named = strategy.module.named_trainable_parameters()
     gradients = torch.autograd.grad(total / number, [parameter for _, parameter in named])
     estimate_hessian(Run(None, strategy, micro_batches=batches), seed=5)
     assert all(parameter.grad is None for _, parameter in named)
@@ -100,7 +100,7 @@ def test_scaled_losses_give_the_same_estimate_and_overflows_none(tiny_model_dir:
         torch.testing.assert_close(_hessians(scaled)[name], value, rtol=1e-4, atol=0)
     estimate_hessian(Run(None, lost, scaler=LossScaler(initial=1e39), micro_batches=[batch]), seed=3)
     assert not lost.optimizer.state
-    assert all(parameter.grad is None for _, parameter in lost.module.trainable())
+    assert all(parameter.grad is None for _, parameter in lost.module.named_trainable_parameters())
 
 
 def test_draws_change_with_the_seed_and_not_with_packing(tiny_model_dir: Path) -> None:

@@ -42,7 +42,7 @@ def small_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def _lisa(folder: Path, **settings: Any) -> Lisa:
     module = LossModule(load_model(ModelConfig(path=str(folder)), torch.device("cpu")))
-    return Lisa(LisaConfig(**settings), module.model, module.trainable(), seed=3)
+    return Lisa(LisaConfig(**settings), module.model, module.named_trainable_parameters(), seed=3)
 
 
 def test_blocks_are_drawn_alike_by_all_and_evenly(deep_model: Path) -> None:
@@ -88,7 +88,9 @@ def _walk(
     strategy = get_strategy_class(strategy_name)(
         module, lambda named: build_optimizer(named, optimizer), device, section
     )
-    lisa = Lisa(LisaConfig(num_active_layers=1, interval_steps=2), module.model, module.trainable(), seed=3)
+    lisa = Lisa(
+        LisaConfig(num_active_layers=1, interval_steps=2), module.model, module.named_trainable_parameters(), seed=3
+    )
     found = []
     before = whole_state(strategy)
     for interval in range(6):
@@ -124,7 +126,7 @@ def test_only_the_drawn_blocks_learn_and_hold_state(
     else:
         found = pool.run(2, _walk, str(small_model), strategy, options)[0]
     module = LossModule(load_model(ModelConfig(path=str(small_model)), torch.device("cpu")))
-    elements = {name: parameter.numel() for name, parameter in module.trainable()}
+    elements = {name: parameter.numel() for name, parameter in module.named_trainable_parameters()}
     seen: set[str] = set()
     for names, changed, sizes in found:
         seen |= names

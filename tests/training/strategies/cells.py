@@ -109,6 +109,6 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
     if OPTIMIZERS[config.optimizer.name].estimates_curvature:
         callbacks.insert(0, HessianEstimate())
     if config.training.method == "lisa":
-        callbacks.insert(0, Lisa(config.lisa_or_default, module.model, module.trainable(), seed=0))
+        callbacks.insert(0, Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0))
     run_loop(run, batches, callbacks)
     return Recorder.losses

@@ -302,9 +302,9 @@ def _held(rank: int, world_size: int, model_dir: str) -> tuple[int, int, int]:
     from raylm.training.strategies.fsdp import FsdpStrategy
 
     strategy = _stepped(model_dir, FsdpStrategy, FsdpConfig())
-    local = sum(parameter.to_local().numel() for _, parameter in strategy.module.trainable())
+    local = sum(parameter.to_local().numel() for _, parameter in strategy.module.named_trainable_parameters())
     states = [v for slots in strategy.optimizer.state.values() for v in slots.values() if v.ndim]
-    whole = sum(parameter.numel() for _, parameter in strategy.module.trainable())
+    whole = sum(parameter.numel() for _, parameter in strategy.module.named_trainable_parameters())
     return local, sum(value.to_local().numel() for value in states), whole
 
 
@@ -343,7 +343,7 @@ def _held_by_zero(rank: int, world_size: int, model_dir: str) -> tuple[int, int,
     zero = strategy._running.optimizer
     flats = zero.fp32_partitioned_groups_flat
     shared = {part.data_ptr() for part in zero.fp16_partitioned_groups_flat}
-    parameters = [parameter for _, parameter in strategy.module.trainable()]
+    parameters = [parameter for _, parameter in strategy.module.named_trainable_parameters()]
     return (
         sum(p.ds_tensor.numel() + (p.numel() if not p.ds_persist else 0) for p in parameters),
         sum(flat.numel() for flat in flats if flat.data_ptr() not in shared),

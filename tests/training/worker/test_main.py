@@ -39,7 +39,7 @@ def test_the_first_step_is_the_token_mean_of_plain_cross_entropy(tiny_model_dir:
     total = 0.0
     count = 0
     for place in range(4):
-        for sequence in plan.rows(0, place)[1]:
+        for sequence in plan.get_sequences(0, place)[1]:
             ids = ROWS.ids[sequence]
             mask = ROWS.masks[sequence]
             logits = model(input_ids=torch.tensor(ids.astype(np.int64))[None]).logits[0, :-1]
