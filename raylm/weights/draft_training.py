@@ -26,8 +26,7 @@ from raylm.errors import DataError, ModelError
 from raylm.inference.generate import run_generation
 from raylm.models.export.save import save_tokenizer
 from raylm.models.folder import as_folder, complete_folder
-from raylm.models.load import load_as_stored
-from raylm.models.load import load_config as load_model_config
+from raylm.models.load import load_as_stored, load_model_config
 from raylm.models.rope import max_positions
 from raylm.models.tokenizer import load_tokenizer
 from raylm.training.run import run_training

@@ -11,8 +11,7 @@ from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.models.load import check_max_seq_len, load_model
-from raylm.models.load import load_config as load_model_config
+from raylm.models.load import check_max_seq_len, load_model, load_model_config
 from raylm.models.rope import max_positions, scale_rope
 
 THETA = 10_000.0
