@@ -58,7 +58,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
 
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.models.folder import as_folder
+    from raylm.models.folder import resolve_model_folder
     from raylm.rollouts.collector import ROUND_SCHEMA, RolloutCollector
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
@@ -89,8 +89,8 @@ def run_raylm(folder: Path, steps: int) -> Found:
     run = RunDir(folder / "run")
     run.path.mkdir()
     settings = {
-        "model": {"path": str(as_folder(STUDENT))},
-        "objective": {"name": "online_distill", "teacher": str(as_folder(TEACHER))},
+        "model": {"path": str(resolve_model_folder(STUDENT))},
+        "objective": {"name": "online_distill", "teacher": str(resolve_model_folder(TEACHER))},
         "rollout": {"samples": SAMPLES, "max_tokens": MAX_TOKENS, "steps_per_generation": steps, "replay": str(folder)},
         "data": {"train": "none.json", "max_seq_len": 512},
         "run": {"dir": str(run.path)},

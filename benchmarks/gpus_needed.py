@@ -47,7 +47,7 @@ def gpus_needed(folder: Path, method: str) -> str:
     """Returns the number of GPUs and the GiB on each."""
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.models.structure import decoder_blocks
+    from raylm.models.structure import get_decoder_blocks
     from raylm.planning.estimate import _meta_module
     from raylm.planning.memory import _memory
     from raylm.planning.trace import Traced, trace_micro_batch
@@ -62,7 +62,7 @@ def gpus_needed(folder: Path, method: str) -> str:
         )
 
     module, _ = _meta_module(config_of(2), "bf16")
-    blocks = list(decoder_blocks(module.model))
+    blocks = list(get_decoder_blocks(module.model))
 
     @cache
     def trace(scattered: bool, accumulated: bool, converted: bool) -> Traced:

@@ -58,7 +58,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
     from benchmarks.sft_throughput import SMOLLM2
     from raylm.config.shared import ModelConfig
     from raylm.config.trainer import LisaConfig, LoraConfig, OptimizerConfig
-    from raylm.models.folder import as_folder
+    from raylm.models.folder import resolve_model_folder
     from raylm.models.load import load_model
     from raylm.models.lora.apply import add_lora
     from raylm.objectives.module import LossModule
@@ -71,7 +71,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
 
     torch.set_num_threads(options.threads)
     device = torch.device("cpu")
-    folder = as_folder(SMOLLM2)
+    folder = resolve_model_folder(SMOLLM2)
     model = load_model(ModelConfig(path=SMOLLM2), device)
     if method == "lora":
         model = add_lora(model, LoraConfig(rank=128, alpha=256), seed=0)

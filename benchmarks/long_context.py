@@ -44,9 +44,9 @@ def perplexity(model: Any, ids: torch.Tensor, tail: int) -> float:
 def main() -> None:
     """Prints a line for each length and interpolation."""
     from raylm.config.shared import ModelConfig, RopeConfig
-    from raylm.models.folder import as_folder
-    from raylm.models.load import load_config, load_model
-    from raylm.models.rope import original_positions
+    from raylm.models.folder import resolve_model_folder
+    from raylm.models.load import load_model, load_model_config
+    from raylm.models.rope import get_original_positions
     from raylm.models.tokenizer import load_tokenizer
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -56,8 +56,8 @@ def main() -> None:
     parser.add_argument("--tail", type=int, default=1024)
     options = parser.parse_args()
     times = [int(value) for value in options.times.split(",")]
-    own = original_positions(load_config(ModelConfig(path=options.model)).get_text_config())
-    ids = text_ids(load_tokenizer(as_folder(options.model, None)), own * max(times))
+    own = get_original_positions(load_model_config(ModelConfig(path=options.model)).get_text_config())
+    ids = text_ids(load_tokenizer(resolve_model_folder(options.model, None)), own * max(times))
     found: dict[str, dict[str, float]] = {}
     for kind in options.types.split(","):
         cases = [(time_, time_) for time_ in times]

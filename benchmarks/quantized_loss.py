@@ -17,7 +17,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.folder_loss import measure_loss
 from raylm.evaluation.tasks import read_raw
-from raylm.weights.hub import local_folder
+from raylm.weights.hub import resolve_source_folder
 from raylm.weights.quantization import quantize
 
 
@@ -42,7 +42,7 @@ def main() -> None:
             losses[name] = measure_loss(Path(scratch, name), config).nll
             print(losses, flush=True)
 
-        losses = {"before": measure_loss(local_folder(options.model), config).nll}
+        losses = {"before": measure_loss(resolve_source_folder(options.model), config).nll}
         with mock.patch.object(quantize, "calibrate"):  # layers without a calibration are rounded
             for kind in filter(None, options.rounded.split(",")):
                 measure(f"{kind}, rounded", kind)

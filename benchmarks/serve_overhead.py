@@ -33,7 +33,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
-from raylm.models.folder import as_folder
+from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import replica_environment
 from raylm.serving.server import serve
 from tests.ports import free_port
@@ -138,7 +138,7 @@ def tiny_model(folder: Path) -> str:
     import torch
     from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-    source = as_folder(SMOLLM2)
+    source = resolve_model_folder(SMOLLM2)
     tokenizer = AutoTokenizer.from_pretrained(source)
     torch.manual_seed(0)
     config = LlamaConfig(
@@ -340,7 +340,7 @@ def main() -> None:
             "model    mode    at once  throughput, TTFT p50, gap p99: median of ours to bare (quartiles; bare to bare)"
         )
         for name in options.models:
-            folder = tiny if name == "tiny" else str(as_folder(SMOLLM2))
+            folder = tiny if name == "tiny" else str(resolve_model_folder(SMOLLM2))
             result |= rows_of(name, benchmark_model(name, folder, loads_of(name, concurrencies), rounds))
         if "ray_llm" not in options.skip:
             print("ray.serve.llm as it comes, to the bare server", flush=True)

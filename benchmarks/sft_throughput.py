@@ -51,9 +51,9 @@ def model_folder(name: str, scratch: Path) -> str:
     import torch
     from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-    from raylm.models.folder import as_folder
+    from raylm.models.folder import resolve_model_folder
 
-    smollm2 = as_folder(SMOLLM2)
+    smollm2 = resolve_model_folder(SMOLLM2)
     if name == "smollm2":
         return smollm2
     target = scratch / name

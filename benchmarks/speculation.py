@@ -33,7 +33,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.acceptance_rate import acceptance, read_counts
-from raylm.models.folder import as_folder
+from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import replica_environment
 from raylm.serving.engine_args import command_line
 from raylm.utils.dtypes import has_native_bf16
@@ -117,7 +117,9 @@ def measure_load(url: str, tasks: Sequence[Messages], *, concurrency: int, max_t
 @contextmanager
 def server(config: ServeConfig) -> Iterator[str]:
     """vLLM's server with the arguments and variables of our replica's engine. Yields its address when it answers."""
-    words = command_line(config, as_folder(config.model), on_cpu=True, native_bf16=has_native_bf16(torch.device("cpu")))
+    words = command_line(
+        config, resolve_model_folder(config.model), on_cpu=True, native_bf16=has_native_bf16(torch.device("cpu"))
+    )
     variables = replica_environment(config, on_cpu=True)
     with tempfile.TemporaryDirectory() as folder, bare_server(words, variables, Path(folder) / "log") as url:
         yield url

@@ -26,12 +26,12 @@ def _texts(path: Path) -> tuple[list[str], list[str]]:
     """Texts to learn from, and held-out ones."""
     from raylm.config.data import SourceConfig
     from raylm.data.sources.rows import iterate_rows
-    from raylm.weights.vocabulary.corpus import row_texts
+    from raylm.weights.vocabulary.corpus import extract_texts
 
     parts: tuple[list[str], list[str]] = ([], [])
     for number, found in enumerate(iterate_rows([SourceConfig(path=str(path))], {})):
         assert found.row is not None, found.problem
-        parts[number % 5 == 4].extend(row_texts(found.row.value))
+        parts[number % 5 == 4].extend(extract_texts(found.row.value))
     return parts
 
 

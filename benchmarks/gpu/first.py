@@ -35,7 +35,7 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.attention.packed import resolve_attention
 from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
-from raylm.models.structure import decoder_blocks
+from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.build import make_objective
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
@@ -68,7 +68,7 @@ def build(size: str, attention: str, *settings: str) -> Strategy:
     convert_weights(module.model, PRECISION)
     strategy = Strategy(module.train(), lambda trained: build_optimizer(trained, config.optimizer), GPU)
     if config.training.method == "lisa":
-        last = {id(parameter) for parameter in decoder_blocks(model)[-2:].parameters()}
+        last = {id(parameter) for parameter in get_decoder_blocks(model)[-2:].parameters()}
         strategy.train_only(
             frozenset(name for name, parameter in module.named_trainable_parameters() if id(parameter) in last)
         )

@@ -173,8 +173,8 @@ def _templates(options: Any) -> None:
 
 def _tokenizer_source(config: Any) -> Any:
     from raylm.data.tokenization.pipeline import TokenizerSource
-    from raylm.models.folder import as_folder
+    from raylm.models.folder import resolve_model_folder
 
     section = config.model
-    folder = as_folder(section.path, section.revision)
+    folder = resolve_model_folder(section.path, section.revision)
     return TokenizerSource(folder, section.path, section.revision, section.trust_remote_code)

@@ -156,13 +156,13 @@ def _chat(options: Any) -> None:
         return
     from raylm.config.serving import load_server
     from raylm.engines.tool_parsers import refuses_chats
-    from raylm.models.folder import as_folder
+    from raylm.models.folder import resolve_model_folder
     from raylm.serving.plan import split_models
 
     options.overrides = settings
     config = load_server(options.target, _with_adapter(options))
     args = split_models(config)[0]
-    if refuses_chats(as_folder(args.model), args.engine):  # before the model loads
+    if refuses_chats(resolve_model_folder(args.model), args.engine):  # before the model loads
         raise ModelError(args.model, "has no chat template.", "Set engine.chat_template to a Jinja file.")
     with raylm.serve(config) as server:
         chat_in_terminal(server.url, model=server.adapter, **chat_options)

@@ -8,9 +8,9 @@ of the weights and of the KV cache.
 import logging
 from pathlib import Path
 
-from raylm.models.export.comparison import distance
-from raylm.models.export.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
-from raylm.models.folder import folder_with, read_model_config
+from raylm.models.export.comparison import compute_rms_distance
+from raylm.models.export.probe import MIN_KEPT_FRACTION, PROBE_FILE, Probe, read_probe
+from raylm.models.folder import fetch_model_files, read_config_json
 from raylm.utils.formatting import format_share
 
 logger = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ SHORT_NAMES = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
 
 def find_probe(model: str, revision: str | None = None) -> Probe | None:
     """Returns the probe of a folder, or of a hub model that `raylm export --push` has uploaded."""
-    return read_probe(Path(folder_with([PROBE_FILE], model, revision)))
+    return read_probe(Path(fetch_model_files([PROBE_FILE], model, revision)))
 
 
 def needs_more_than_bf16(model: str) -> bool:
@@ -34,14 +34,14 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     """Warns if a model's files have lost the training's change, or an engine will cast them to a type that does. dtype:
     the setting."""
     probe = find_probe(model)
-    if probe and probe.kept_share is not None and probe.kept_share < MIN_SHARE:
+    if probe and probe.kept_share is not None and probe.kept_share < MIN_KEPT_FRACTION:
         share = format_share(probe.kept_share)
         remedy = "Use a more precise type" if probe.is_quantized else "Export it again with export.dtype=auto"
         logger.warning("%s keeps only %s of the training's change. %s.", model, share, remedy)
     if probe is None or (dtype == "auto" and not use_gpu):
         return
     if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
-        dtype = "float16" if read_model_config(model).get("dtype") == "float16" else "bfloat16"
+        dtype = "float16" if read_config_json(model).get("dtype") == "float16" else "bfloat16"
     if not probe.loses_change_in(SHORT_NAMES[dtype]):
         return
     remedy = _advise_dtype(probe)
@@ -64,9 +64,9 @@ def warn_if_adapter_is_lost(name: str, probe: Probe | None, dtype: str) -> None:
 
 def _works_in_fp16(adapter: Probe | None) -> bool:
     """Returns whether the change of an adapter is well above the rounding of fp16, which is an eighth of bf16's."""
-    if adapter is None or adapter.why_unusable() or adapter.loses_change_in("fp16"):
+    if adapter is None or adapter.explain_unusable() or adapter.loses_change_in("fp16"):
         return False
-    return distance(adapter.trained, adapter.base) > adapter.rounding / 2
+    return compute_rms_distance(adapter.trained, adapter.base) > adapter.rounding / 2
 
 
 def _advise_dtype(probe: Probe) -> str:

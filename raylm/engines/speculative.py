@@ -11,8 +11,8 @@ from typing import Any
 
 from raylm.config.speculative import SpeculationConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.models.folder import as_folder, folder_with, is_adapter, locate, read_model_config
-from raylm.models.rope import max_positions
+from raylm.models.folder import fetch_model_files, is_adapter, locate_model, read_config_json, resolve_model_folder
+from raylm.models.rope import get_max_positions
 
 logger = logging.getLogger(__name__)
 
@@ -69,11 +69,11 @@ def speculative_config(
 ) -> dict[str, Any]:
     """Returns vLLM's `speculative_config` for a model.
 
-    target: hub id or folder of the model, as returned by `as_folder`. max_model_len: maximum number of tokens of a
-    request, by default the model's. Downloads the configurations and tokenizers of models on the hub. Raises ModelError
-    if the draft does not fit the model.
+    target: hub id or folder of the model, as returned by `resolve_model_folder`. max_model_len: maximum number of
+    tokens of a request, by default the model's. Downloads the configurations and tokenizers of models on the hub.
+    Raises ModelError if the draft does not fit the model.
     """
-    config = read_model_config(target)
+    config = read_config_json(target)
     if section.method == "mtp" and config and not any(_text(config).get(key) or config.get(key) for key in _MTP_KEYS):
         raise ModelError(
             "speculation.method",
@@ -82,13 +82,13 @@ def speculative_config(
         )
     if section.model is None:
         return section.engine_settings(use_gpu=use_gpu)
-    draft = as_folder(section.model)
+    draft = resolve_model_folder(section.model)
     settings = section.engine_settings(draft, use_gpu=use_gpu)
-    if is_adapter(folder_with(["adapter_config.json"], draft)):
+    if is_adapter(fetch_model_files(["adapter_config.json"], draft)):
         raise ModelError(
             _WHERE, f"{section.model} is a LoRA adapter, not a full model.", "Merge it: raylm adapter merge"
         )
-    drafter = read_model_config(draft)
+    drafter = read_config_json(draft)
     if not config or not drafter:  # vLLM reports why they cannot be downloaded
         return settings
     if section.method == "draft_model":
@@ -104,7 +104,7 @@ def portable(section: SpeculationConfig) -> SpeculationConfig:
     """Returns the section with an absolute path of the draft, for processes with another working directory."""
     if section.model is None:
         return section
-    return section.model_copy(update={"model": locate(section.model).path})
+    return section.model_copy(update={"model": locate_model(section.model).path})
 
 
 def _vocabularies_differ_in_length(
@@ -143,8 +143,8 @@ def _vocabularies_differ_in_length(
 def _warn_of_few_positions(
     name: str, drafter: Mapping[str, Any], config: Mapping[str, Any], max_model_len: int | None
 ) -> None:
-    supported = max_positions(drafter)
-    longest = max_model_len or max_positions(config)
+    supported = get_max_positions(drafter)
+    longest = max_model_len or get_max_positions(config)
     if supported is not None and longest is not None and supported < longest:
         logger.warning(
             "%s: %s supports %d tokens, but requests can have %d. While a longer request runs, no tokens are drafted. "
@@ -166,7 +166,7 @@ def _check_hidden_size(name: str, drafter: Mapping[str, Any], target: str, confi
 
 def _texts(model: str) -> dict[int, str] | None:
     """Returns the text of each token id, including added tokens, or None without a tokenizer.json."""
-    file = Path(folder_with(["tokenizer.json"], model)) / "tokenizer.json"
+    file = Path(fetch_model_files(["tokenizer.json"], model)) / "tokenizer.json"
     if not file.is_file():
         return None
     from tokenizers import Tokenizer

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.models.folder import folder_with, read_json
+from raylm.models.folder import fetch_model_files, read_json
 
 FALLBACK_PARSER = "hermes"
 """Parser for templates that match no row. It reads forced calls, because vLLM constrains these to the parser's
@@ -85,10 +85,11 @@ def model_may_choose(choice: str, engine: Mapping[str, Any], folder: str) -> boo
 
 
 def tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
-    """Returns the folder with a model's tokenizer and chat template. model: folder or hub id, see `folder_with`."""
+    """Returns the folder with a model's tokenizer and chat template. model: folder or hub id, see
+    `fetch_model_files`."""
     names = ("chat_template.jinja", "tokenizer_config.json", "tokenizer.json")
     revision = engine.get("tokenizer_revision") or engine.get("revision")
-    return folder_with(names, str(engine.get("tokenizer") or model), revision)
+    return fetch_model_files(names, str(engine.get("tokenizer") or model), revision)
 
 
 def refuses_chats(model: str, engine: Mapping[str, Any]) -> bool:

@@ -14,8 +14,8 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.errors import ConfigError, ModelError, nearest
-from raylm.models.folder import read_model_config
-from raylm.models.rope import rope_overrides
+from raylm.models.folder import read_config_json
+from raylm.models.rope import build_rope_overrides
 from raylm.utils.sockets import shorten_for_socket
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ def cpu_dtype(dtype: str, folder: str) -> str:
     vLLM multiplies 4-bit weights only with 16-bit inputs. With float32, the engine would start and die at the first
     request, so this raises ConfigError.
     """
-    settings = read_model_config(folder).get("quantization_config") or {}
+    settings = read_config_json(folder).get("quantization_config") or {}
     is_packed = settings.get("format") == "pack-quantized" or settings.get("quant_method") in ("awq", "gptq")
     if is_packed and dtype == "float32":
         raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
@@ -64,7 +64,7 @@ def cpu_dtype(dtype: str, folder: str) -> str:
 def check_cpu_kernels(model: str, folder: str) -> None:
     """Raises ModelError if vLLM cannot multiply the quantized weights of a model on this processor, and warns if it
     does so badly. model: name for the messages."""
-    settings = read_model_config(folder).get("quantization_config") or {}
+    settings = read_config_json(folder).get("quantization_config") or {}
     formats = {settings.get("format"), settings.get("quant_method")}
     if formats & {"pack-quantized", "float-quantized", "awq", "gptq", "fp8"} and cpu_lacks("avx512f"):
         remedy = "Use a GPU, the original model, or a GGUF file (docs/gguf.md)."
@@ -103,12 +103,12 @@ def model_options(section: ModelConfig, options: Mapping[str, Any]) -> dict[str,
 
     options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.
     """
-    from raylm.models.load import load_config
+    from raylm.models.load import load_model_config
 
     arguments = {"trust_remote_code": section.trust_remote_code, **options, "revision": section.revision}
     if section.rope is not None:
         overrides = dict(options.get("hf_overrides") or {})
-        for key, value in rope_overrides(load_config(section)).items():
+        for key, value in build_rope_overrides(load_model_config(section)).items():
             overrides[key] = {**overrides.get(key, {}), **value} if key == "text_config" else value
         arguments["hf_overrides"] = overrides
     return arguments

@@ -18,8 +18,8 @@ from raylm.errors import DataError
 from raylm.evaluation.loglikelihood import Scorer, choose_precision
 from raylm.evaluation.run import BATCH_ROWS
 from raylm.evaluation.tasks import read_raw
-from raylm.models.layerwise import weights_in_fp32
-from raylm.models.structure import decoder_blocks
+from raylm.models.layerwise import upcast_weights
+from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.load import FrozenModel, load_checked
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_command_model_use
@@ -75,9 +75,9 @@ def _place(model: Any, stack: ExitStack) -> FrozenModel:
     """Converts the weights outside of the decoder blocks to fp32. Those of the blocks are converted in each call, until
     the stack is closed."""
     model.requires_grad_(False)
-    blocks = decoder_blocks(model)
+    blocks = get_decoder_blocks(model)
     for weight in set(model.parameters()) - set(blocks.parameters()):
         if weight.is_floating_point():
             weight.data = weight.data.float()
-    stack.enter_context(weights_in_fp32(blocks))
+    stack.enter_context(upcast_weights(blocks))
     return FrozenModel(LossModule(model).eval())

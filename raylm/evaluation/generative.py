@@ -20,7 +20,7 @@ from raylm.evaluation.api_client import is_address
 from raylm.evaluation.served_model import check_server, write_texts
 from raylm.evaluation.tasks import Question
 from raylm.inference.generate import run_generation
-from raylm.models.folder import as_folder, exported_model
+from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.tokenizer import load_tokenizer
 from raylm.rollouts.scores import Score, Status, find_most_common_problem
 from raylm.utils.cluster import ray_session
@@ -153,7 +153,7 @@ def _markers_of(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[R
     """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
     if is_address(model):
         return ()
-    tokenizer = load_tokenizer(as_folder(exported_model(model)))
+    tokenizer = load_tokenizer(resolve_model_folder(find_exported_model(model)))
     settings = {task.data.template or config.template} - {PLAIN}
     return find_reasoning_markers(settings, tokenizer, model, config.chat_template_kwargs)
 

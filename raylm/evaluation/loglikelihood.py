@@ -77,7 +77,7 @@ class Scorer:
         from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
         from raylm.data.tokenization.pipeline import build_row_tokenizer
         from raylm.data.tokenization.row_tokenizer import detect_added_bos
-        from raylm.models.rope import max_positions
+        from raylm.models.rope import get_max_positions
         from raylm.objectives.load import check_model_use, locate_tokenizer
         from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
 
@@ -93,7 +93,7 @@ class Scorer:
         )
         markers = find_reasoning_markers([], self._tokenizer, section.path, config.chat_template_kwargs)
         self._completions = CompletionReader(self._tokenizer, markers)
-        self._max_seq_len = config.max_seq_len or max_positions(model_config) or MAX_FORWARD_TOKENS
+        self._max_seq_len = config.max_seq_len or get_max_positions(model_config) or MAX_FORWARD_TOKENS
         data = DataConfig(
             train=config.data or "none",
             template=config.template,
@@ -121,7 +121,7 @@ class Scorer:
         import pyarrow as pa
 
         from raylm.data.tokenization.pipeline import build_raw_table
-        from raylm.models.greedy import sample_answers, split_answer
+        from raylm.models.greedy import generate_greedy_completions, split_last_turn
         from raylm.utils.device import autocast
 
         raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
@@ -144,13 +144,15 @@ class Scorer:
             line["bytes"] += len(self._tokenizer.decode(answer, skip_special_tokens=True).encode())
             groups.append([tokens])
             owners.append(line)
-            parts = None if tokens.images else split_answer(ids, mask)
+            parts = None if tokens.images else split_last_turn(ids, mask)
             if parts and line["id"] in answered:
                 asked[line["id"]] = parts
         for line, (likelihood,) in zip(owners, self._likelihoods(groups), strict=True):
             line["nats"] -= likelihood.log_likelihood
         with autocast(self._precision, self._device):
-            samples = sample_answers(self._module.model, self._tokenizer, asked.values(), self._completions.show)
+            samples = generate_greedy_completions(
+                self._module.model, self._tokenizer, asked.values(), self._completions.show
+            )
         for number, sample in zip(asked, samples, strict=True):
             lines[number] |= {"asked": sample["question"], "expected": sample["expected"], "answer": sample["answer"]}
         return list(lines.values())
@@ -248,10 +250,10 @@ def _score_tokens(causal: Any, hidden: Any, batch: Any) -> Any:
     """Returns the log-probability of each label of a batch, and whether it is the most likely token."""
     import torch
 
-    from raylm.models.structure import output_layer
+    from raylm.models.structure import get_output_layer
     from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions
 
-    head = output_layer(causal)
+    head = get_output_layer(causal)
     labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
     log_probs = []
     is_best = []

@@ -52,12 +52,12 @@ from raylm.inference.fingerprint import describe
 from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import (
-    as_folder,
-    exported_model,
+    find_exported_model,
     has_score_head,
     is_adapter,
     is_embedding_model,
-    read_model_config,
+    read_config_json,
+    resolve_model_folder,
 )
 from raylm.runs.fingerprint import digest_rewards, identify_templates
 from raylm.runs.run_dir import CONFIG_FILE
@@ -126,12 +126,12 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
         if is_address(model):
             _check_server(config, model, jobs)
         else:
-            _check_local_model(config, exported_model(model), jobs)
+            _check_local_model(config, find_exported_model(model), jobs)
     folders = {name: Path(config.output).expanduser() / name for name in names}
     with ExitStack() as stack:
         work: list[Work] = []
         for name, path in names.items():
-            model = path if is_address(path) else as_folder(exported_model(path))
+            model = path if is_address(path) else resolve_model_folder(find_exported_model(path))
             try:
                 folders[name].mkdir(parents=True, exist_ok=True)
             except OSError as error:
@@ -244,11 +244,11 @@ def _check_server(config: EvaluateConfig, address: str, jobs: Sequence[_Job]) ->
 
 def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job]) -> None:
     """Raises ModelError if a folder or hub model is not a language model that can be loaded. Reads no weights."""
-    folder = as_folder(model)
+    folder = resolve_model_folder(model)
     if is_adapter(folder):
         remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL), or serve it and evaluate the server's address."
         raise ModelError(model, "is an adapter, not a model.", remedy)
-    if has_score_head(read_model_config(folder).get("architectures")):
+    if has_score_head(read_config_json(folder).get("architectures")):
         raise ModelError(model, "is a reward model, which has no output layer.", "Use it with raylm score.")
     if is_embedding_model(folder):
         raise ModelError(model, "is an embedding model, which predicts no tokens.", "Use a language model.")

@@ -34,8 +34,8 @@ from raylm.inference.generate_stage import PROMPTS, AnswerStage, template_of
 from raylm.inference.output import check_output
 from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
-from raylm.models.folder import as_folder, exported_model
-from raylm.models.lora.files import check_base, check_folder
+from raylm.models.folder import find_exported_model, resolve_model_folder
+from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support
 from raylm.models.rope import check_lengths
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.cluster import ray_session
@@ -78,13 +78,13 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
     _check_output_is_no_input(config, files)
     count_unused_records(files)
     warn_about_unused_content(files, config.role_map, PromptUse(frozenset()))
-    config = config.model_copy(update={"model": exported_model(config.model)})
-    folder = as_folder(config.model)
+    config = config.model_copy(update={"model": find_exported_model(config.model)})
+    folder = resolve_model_folder(config.model)
     _check_templates(config, folder, files)
     if config.adapter is not None:
         config = config.model_copy(update={"adapter": str(Path(config.adapter).expanduser().absolute())})
-        check_base(folder, config.engine)
-        check_folder(str(config.adapter), folder)
+        check_vllm_lora_support(folder, config.engine)
+        check_adapter_folder(str(config.adapter), folder)
         warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
     check_lengths(folder, config.max_model_len, config.engine, max_tokens=config.max_tokens)
     numbers = [*([PROMPTS] if config.prompts else []), *range(len(files))]

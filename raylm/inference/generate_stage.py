@@ -29,7 +29,7 @@ from raylm.engines.speculative import engine_options
 from raylm.engines.vllm_engine import load_engine, sampling_params
 from raylm.errors import ConfigError, ModelError, RaylmError, first_line
 from raylm.inference.batches import from_table, to_table
-from raylm.models.lora.files import check_folder, servable_rank
+from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.filesystem import shown
 
@@ -63,7 +63,7 @@ class AnswerStage:
         try:
             lora: dict[str, Any] = {}
             if config.adapter is not None:
-                rank = servable_rank(check_folder(config.adapter, folder))
+                rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
                 lora = {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
             llm = load_engine(
                 folder,

@@ -30,7 +30,7 @@ from raylm.inference.fingerprint import describe
 from raylm.inference.output import check_output
 from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
-from raylm.models.folder import as_folder, exported_model
+from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.utils.cluster import ray_session
 
 logger = logging.getLogger(__name__)
@@ -56,8 +56,8 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     check_output(config.output)
     files = list_files(config.data, "the setting data")
     count_unused_records(files)
-    config = config.model_copy(update={"model": exported_model(config.model)})
-    folder = as_folder(config.model)
+    config = config.model_copy(update={"model": find_exported_model(config.model)})
+    folder = resolve_model_folder(config.model)
     max_seq_len = _check_model(config)
     with ResultLog(config.output, describe(config, [folder], files), overwrite=config.overwrite) as answers:
         totals = answers.totals
@@ -72,14 +72,14 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
 
 def _check_model(config: ScoreConfig) -> int:
     """Returns the maximum length of a conversation in tokens. Raises ModelError if the model has no score head."""
-    from raylm.models.rope import max_positions
+    from raylm.models.rope import get_max_positions
     from raylm.objectives.load import check_model_use
     from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
 
     model_config = check_model_use(
         make_command_model_use(ModelConfig(path=config.model), config.max_seq_len, scores=True)
     )
-    return config.max_seq_len or max_positions(model_config) or MAX_FORWARD_TOKENS
+    return config.max_seq_len or get_max_positions(model_config) or MAX_FORWARD_TOKENS
 
 
 def _score_all(

@@ -14,8 +14,8 @@ from typing import Any
 
 from torch import nn
 
-from raylm.models.nf4 import num_elements
-from raylm.models.structure import head_of, unwrap_model
+from raylm.models.nf4 import count_elements
+from raylm.models.structure import get_head, unwrap_model
 
 _EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
 """Names for the number of experts per token in configurations of transformers."""
@@ -30,24 +30,24 @@ class Matrix:
     of_labels: bool
 
 
-def matrices(model: Any) -> dict[str, Matrix]:
+def list_matrices(model: Any) -> dict[str, Matrix]:
     """Returns the matrices of a transformers or PEFT model by parameter name. Must be called before weights are
     sharded."""
     causal = unwrap_model(model)
-    head = {id(parameter) for parameter in head_of(causal).parameters()}
+    head = {id(parameter) for parameter in get_head(causal).parameters()}
     tables = [causal.get_input_embeddings(), *(part for part in model.modules() if isinstance(part, nn.Embedding))]
     looked_up = {id(parameter) for table in tables for parameter in table.parameters()} - head
     return {
-        name: Matrix(num_elements(parameter) * _active_share(name, parameter, causal.config), id(parameter) in head)
+        name: Matrix(count_elements(parameter) * _active_share(name, parameter, causal.config), id(parameter) in head)
         for name, parameter in model.named_parameters()
         if parameter.ndim >= 2 and id(parameter) not in looked_up
     }
 
 
-def step_flops(model: Any, matrices_by_name: dict[str, Matrix], *, tokens: float, loss_tokens: float) -> float:
+def count_step_flops(model: Any, matrices_by_name: dict[str, Matrix], *, tokens: float, loss_tokens: float) -> float:
     """Returns the operations of a forward and backward pass, for the parameters that currently require gradients.
 
-    matrices_by_name: result of `matrices` for this model. loss_tokens: number of labels.
+    matrices_by_name: result of `list_matrices` for this model. loss_tokens: number of labels.
     """
     requires_grad = {name: parameter.requires_grad for name, parameter in model.named_parameters()}
     total = 0.0
@@ -67,10 +67,10 @@ def _active_share(name: str, parameter: nn.Parameter, config: Any) -> float:
     rows, columns)."""
     if parameter.ndim != 3 or "experts" not in name.split("."):
         return 1.0
-    return float((experts_per_token(config) or parameter.shape[0]) / parameter.shape[0])
+    return float((get_experts_per_token(config) or parameter.shape[0]) / parameter.shape[0])
 
 
-def experts_per_token(config: Any) -> int | None:
+def get_experts_per_token(config: Any) -> int | None:
     """Returns the number of experts that process a token, or None if the configuration of the model has none."""
     text = config.get_text_config()
     return next((getattr(text, key) for key in _EXPERTS_PER_TOKEN if getattr(text, key, None)), None)

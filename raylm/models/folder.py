@@ -62,7 +62,7 @@ class ModelLocation:
     path: str
 
 
-def locate(path: str) -> ModelLocation:
+def locate_model(path: str) -> ModelLocation:
     """Resolves `model.path` without loading the model.
 
     Raises ModelError if the path does not exist, or the folder has no configuration or no complete weights.
@@ -83,20 +83,22 @@ def locate(path: str) -> ModelLocation:
     return ModelLocation("hub", path)
 
 
-def as_folder(path: str, revision: str | None = None) -> str:
+def resolve_model_folder(path: str, revision: str | None = None) -> str:
     """Returns a hub id unchanged, and otherwise a local folder with the model. Converts GGUF files."""
-    location = locate(path)
+    location = locate_model(path)
     if location.kind != "gguf":
         return location.path
-    target = user_cache() / f"{Path(location.path).stem}-{digest_file(Path(location.path))[:12]}-{_CONVERSION}"
+    target = get_user_cache() / f"{Path(location.path).stem}-{digest_file(Path(location.path))[:12]}-{_CONVERSION}"
     if not target.is_dir():
-        with lock_file(user_cache() / "locks" / target.name, wait_s=math.inf):  # held while another process converts it
+        with lock_file(
+            get_user_cache() / "locks" / target.name, wait_s=math.inf
+        ):  # held while another process converts it
             if not target.is_dir():
                 _convert_gguf(Path(location.path), target)
     return str(target)
 
 
-def folder_with(names: Sequence[str], model: str, revision: str | None = None) -> str:
+def fetch_model_files(names: Sequence[str], model: str, revision: str | None = None) -> str:
     """Returns the folder with small files of a model, such as its configuration. For a hub id, downloads these files.
 
     model: folder or hub id. Returns the hub id if the download fails; the library that loads the model reports why.
@@ -110,45 +112,47 @@ def folder_with(names: Sequence[str], model: str, revision: str | None = None) -
     return folder
 
 
-def exported_model(path: str) -> str:
+def find_exported_model(path: str) -> str:
     """Returns the path of the exported model for the directory of a run or sweep, and other paths unchanged."""
     exports = (Path(path).expanduser() / name for name in _EXPORTS)
     return next((str(export.resolve()) for export in exports if (export / "config.json").is_file()), path)
 
 
-def name_of_model(path: str) -> str:
+def derive_model_name(path: str) -> str:
     """Returns the last part of a path or hub id without .gguf. The exported model of a run or sweep has the name of its
     directory: `runs/sft/export` becomes sft."""
     folder = re.sub(r"(?<=[^/])(/best)?/export$", "", str(Path(path).expanduser().absolute()))
     return Path(folder).name.removesuffix(".gguf")
 
 
-def downloaded_commit(path: str, revision: str | None = None) -> str | None:
+def find_downloaded_commit(path: str, revision: str | None = None) -> str | None:
     """Returns the commit of a hub model. Returns `revision` for other models, and if the model is not downloaded."""
     from transformers.utils.hub import try_to_load_from_cache
 
-    config = try_to_load_from_cache(path, "config.json", revision=revision) if locate(path).kind == "hub" else None
+    config = (
+        try_to_load_from_cache(path, "config.json", revision=revision) if locate_model(path).kind == "hub" else None
+    )
     return Path(config).parent.name if isinstance(config, str) else revision
 
 
 def resolve_commit(path: str, revision: str | None = None) -> str | None:
     """Returns the commit that a revision of a hub model names now, and downloads its configuration. Returns `revision`
     for other models, and if the download fails."""
-    if locate(path).kind != "hub":
+    if locate_model(path).kind != "hub":
         return revision
-    folder_with(["config.json"], path, revision)
-    return downloaded_commit(path, revision)
+    fetch_model_files(["config.json"], path, revision)
+    return find_downloaded_commit(path, revision)
 
 
-def model_content(path: str, revision: str | None = None, *, with_weights: bool = True) -> str:
+def fingerprint_model(path: str, revision: str | None = None, *, with_weights: bool = True) -> str:
     """Returns a text that changes with the content of a model, but not with its folder or the sharding of its weights.
 
     Reads configuration and tokenizer and, with_weights, one row of each weight and one expert of each layer. Names the
     downloaded commit of a hub model.
     """
-    location = locate(path)
+    location = locate_model(path)
     if location.kind == "hub":
-        return f"{path} model.revision={downloaded_commit(path, revision)}" if with_weights else path
+        return f"{path} model.revision={find_downloaded_commit(path, revision)}" if with_weights else path
     if location.kind == "gguf":
         return digest_file(Path(location.path))[:12]
     import torch
@@ -157,7 +161,7 @@ def model_content(path: str, revision: str | None = None, *, with_weights: bool 
     config = read_json(Path(location.path, "config.json"))
     config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
     digest = hashlib.sha256(json.dumps(config, sort_keys=True).encode())
-    for file in sorted(model_files(Path(location.path))):
+    for file in sorted(list_model_files(Path(location.path))):
         if file.suffix in (".json", ".jinja", ".model") and file.name not in ("config.json", _INDEX):
             digest.update(file.name.encode() + file.read_bytes())
     files = [safe_open(file, "pt") for file in Path(location.path).glob("*.safetensors") if with_weights]
@@ -180,26 +184,28 @@ def is_embedding_model(model: str) -> bool:
     layer."""
     from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
 
-    if (Path(folder_with(["modules.json"], model)) / "modules.json").is_file():
+    if (Path(fetch_model_files(["modules.json"], model)) / "modules.json").is_file():
         return True
-    return any(name in MODEL_MAPPING_NAMES.values() for name in read_model_config(model).get("architectures") or ())
+    return any(name in MODEL_MAPPING_NAMES.values() for name in read_config_json(model).get("architectures") or ())
 
 
-def model_files(folder: Path) -> list[Path]:
+def list_model_files(folder: Path) -> list[Path]:
     """Returns the files in a model or adapter folder that an export writes. Other files, such as a license or a
     conversion to another format, belong to the user."""
     card = folder / "README.md"
-    ours = [card] if card.is_file() and card.read_text() == signed(card.read_text().rpartition(_SIGNATURE)[0]) else []
+    ours = (
+        [card] if card.is_file() and card.read_text() == sign_card(card.read_text().rpartition(_SIGNATURE)[0]) else []
+    )
     names = [path for path in folder.iterdir() if any(fnmatch.fnmatch(path.name, pattern) for pattern in _MODEL_FILES)]
     return names + ours
 
 
-def signed(card: str) -> str:
+def sign_card(card: str) -> str:
     """Adds a digest to a model card, so that one which the user has changed is not replaced."""
     return f"{card}{_SIGNATURE}{hashlib.sha256(card.encode()).hexdigest()[:16]} -->\n"
 
 
-def code_files(folder: Path) -> set[Path]:
+def list_code_files(folder: Path) -> set[Path]:
     """Returns the Python files with the classes of a model and its tokenizer, and those that they import."""
     classes = json.dumps([read_json(file).get("auto_map") for file in folder.glob("*config.json")])
     # REPOSITORY--module.Class has no file here
@@ -213,9 +219,9 @@ def code_files(folder: Path) -> set[Path]:
     return found
 
 
-def read_model_config(model: str) -> dict[str, Any]:
+def read_config_json(model: str) -> dict[str, Any]:
     """Returns the content of config.json of a folder or hub model; empty if there is none."""
-    return read_json(Path(folder_with(["config.json"], model)) / "config.json")
+    return read_json(Path(fetch_model_files(["config.json"], model)) / "config.json")
 
 
 def read_json(file: Path) -> dict[str, Any]:
@@ -251,7 +257,7 @@ def _check_folder(folder: Path) -> None:
     )
     if any(folder.glob("*.safetensors")):
         if not is_adapter(str(folder)):  # models/lora/files.py checks adapters
-            check_weights(folder)
+            check_weight_files(folder)
         return
     if any(folder.glob("*.bin")) or any(folder.glob("*.pt")):
         raise ModelError(
@@ -270,7 +276,7 @@ def _refuse_pointers(files: Sequence[Path]) -> None:
                 raise ModelError(str(file), *LFS_POINTER)
 
 
-def check_weights(folder: Path) -> None:
+def check_weight_files(folder: Path) -> None:
     """Raises ModelError if a file of weights is missing or incomplete, for example after an interrupted copy."""
     from safetensors import SafetensorError, safe_open
 
@@ -300,7 +306,7 @@ def hide_deepspeed() -> Iterator[None]:
 
 
 @contextmanager
-def complete_folder(target: Path, model_config: Any = None) -> Iterator[Path]:
+def write_model_folder(target: Path, model_config: Any = None) -> Iterator[Path]:
     """Yields a temporary folder, which replaces `target` when the block ends without an error. Files that the user has
     added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it.
 
@@ -311,7 +317,7 @@ def complete_folder(target: Path, model_config: Any = None) -> Iterator[Path]:
         replaced = work / "replaced"
         if replaced.exists() and not target.exists():
             replaced.rename(target)
-        for path in set(replaced.iterdir()) - set(model_files(replaced)) if replaced.exists() else ():
+        for path in set(replaced.iterdir()) - set(list_model_files(replaced)) if replaced.exists() else ():
             if not (target / path.name).exists():
                 path.rename(target / path.name)
 
@@ -319,7 +325,7 @@ def complete_folder(target: Path, model_config: Any = None) -> Iterator[Path]:
         scratch = work / "new"
         with hide_deepspeed():
             yield scratch
-        check_weights(scratch)
+        check_weight_files(scratch)
         _add_older_keys(scratch, model_config)
         for file in scratch.rglob("*.safetensors"):  # created for their owner only
             file.chmod((scratch / "config.json").stat().st_mode if (scratch / "config.json").is_file() else 0o644)
@@ -334,7 +340,7 @@ def _add_older_keys(folder: Path, model_config: Any) -> None:
     base = {}
     if getattr(model_config, "name_or_path", ""):
         with contextlib.suppress(ValueError):  # a folder that was deleted is no valid hub id
-            base = read_model_config(model_config.name_or_path)
+            base = read_config_json(model_config.name_or_path)
     add_config_keys(config, base, model_config)
     add_tokenizer_keys(tokenizer)
     for name, tree in (("config.json", config), ("tokenizer_config.json", tokenizer)):
@@ -342,7 +348,7 @@ def _add_older_keys(folder: Path, model_config: Any) -> None:
             (folder / name).write_text(json.dumps(tree, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
-def user_cache(kind: str = "models") -> Path:
+def get_user_cache(kind: str = "models") -> Path:
     """Returns the folder of this user's cache for one kind of files."""
     base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(base) / "raylm" / kind
@@ -355,7 +361,7 @@ def digest_file(file: Path) -> str:
     if state.st_size < _LARGE_BYTES:
         return hashlib.sha256(file.read_bytes()).hexdigest()
     marks = f"{file.resolve()}:{state.st_size}:{state.st_mtime_ns}:{state.st_ctime_ns}"  # a copy can keep the mtime
-    stored = user_cache() / "hashes" / hashlib.sha256(marks.encode()).hexdigest()[:24]
+    stored = get_user_cache() / "hashes" / hashlib.sha256(marks.encode()).hexdigest()[:24]
     if stored.is_file():
         return stored.read_text()
     if state.st_size > 2**30:
@@ -374,14 +380,14 @@ def _convert_gguf(file: Path, target: Path) -> None:
     import torch
     from transformers import AutoModelForCausalLM, GgufConfig
 
-    from raylm.models.gguf_tokenizer import end_of_turn_ids, load_gguf_tokenizer
+    from raylm.models.gguf_tokenizer import load_gguf_tokenizer, read_end_of_turn_ids
 
     tokenizer = load_gguf_tokenizer(file)
     logger.info("converting %s, once", file.name)
     # bf16 would round away the small changes of a training for which a file has a wider type.
     types = {tensor.tensor_type.name for tensor in gguf.GGUFReader(file).tensors if len(tensor.shape) > 1}
     dtype = {("F32",): torch.float32, ("F16",): torch.float16}.get(tuple(types), torch.bfloat16)
-    with contextlib.redirect_stderr(io.StringIO()), complete_folder(target) as scratch:  # stderr: progress bars
+    with contextlib.redirect_stderr(io.StringIO()), write_model_folder(target) as scratch:  # stderr: progress bars
         model = AutoModelForCausalLM.from_pretrained(
             str(file.parent),
             gguf_file=file.name,
@@ -391,13 +397,13 @@ def _convert_gguf(file: Path, target: Path) -> None:
         model._weight_conversions = None  # `save_pretrained` would convert the weights back to GGUF
         ends = model.generation_config.eos_token_id
         ends = ends if isinstance(ends, list) else [] if ends is None else [ends]
-        model.generation_config.eos_token_id = list(dict.fromkeys([*ends, *end_of_turn_ids(file)])) or None
+        model.generation_config.eos_token_id = list(dict.fromkeys([*ends, *read_end_of_turn_ids(file)])) or None
         model.save_pretrained(scratch)
         tokenizer.save_pretrained(scratch)
 
 
 @contextmanager
-def without_progress_bars() -> Iterator[None]:
+def hide_progress_bars() -> Iterator[None]:
     """Hides the progress bars of transformers within the block, which would break the progress line."""
     from transformers.utils import logging
 

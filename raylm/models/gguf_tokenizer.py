@@ -128,7 +128,7 @@ def load_gguf_tokenizer(file: Path) -> Any:
     )
 
 
-def end_of_turn_ids(file: Path) -> list[int]:
+def read_end_of_turn_ids(file: Path) -> list[int]:
     """Returns the ids of tokens that end an answer in addition to the EOS token, such as Gemma's <end_of_turn>."""
     from transformers.integrations.gguf import read_gguf_metadata
 
@@ -188,7 +188,7 @@ def _added_tokens(metadata: dict[str, Any], vocabulary: dict[str, int]) -> list[
     ]
 
 
-def write_tokenizer(writer: Any, tokenizer: Any, name: str, *, num_rows: int, ends: list[int]) -> None:
+def write_gguf_tokenizer(writer: Any, tokenizer: Any, name: str, *, num_rows: int, ends: list[int]) -> None:
     """Writes a tokenizer and its chat template to a gguf.GGUFWriter.
 
     name: of the model, for messages. num_rows: rows of the embedding. ends: ids of the tokens that end answers. Raises

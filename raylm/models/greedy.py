@@ -13,7 +13,7 @@ MAX_TOKENS = 48
 """Maximum length of a sample answer."""
 
 
-def split_answer(ids: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.ndarray] | None:
+def split_last_turn(ids: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.ndarray] | None:
     """Returns the tokens before the last answer of a sequence, and those of the answer. None if there is no prompt, as
     in plain text. ids, mask: (n,) tokens, and whether they carry loss."""
     starts = np.flatnonzero(mask & ~np.append(False, mask[:-1]))
@@ -24,7 +24,7 @@ def split_answer(ids: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.ndar
 
 
 @torch.no_grad()
-def sample_answers(
+def generate_greedy_completions(
     model: Any,
     tokenizer: Any,
     rows: Iterable[tuple[np.ndarray, np.ndarray]],

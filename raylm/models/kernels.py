@@ -6,7 +6,7 @@ import importlib.metadata
 from raylm.errors import first_line
 
 
-def package_problem(distribution: str, module: str) -> str:
+def find_package_problem(distribution: str, module: str) -> str:
     """Returns what is missing, such as `the package flash-attn`, or an empty string if the package works.
 
     Checks the distribution, because other packages have modules of the same name. Then imports the module, because

@@ -10,22 +10,22 @@ from torch import Tensor, nn
 from raylm.models.structure import unwrap_model
 
 
-def pad(sequences: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
+def pad_token_ids(sequences: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
     """Returns token ids and whether they are no padding, both (sequences, longest)."""
     ids = nn.utils.rnn.pad_sequence([torch.tensor(one) for one in sequences], batch_first=True)
     return ids, torch.arange(ids.shape[1]) < torch.tensor([len(one) for one in sequences])[:, None]
 
 
 @contextmanager
-def running_in_fp32(model: Any) -> Iterator[None]:
-    """Within the block, a model runs with `weights_in_fp32`, eager attention and no dropout."""
+def run_in_fp32(model: Any) -> Iterator[None]:
+    """Within the block, a model runs with `upcast_weights`, eager attention and no dropout."""
     settings = unwrap_model(model).config.get_text_config()
     was_training = model.training
     attention = settings._attn_implementation
     settings._attn_implementation = "eager"
     model.eval()
     try:
-        with weights_in_fp32(model):
+        with upcast_weights(model):
             yield
     finally:
         settings._attn_implementation = attention
@@ -33,7 +33,7 @@ def running_in_fp32(model: Any) -> Iterator[None]:
 
 
 @contextmanager
-def weights_in_fp32(model: nn.Module) -> Iterator[None]:
+def upcast_weights(model: nn.Module) -> Iterator[None]:
     """Within the block, each module converts its weights to fp32 when it is called, and restores them afterwards.
     Hooks that are added in the block see the converted weights."""
     stored: dict[nn.Parameter, Tensor] = {}

@@ -14,19 +14,19 @@ from torch.overrides import TorchFunctionMode
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
-from raylm.models.attention.packed import Traits, resolve_attention
-from raylm.models.folder import as_folder, has_score_head, is_adapter, read_json, without_progress_bars
+from raylm.models.attention.packed import AttentionTraits, resolve_attention
+from raylm.models.folder import has_score_head, hide_progress_bars, is_adapter, read_json, resolve_model_folder
 from raylm.models.generation_config import check_generation_config, repair_generation_config
-from raylm.models.quantized_layers import METHOD, decompress_on_call
-from raylm.models.rope import max_positions, scale_rope
+from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
+from raylm.models.rope import get_max_positions, scale_rope
 from raylm.models.vision import accepts_images
 
 
-def load_config(section: ModelConfig) -> Any:
+def load_model_config(section: ModelConfig) -> Any:
     """Returns the transformers configuration of a model. Raises ModelError."""
     from transformers import AutoConfig
 
-    folder = as_folder(section.path, section.revision)
+    folder = resolve_model_folder(section.path, section.revision)
     if is_adapter(folder):
         raise ModelError(section.path, "is an adapter, not a model.", "Use the model that it was trained on.")
     try:
@@ -58,7 +58,7 @@ def check_max_seq_len(
 ) -> None:
     """Raises ModelError if `max_seq_len` is above the maximum context of the model. setting: its name. alternative:
     advice other than lowering it."""
-    limit = max_positions(model_config)
+    limit = get_max_positions(model_config)
     if limit is not None and max_seq_len > limit:
         raise ModelError(
             setting,
@@ -67,7 +67,7 @@ def check_max_seq_len(
         )
 
 
-def quantization_method(stored: Mapping[str, Any]) -> str | None:
+def get_quantization_method(stored: Mapping[str, Any]) -> str | None:
     """Returns the method in a `quantization_config`, or None if it names none. Older files of bitsandbytes have only
     `load_in_4bit` or `load_in_8bit`."""
     if stored.get("load_in_4bit") or stored.get("load_in_8bit"):
@@ -79,7 +79,7 @@ def check_quantization(model_config: Any, name: str) -> None:
     """Raises ModelError if the weights are quantized in a format that transformers cannot read, such as MLX's."""
     # Older files of MLX have only the second key.
     stored = getattr(model_config, "quantization_config", None) or getattr(model_config, "quantization", None)
-    if isinstance(stored, Mapping) and stored and quantization_method(stored) is None:
+    if isinstance(stored, Mapping) and stored and get_quantization_method(stored) is None:
         problem = "is quantized in an unknown format, such as MLX's: its config.json has no quant_method."
         raise ModelError(name, problem, "Use the original model.")
 
@@ -130,8 +130,8 @@ def load_model(
     precision: precision of a step, on which the choice of the attention implementation depends. scores: load a reward
     model. options: further arguments of `from_pretrained`. Raises ModelError.
     """
-    config = load_config(section)
-    attention: Any = attention_of(section, config, device, precision=precision)
+    config = load_model_config(section)
+    attention: Any = select_attention(section, config, device, precision=precision)
     if accepts_images(config):  # a vision tower is not causal
         attention = {"": "sdpa", "text_config": attention, "vision_config": "sdpa"}
     options = {"dtype": torch.float32, "device_map": {"": device}, "attn_implementation": attention, **options}
@@ -156,7 +156,7 @@ def load_for_sharding(
     that the caller reads. The weights of other experts are undefined. experts_folder: folder for temporary files with
     the joined experts, which then need no memory. Default: they are in memory.
     """
-    options = {"dtype": stored_dtype(section), "device_map": None}
+    options = {"dtype": read_stored_dtype(section), "device_map": None}
     with _JoinedExperts(rows, experts_folder):
         return load_model(section, device, precision=precision, scores=scores, **options)
 
@@ -194,14 +194,14 @@ class _JoinedExperts(TorchFunctionMode):
         return flat.view(tensor.shape)
 
 
-def stored_dtype(section: ModelConfig) -> torch.dtype:
+def read_stored_dtype(section: ModelConfig) -> torch.dtype:
     """Returns the data type of the weights in the first file of a model, or fp32 if there are several types."""
     from safetensors import safe_open
     from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME, cached_file
 
     def find(name: str) -> str | None:
         options = {"revision": section.revision, "_raise_exceptions_for_missing_entries": False}
-        found: str | None = cached_file(as_folder(section.path, section.revision), name, **options)
+        found: str | None = cached_file(resolve_model_folder(section.path, section.revision), name, **options)
         return found
 
     index = find(SAFE_WEIGHTS_INDEX_NAME)
@@ -215,13 +215,13 @@ def stored_dtype(section: ModelConfig) -> torch.dtype:
     return {("BF16",): torch.bfloat16, ("F16",): torch.float16}.get(tuple(found), torch.float32)
 
 
-def attention_of(section: ModelConfig, config: Any, device: torch.device, *, precision: str) -> str:
-    """Returns the name in transformers of the attention implementation for a model. config: result of `load_config`.
-    Raises ModelError."""
+def select_attention(section: ModelConfig, config: Any, device: torch.device, *, precision: str) -> str:
+    """Returns the name in transformers of the attention implementation for a model. config: result of
+    `load_model_config`. Raises ModelError."""
     text = config.get_text_config()
-    traits = Traits(
+    traits = AttentionTraits(
         unsupported=_unsupported_attention(config),
-        head_dim=head_dim(config),
+        head_dim=get_head_dim(config),
         dropout=getattr(text, "attention_dropout", None) or getattr(text, "attn_pdrop", None) or 0.0,
         precision=precision,
     )
@@ -244,7 +244,7 @@ def _unsupported_attention(model_config: Any) -> frozenset[str]:
     return frozenset(found)
 
 
-def head_dim(model_config: Any) -> int | None:
+def get_head_dim(model_config: Any) -> int | None:
     """Returns the size of an attention head, or None if the configuration does not have it."""
     text = model_config.get_text_config()
     found = getattr(text, "head_dim", None)
@@ -253,14 +253,14 @@ def head_dim(model_config: Any) -> int | None:
     return found
 
 
-def structure_of(section: ModelConfig, config: Any = None, *, scores: bool = False) -> Any:
+def build_meta_model(section: ModelConfig, config: Any = None, *, scores: bool = False) -> Any:
     """Returns the model without weights, on the meta device. Raises ModelError.
 
-    config: result of `load_config`, if it is already loaded. scores: return the reward model for this base.
+    config: result of `load_model_config`, if it is already loaded. scores: return the reward model for this base.
     """
     from transformers import AutoModelForSequenceClassification
 
-    config = _with_one_score(section) if scores else config or load_config(section)
+    config = _with_one_score(section) if scores else config or load_model_config(section)
     with torch.device("meta"):
         try:
             return (AutoModelForSequenceClassification if scores else _auto_class(config)).from_config(
@@ -276,7 +276,7 @@ def structure_of(section: ModelConfig, config: Any = None, *, scores: bool = Fal
 def load_as_stored(section: ModelConfig, **options: Any) -> Any:
     """Loads a causal language model on the CPU, in the data type of its files. options: further arguments of
     `from_pretrained`. Raises ModelError."""
-    return _load(section, load_config(section), dtype="auto", **options)
+    return _load(section, load_model_config(section), dtype="auto", **options)
 
 
 def _auto_class(model_config: Any) -> Any:
@@ -299,7 +299,7 @@ def _auto_class(model_config: Any) -> Any:
 
 
 def _with_one_score(section: ModelConfig) -> Any:
-    config = load_config(section)
+    config = load_model_config(section)
     check_num_labels(config, section.path)
     config.num_labels = 1
     return config
@@ -324,19 +324,21 @@ def _load_scorer(section: ModelConfig, **options: Any) -> Any:
 def _load(section: ModelConfig, config: Any, **options: Any) -> Any:
     if section.rope is not None:
         options["config"] = config
-    check_generation_config(as_folder(section.path, section.revision), section.revision, section.path)
+    check_generation_config(resolve_model_folder(section.path, section.revision), section.revision, section.path)
     model = _from_pretrained(_auto_class(config), section, **options)
     model.generation_config = repair_generation_config(model.generation_config)
     return model
 
 
 def _from_pretrained(kind: Any, section: ModelConfig, **options: Any) -> Any:
-    stored = getattr(load_config(section), "quantization_config", None) or {}
-    is_compressed = stored.get("quant_method") == METHOD
+    stored = getattr(load_model_config(section), "quantization_config", None) or {}
+    is_compressed = stored.get("quant_method") == COMPRESSED_TENSORS
     try:
-        folder = as_folder(section.path, section.revision)  # with a progress bar, because it can download the model
+        folder = resolve_model_folder(
+            section.path, section.revision
+        )  # with a progress bar, because it can download the model
         with contextlib.ExitStack() as stack:
-            stack.enter_context(without_progress_bars())
+            stack.enter_context(hide_progress_bars())
             if is_compressed:  # this library has no switch for its progress bar
                 stack.enter_context(contextlib.redirect_stderr(io.StringIO()))
             loaded = kind.from_pretrained(

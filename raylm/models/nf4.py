@@ -14,13 +14,13 @@ import torch
 from torch import nn
 
 from raylm.errors import ModelError
-from raylm.models.kernels import package_problem
-from raylm.models.structure import decoder_blocks
+from raylm.models.kernels import find_package_problem
+from raylm.models.structure import get_decoder_blocks
 
 
 def check_bitsandbytes() -> None:
     """Raises ModelError if bitsandbytes cannot be imported."""
-    problem = package_problem("bitsandbytes", "bitsandbytes")
+    problem = find_package_problem("bitsandbytes", "bitsandbytes")
     if problem:
         raise ModelError(
             "training.method=qlora",
@@ -31,7 +31,7 @@ def check_bitsandbytes() -> None:
 
 def check_quantizable(model: Any) -> None:
     """Raises ModelError if the decoder blocks have no linear modules. The model needs no weights."""
-    if not any(type(module) is nn.Linear for module in decoder_blocks(model).modules()):
+    if not any(type(module) is nn.Linear for module in get_decoder_blocks(model).modules()):
         raise ModelError(
             model.name_or_path or type(model).__name__,
             "has no linear modules in its decoder blocks, so there is nothing to quantize.",
@@ -39,14 +39,16 @@ def check_quantizable(model: Any) -> None:
         )
 
 
-def use_4bit(model: Any, device: torch.device, *, compute_dtype: torch.dtype, new_norms: bool = False) -> None:
+def replace_with_nf4_linears(
+    model: Any, device: torch.device, *, compute_dtype: torch.dtype, new_norms: bool = False
+) -> None:
     """Replaces the frozen linear modules of decoder blocks by those of bitsandbytes, with the same weights.
     quantize_weights quantizes them later.
 
     compute_dtype: data type for products. new_norms: set the norms of DoRA to those of the quantized weights, which are
     computed on `device`. It must be False if the norms were trained.
     """
-    blocks = decoder_blocks(model)
+    blocks = get_decoder_blocks(model)
     if stored := [module for module in blocks.modules() if hasattr(module, "quant_state")]:  # already in the files
         for linear in stored:
             # as in _as_linear4bit
@@ -85,7 +87,7 @@ def quantize_weights(part: nn.Module, device: torch.device) -> None:
             module.weight = module.weight.to(device)  # bitsandbytes quantizes in this method
 
 
-def scales_as_parameters(part: nn.Module) -> None:
+def store_scales_as_parameters(part: nn.Module) -> None:
     """Stores the scales of quantized weights as parameters, so that FSDP also shards them."""
     for module in part.modules():
         if (state := getattr(module, "quant_state", None)) is not None:
@@ -98,7 +100,7 @@ def _use_gathered_scales(module: Any, inputs: Any) -> None:
     module.quant_state.absmax = module.scales.flatten()
 
 
-def num_elements(parameter: torch.Tensor) -> int:
+def count_elements(parameter: torch.Tensor) -> int:
     """Returns the number of elements of a parameter. For a 4-bit weight, this is the size of the original matrix."""
     state = getattr(parameter, "quant_state", None)
     return parameter.numel() if state is None else int(torch.Size(state.shape).numel())

@@ -8,14 +8,14 @@ import torch
 from torch import Tensor
 
 from raylm.config.shared import ModelConfig
-from raylm.models.folder import as_folder, read_json
+from raylm.models.folder import read_json, resolve_model_folder
 
 _HEADS = ("lm_head.weight", "embed_out.weight", "output.weight")
 _EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "word_embeddings.weight", "embeddings.weight", "embed_in.weight")
 """Ends of the names in the files, which can differ from the names of the modules."""
 
 
-def read_output_rows(
+def read_output_embeddings(
     section: ModelConfig, model_config: Any, token_ids: Sequence[int], *, download: bool
 ) -> Tensor | None:
     """Returns the rows of some tokens in the output layer, (tokens, hidden_size) fp32.
@@ -27,7 +27,7 @@ def read_output_rows(
     from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME, cached_file
 
     def find(name: str) -> str | None:
-        folder = as_folder(section.path, section.revision)
+        folder = resolve_model_folder(section.path, section.revision)
         try:
             path: str | None = cached_file(folder, name, revision=section.revision, local_files_only=not download)
         except OSError:

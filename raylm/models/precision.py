@@ -9,7 +9,7 @@ from raylm.models.quantized_layers import decompress_layers
 from raylm.models.structure import unwrap_model
 
 
-def weights_as_stored(model: Any, precision: str) -> set[nn.Parameter]:
+def select_weights_kept_as_stored(model: Any, precision: str) -> set[nn.Parameter]:
     """Returns the frozen weights that keep the data type of the model's files.
 
     Autocast converts them for each product, so the results are the same. precision: that of a step; fp32 steps have no
@@ -37,5 +37,5 @@ def _scales(embedding: nn.Embedding) -> bool:
 def convert_weights(model: Any, precision: str) -> None:
     """Converts the weights of a model to fp32, except those of weights_as_stored. Decompresses quantized layers."""
     decompress_layers(model, torch.bfloat16 if precision == "bf16" else torch.float32)
-    stored = weights_as_stored(model, precision)
+    stored = select_weights_kept_as_stored(model, precision)
     model._apply(lambda tensor: tensor if tensor in stored or not tensor.is_floating_point() else tensor.float())

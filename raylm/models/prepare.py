@@ -9,9 +9,9 @@ import torch
 from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
-from raylm.models.lora.apply import add_lora, add_new_rows
-from raylm.models.structure import decoder_blocks, unwrap_model
-from raylm.models.vision import vision_parts
+from raylm.models.lora.apply import add_lora, add_trainable_tokens
+from raylm.models.structure import get_decoder_blocks, unwrap_model
+from raylm.models.vision import get_vision_modules
 from raylm.optim.build import matches_name_parts
 
 logger = logging.getLogger(__name__)
@@ -29,8 +29,8 @@ def prepare_model(model: Any, config: TrainConfig) -> Any:
         else:
             model = add_lora(model, lora, seed=config.run.seed, vision_tower=config.training.vision_tower)
     elif config.training.method == "new_rows":
-        model = add_new_rows(model)
-    elif not config.training.vision_tower and (parts := vision_parts(model)):
+        model = add_trainable_tokens(model)
+    elif not config.training.vision_tower and (parts := get_vision_modules(model)):
         parts[0].requires_grad_(False)
     if config.training.freeze:
         freeze(model, config.training.freeze)
@@ -89,5 +89,5 @@ def compile_blocks(model: Any) -> None:
     """
     # Otherwise, DDP would split the graph of a block at its gradient buckets.
     torch._dynamo.config.optimize_ddp = False
-    for block in decoder_blocks(model):
+    for block in get_decoder_blocks(model):
         block.forward = torch.compile(block.forward, dynamic=True)

@@ -13,11 +13,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-METHOD = "compressed-tensors"
+COMPRESSED_TENSORS = "compressed-tensors"
 """`quant_method` in config.json."""
 
 
-def quantized_layers(model: Any) -> dict[str, Any]:
+def find_quantized_layers(model: Any) -> dict[str, Any]:
     """Returns the linear layers that the configuration declares as quantized, by name. Empty for other models."""
     return {
         name: module
@@ -31,7 +31,7 @@ def decompress_on_call(model: Any) -> None:
     from compressed_tensors.compressors import decompress_module
 
     model.hf_quantizer.compressor.remove_decompression_hook(model)
-    for layer in quantized_layers(model).values():
+    for layer in find_quantized_layers(model).values():
         layer.forward = partial(_forward, layer)
     for module in model.modules():
         if not isinstance(module, nn.Linear) and _is_compressed(module):  # an embedding
@@ -40,16 +40,16 @@ def decompress_on_call(model: Any) -> None:
 
 def decompress_layers(model: Any, dtype: torch.dtype) -> None:
     """Decompresses all quantized layers for good, which makes calls faster. dtype: that of the products."""
-    for layer in filter(_is_compressed, quantized_layers(model).values()):
+    for layer in filter(_is_compressed, find_quantized_layers(model).values()):
         from compressed_tensors.quantization import QuantizationStatus
 
-        layer.weight = nn.Parameter(weight_of(layer).to(dtype), requires_grad=False)
+        layer.weight = nn.Parameter(dequantize_weight(layer).to(dtype), requires_grad=False)
         layer.quantization_status = QuantizationStatus.DECOMPRESSED
         if hasattr(layer, "weight_packed"):
             del layer.weight_packed
 
 
-def weight_of(layer: Any) -> Tensor:
+def dequantize_weight(layer: Any) -> Tensor:
     """Returns the weight of a quantized layer, (out, in). It is fp32 unless `decompress_layers` has stored it."""
     from compressed_tensors.compressors import BaseCompressor
 
@@ -63,10 +63,10 @@ def weight_of(layer: Any) -> Tensor:
 
 
 @contextmanager
-def exact_inputs(model: Any) -> Iterator[None]:
+def disable_input_quantization(model: Any) -> Iterator[None]:
     """Within the block, quantized layers do not round their inputs. Rounding turns tiny differences into large ones, so
     two correct implementations of attention would seem to differ."""
-    layers = quantized_layers(model).values()
+    layers = find_quantized_layers(model).values()
     for layer in layers:
         layer.quantization_enabled = False
     try:
@@ -87,4 +87,4 @@ def _forward(layer: Any, inputs: Tensor) -> Tensor:
     if rounding and getattr(layer, "quantization_enabled", True):
         tokens = inputs.reshape(1, -1, inputs.shape[-1])  # with other shapes, tokens would share a scale
         inputs = forward_quantize(layer, tokens, "input", rounding).view(inputs.shape)
-    return nn.functional.linear(inputs, weight_of(layer).to(inputs.dtype), layer.bias)
+    return nn.functional.linear(inputs, dequantize_weight(layer).to(inputs.dtype), layer.bias)

@@ -10,7 +10,7 @@ from typing import Any
 
 from raylm.config.shared import RopeConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.models.folder import read_model_config
+from raylm.models.folder import read_config_json
 
 _SCALED_BY_READERS = ("linear", "dynamic")
 _OPTIONS = {"yarn": ("beta_fast", "beta_slow"), "llama3": ("low_freq_factor", "high_freq_factor")}
@@ -30,10 +30,10 @@ def scale_rope(model_config: Any, section: RopeConfig, name: str) -> None:
         raise ModelError(name, "has no rotary positions to scale.", "Remove model.rope.")
     if "rope_theta" not in before:
         raise ModelError(name, "has different rotary positions for each kind of layer.", "Remove model.rope.")
-    original = section.original_max_position_embeddings or original_positions(config)
+    original = section.original_max_position_embeddings or get_original_positions(config)
     kept = {key: before[key] for key in _KEPT if key in before}
     extended = round(original * section.factor)
-    present = max_positions(config) or 0
+    present = get_max_positions(config) or 0
     if extended < present:
         raise ModelError(
             "model.rope.factor",
@@ -57,7 +57,7 @@ def scale_rope(model_config: Any, section: RopeConfig, name: str) -> None:
     config.rope_parameters = {**kept, **options}
 
 
-def rope_overrides(model_config: Any) -> dict[str, Any]:
+def build_rope_overrides(model_config: Any) -> dict[str, Any]:
     """Returns vLLM's `hf_overrides` for the positions of a configuration that `scale_rope` has changed.
 
     Raises ConfigError for `dynamic`, for which vLLM computes other frequencies than transformers.
@@ -70,7 +70,7 @@ def rope_overrides(model_config: Any) -> dict[str, Any]:
     return overrides if config is model_config else {"text_config": overrides}
 
 
-def max_positions(model_config: Any) -> int | None:
+def get_max_positions(model_config: Any) -> int | None:
     """Returns the maximum context length in tokens, including the scaling, or None if there is no limit. model_config:
     a transformers configuration, or the content of config.json."""
     config = model_config if isinstance(model_config, Mapping) else vars(model_config.get_text_config())
@@ -88,7 +88,7 @@ def check_lengths(model: str, max_model_len: int | None, engine: Mapping[str, An
     model: folder or hub id. max_model_len: limit of prompt and answer together, by default the model's. engine: vLLM's
     arguments as set by the user.
     """
-    limit = None if "hf_overrides" in engine else max_positions(read_model_config(model))
+    limit = None if "hf_overrides" in engine else get_max_positions(read_config_json(model))
     if limit and max_model_len and max_model_len > limit:
         raise ConfigError("max_model_len", f"{max_model_len} is above the model's limit of {limit} tokens.")
     longest = max_model_len or limit
@@ -97,7 +97,7 @@ def check_lengths(model: str, max_model_len: int | None, engine: Mapping[str, An
         raise ConfigError("max_tokens", problem, "Lower it, or use a model with a longer context.")
 
 
-def original_positions(config: Any) -> int:
+def get_original_positions(config: Any) -> int:
     """Returns the context length before any scaling."""
     parameters = config.rope_parameters
     if parameters.get("rope_type") in (None, "default", *_SCALED_BY_READERS):

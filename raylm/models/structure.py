@@ -8,7 +8,7 @@ from torch import nn
 from raylm.errors import ModelError
 
 
-def decoder_blocks(model: Any) -> nn.ModuleList:
+def get_decoder_blocks(model: Any) -> nn.ModuleList:
     """Returns the decoder blocks of a transformers or PEFT model.
 
     They are the largest list of modules of one class with as many entries as the configuration has layers. Raises
@@ -28,7 +28,7 @@ def decoder_blocks(model: Any) -> nn.ModuleList:
     return max(lists, key=lambda blocks: sum(parameter.numel() for parameter in blocks.parameters()))
 
 
-def vocabulary_layers(model: Any) -> tuple[Any, Any]:
+def get_untied_embeddings(model: Any) -> tuple[Any, Any]:
     """Returns the embedding and the output layer if they are plain layers with separate weights, otherwise (None,
     None)."""
     causal = unwrap_model(model)
@@ -49,7 +49,7 @@ class OutputLayer(NamedTuple):
     cap: float | None = None
 
 
-def output_layer(causal: Any) -> OutputLayer:
+def get_output_layer(causal: Any) -> OutputLayer:
     """Returns the output layer of a language model, including trained rows of new tokens."""
     head = causal.get_output_embeddings()
     cap = getattr(causal.config.get_text_config(), "final_logit_softcapping", None)
@@ -59,7 +59,7 @@ def output_layer(causal: Any) -> OutputLayer:
     return OutputLayer(head.weight, getattr(head, "bias", None), cap)
 
 
-def logit_scale(causal: Any) -> float:
+def get_logit_scale(causal: Any) -> float:
     """Returns the factor by which a language model multiplies its logits: 1 for most models and for reward models."""
     if causal.get_output_embeddings() is None:
         return 1.0
@@ -68,7 +68,7 @@ def logit_scale(causal: Any) -> float:
     return float(factors[0] * factors[1] / factors[2])
 
 
-def head_of(causal: Any) -> Any:
+def get_head(causal: Any) -> Any:
     """Returns the output layer of a language model, or the score head of a reward model."""
     return causal.get_output_embeddings() or causal.score
 

@@ -19,7 +19,7 @@ def accepts_images(model_config: Any) -> bool:
     return getattr(model_config, "vision_config", None) is not None
 
 
-def vision_parts(causal: Any) -> tuple[nn.Module, ...]:
+def get_vision_modules(causal: Any) -> tuple[nn.Module, ...]:
     """Returns the modules that turn images into embeddings: the vision tower first, then the projector. Empty for
     models that accept only text."""
     if not accepts_images(causal.config):
@@ -32,7 +32,7 @@ def vision_parts(causal: Any) -> tuple[nn.Module, ...]:
     return tower, *others
 
 
-def image_arguments(
+def build_image_arguments(
     causal: Any, input_ids: Tensor, position_ids: Tensor, seq_lengths: Tensor, images: dict[str, Tensor]
 ) -> dict[str, Any]:
     """Returns the positions of packed sequences, and the arguments of a vision-language model for their images.
@@ -73,17 +73,17 @@ def _select_attention(causal: Any, has_images: bool) -> None:
         config._attn_implementation = getattr(causal, "attention_of_texts", config._attn_implementation)
 
 
-def zero_of(vision: Iterable[nn.Module]) -> Any:
+def make_zero_gradient_term(vision: Iterable[nn.Module]) -> Any:
     """Returns 0, which gives the trainable parameters of the vision parts a gradient of zero in a batch without images.
     Otherwise, ranks with images would wait for others. With ZeRO-3, they are empty here and must get none."""
     parameters = (parameter for part in vision for parameter in part.parameters() if parameter.numel())
     return sum(0 * parameter.sum() for parameter in parameters if parameter.requires_grad)
 
 
-def outside_decoder(causal: Any) -> str | None:
+def build_non_decoder_pattern(causal: Any) -> str | None:
     """Returns a regular expression for the names of all modules outside the text decoder. None for models that accept
     only text."""
-    if not vision_parts(causal):
+    if not get_vision_modules(causal):
         return None
     decoder = causal.get_decoder()
     name = next(name for name, module in causal.named_modules() if module is decoder)

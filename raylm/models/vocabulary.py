@@ -15,27 +15,27 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
-from raylm.models.load import load_config
+from raylm.models.load import load_model_config
 
-NEW_ROWS = "raylm_new_tokens"
+NEW_TOKENS_KEY = "raylm_new_tokens"
 
 
-def new_rows(model_config: Any) -> range | None:
+def get_new_token_ids(model_config: Any) -> range | None:
     """Returns the new rows that the configuration of a model lists, or None."""
-    value = getattr(model_config, NEW_ROWS, None)
+    value = getattr(model_config, NEW_TOKENS_KEY, None)
     return range(value[0], value[0] + value[1]) if value else None
 
 
-def num_rows_of(section: ModelConfig) -> int:
+def read_vocab_size(section: ModelConfig) -> int:
     """Returns the number of embedding rows from the configuration. Raises ModelError if the model is quantized."""
-    config = load_config(section)
+    config = load_model_config(section)
     if getattr(config, "quantization_config", None) is not None:
         raise ModelError(section.path, "is quantized, so its rows cannot be changed.", "Extend the original model.")
     return int(config.get_text_config().vocab_size)
 
 
 @torch.no_grad()
-def extend_rows(model: Any, parts: Mapping[int, Sequence[int]], *, num_rows: int) -> None:
+def extend_embeddings(model: Any, parts: Mapping[int, Sequence[int]], *, num_rows: int) -> None:
     """Extends the embedding, the output layer and its bias to `num_rows` rows. Tied layers stay tied.
 
     parts: id of each new token -> ids of the old tokens for its text. The new row is the mean of their rows, or of all
@@ -60,6 +60,6 @@ def extend_rows(model: Any, parts: Mapping[int, Sequence[int]], *, num_rows: int
     for tensor in tensors.values():
         for number, old in parts.items():
             tensor[number] = tensor[list(old or everything)].float().mean(0).to(tensor.dtype)
-    known = new_rows(model.config)
+    known = get_new_token_ids(model.config)
     first = known.start if known else min(parts)
-    setattr(model.config, NEW_ROWS, [first, max(parts) + 1 - first])
+    setattr(model.config, NEW_TOKENS_KEY, [first, max(parts) + 1 - first])

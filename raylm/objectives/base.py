@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.models.structure import output_layer
+from raylm.models.structure import get_output_layer
 from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
 
 
@@ -38,7 +38,9 @@ def compute_sequence_log_probs(causal: Any, hidden: Tensor, batch: PackedBatch) 
     """Returns the summed log-probability of the labels in nats, and the number of labels (at least 1), for each
     sequence. Both are (sequences,) fp32."""
     labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = compute_token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
+    log_probs = compute_token_log_probs(
+        hidden.index_select(0, labeled), get_output_layer(causal), batch.labels[labeled]
+    )
     sums, counts = sum_by_sequence(log_probs, batch).unbind(1)
     return sums, counts.clamp(min=1)
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from raylm.config.train import TrainConfig
-from raylm.models.nf4 import quantize_weights, use_4bit
+from raylm.models.nf4 import quantize_weights, replace_with_nf4_linears
 from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
 from raylm.objectives.base import Objective
@@ -46,7 +46,7 @@ def make_module(model: Any, config: TrainConfig, device: torch.device, precision
     model = prepare_model(model, config)
     if config.method.quantized:
         is_new = config.lora_or_default.adapter is None
-        use_4bit(model, device, compute_dtype=DTYPES[precision], new_norms=is_new)
+        replace_with_nf4_linears(model, device, compute_dtype=DTYPES[precision], new_norms=is_new)
     module = LossModule(model, make_objective(config), neftune_alpha=config.loss.neftune_alpha)
     if not config.shards_weights:
         quantize_weights(model, device)

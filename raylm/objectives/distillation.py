@@ -7,7 +7,7 @@ from torch import Tensor
 
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.batch import PackedBatch
-from raylm.models.structure import OutputLayer, output_layer
+from raylm.models.structure import OutputLayer, get_output_layer
 from raylm.objectives.cross_entropy import (
     OutputGradients,
     compute_logits,
@@ -46,7 +46,7 @@ class DistillObjective:
         with self.teacher.states(batch) as (known, head):
             own = hidden.index_select(0, labeled)
             other = known.index_select(0, labeled)
-            mine = self._at_temperature(output_layer(causal))
+            mine = self._at_temperature(get_output_layer(causal))
             theirs = self._at_temperature(head)
             own = own / self._temperature
             other = other / self._temperature

@@ -14,7 +14,7 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.errors import ModelError
-from raylm.models.folder import as_folder, has_score_head
+from raylm.models.folder import has_score_head, resolve_model_folder
 from raylm.models.generation_config import check_generation_config
 from raylm.models.load import (
     check_attention_support,
@@ -22,13 +22,13 @@ from raylm.models.load import (
     check_max_seq_len,
     check_num_labels,
     check_quantization,
-    load_config,
     load_for_sharding,
     load_model,
-    stored_dtype,
+    load_model_config,
+    read_stored_dtype,
 )
 from raylm.models.precision import convert_weights
-from raylm.models.quantized_layers import exact_inputs
+from raylm.models.quantized_layers import disable_input_quantization
 from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
 from raylm.objectives.roles import POLICY, ModelUse
 
@@ -73,7 +73,7 @@ def check_model_use(use: ModelUse) -> Any:
     check_chunked_attention(model_config, use.row_tokens)
     check_attention_support(section, model_config)
     if not use.scores:
-        check_generation_config(as_folder(section.path, section.revision), section.revision, section.path)
+        check_generation_config(resolve_model_folder(section.path, section.revision), section.revision, section.path)
     return model_config
 
 
@@ -93,7 +93,7 @@ def load_weights(use: ModelUse, device: torch.device, precision: str) -> Any:
     `use.kept_rows` is set. Raises ModelError."""
     if use.kept_rows:
         return load_for_sharding(use.config, device, precision=precision, scores=use.scores, rows=use.kept_rows)
-    return load_model(use.config, device, precision=precision, scores=use.scores, dtype=stored_dtype(use.config))
+    return load_model(use.config, device, precision=precision, scores=use.scores, dtype=read_stored_dtype(use.config))
 
 
 def freeze_model(model: Any, precision: str) -> FrozenModel:
@@ -106,14 +106,14 @@ def freeze_model(model: Any, precision: str) -> FrozenModel:
 
 def locate_tokenizer(section: ModelConfig) -> TokenizerSource:
     """Returns the location of a model's tokenizer, with the revision of the model and its permission to run code."""
-    folder = as_folder(section.path, section.revision)
+    folder = resolve_model_folder(section.path, section.revision)
     return TokenizerSource(folder, section.path, section.revision, section.trust_remote_code)
 
 
 def _load_config(use: ModelUse) -> Any:
-    """Calls `load_config`. Its errors name the settings of the role instead of those of the section `model`."""
+    """Calls `load_model_config`. Its errors name the settings of the role instead of those of the section `model`."""
     try:
-        return load_config(use.config)
+        return load_model_config(use.config)
     except ModelError as error:
         remedy = error.remedy.replace("model.path", use.role.path_setting)
         if "custom code" in error.problem and use.role.trust_setting:
@@ -134,7 +134,7 @@ def _check_head(use: ModelUse, model_config: Any) -> None:
 
 
 def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
-    with exact_inputs(module.model):
+    with disable_input_quantization(module.model):
         verify_model_outputs(
             module,
             use.config.path,

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ModelError
-from raylm.models.attention.packed import SEGMENTS, packed_arguments, register_segments
-from raylm.models.attention.state_space import set_lengths, split_mixers
-from raylm.models.flops import matrices, step_flops
-from raylm.models.structure import logit_scale, output_layer, unwrap_model
-from raylm.models.vision import image_arguments, vision_parts, zero_of
+from raylm.models.attention.packed import SEGMENTS, build_packed_arguments, register_segments
+from raylm.models.attention.state_space import set_seq_lengths, split_mixers
+from raylm.models.flops import count_step_flops, list_matrices
+from raylm.models.structure import get_logit_scale, get_output_layer, unwrap_model
+from raylm.models.vision import build_image_arguments, get_vision_modules, make_zero_gradient_term
 from raylm.objectives.base import Objective
 from raylm.objectives.cross_entropy import compute_logits
 from raylm.objectives.sft import SftObjective
@@ -60,8 +60,8 @@ class LossModule(nn.Module):
         if neftune_alpha:
             embedding.register_forward_hook(self._with_noise)
         self._trainable = frozenset(name for name, p in model.named_parameters() if p.requires_grad)
-        self._matrices = matrices(model)
-        self._vision = vision_parts(unwrap_model(model))
+        self._matrices = list_matrices(model)
+        self._vision = get_vision_modules(unwrap_model(model))
         self._mixers = split_mixers(unwrap_model(model))
 
     def forward(self, batch: PackedBatch) -> Tensor:
@@ -102,7 +102,7 @@ class LossModule(nn.Module):
 
     def flops(self, *, tokens: float, loss_tokens: float) -> float:
         """Returns the floating-point operations of a step, for the parameters that currently require gradients."""
-        return step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
+        return count_step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
 
     def hidden(self, causal: Any, batch: PackedBatch) -> Tensor:
         """Returns the last hidden states, (tokens, hidden_size), multiplied by the scale of the logits."""
@@ -116,14 +116,14 @@ class LossModule(nn.Module):
         ids = batch.input_ids
         lengths = batch.seq_lengths
         self._seq_lengths = lengths  # for the noise of NEFTune
-        set_lengths(self._mixers, lengths)
-        arguments = image_arguments(causal, ids, batch.position_ids, lengths, batch.images)
-        arguments |= packed_arguments(lengths, _attention_of(causal), ids.device, continues, batch.group)
+        set_seq_lengths(self._mixers, lengths)
+        arguments = build_image_arguments(causal, ids, batch.position_ids, lengths, batch.images)
+        arguments |= build_packed_arguments(lengths, _attention_of(causal), ids.device, continues, batch.group)
         output = _decoder(causal)(input_ids=ids, use_cache=False, **arguments)
-        scale = logit_scale(causal)
+        scale = get_logit_scale(causal)
         states = output.last_hidden_state[0]
         states = states if scale == 1 else states * scale
-        return states + zero_of(self._vision) if self._vision and not batch.images else states
+        return states + make_zero_gradient_term(self._vision) if self._vision and not batch.images else states
 
 
 def _attention_of(causal: Any) -> Any:
@@ -233,7 +233,7 @@ def _has_plain_output(causal: Any, input_ids: np.ndarray, tolerance: float) -> b
     hook.remove()
     if not states:  # OPT calls a module inside of it
         return False
-    return _close(compute_logits(states[0] * logit_scale(causal), output_layer(causal)), logits, tolerance)
+    return _close(compute_logits(states[0] * get_logit_scale(causal), get_output_layer(causal)), logits, tolerance)
 
 
 def _decoder(causal: Any) -> Any:

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.batching.batch import PackedBatch
-from raylm.models.structure import OutputLayer, output_layer
+from raylm.models.structure import OutputLayer, get_output_layer
 from raylm.objectives.base import map_labels_to_sequences, sum_by_sequence
 from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
 
@@ -81,7 +81,7 @@ class PolicyGradientObjective:
         """Returns the log-probability of each label with loss, (loss_tokens,) fp32, at the temperature of the
         answers."""
         labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-        head = output_layer(causal)
+        head = get_output_layer(causal)
         temperature = self._temperature
         bias, cap = (None if value is None else value / temperature for value in (head.bias, head.cap))
         states = hidden.index_select(0, labeled) / temperature

@@ -11,7 +11,7 @@ from raylm.data.batching.packing import pack_best_fit
 from raylm.data.schema import RowProblem
 from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
-from raylm.models.rope import max_positions
+from raylm.models.rope import get_max_positions
 from raylm.objectives.load import freeze_model, load_checked
 from raylm.objectives.preference import compute_sequence_scores
 from raylm.objectives.roles import MAX_FORWARD_TOKENS, ModelUse
@@ -45,7 +45,7 @@ class RewardModel:
         self._precision = resolve_precision("auto", device)
         frozen = load_checked(use, device, self._precision, lambda model: freeze_model(model, self._precision))
         self._module = frozen.module
-        self.max_seq_len = max_positions(self._module.model.config)
+        self.max_seq_len = get_max_positions(self._module.model.config)
 
     def scores(self, sequences: Sequence[TokenSequence]) -> list[float]:
         """Returns the score of each sequence. Sequences of similar length are packed into one forward pass."""

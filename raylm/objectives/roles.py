@@ -11,7 +11,7 @@ from raylm.config.objective import SUPERVISED
 from raylm.config.rollout import RewardConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.models.folder import exported_model
+from raylm.models.folder import find_exported_model
 
 MAX_FORWARD_TOKENS = 4096
 """Maximum number of tokens in a forward pass outside of training, unless a single sequence is longer."""
@@ -82,7 +82,7 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
     objective = config.objective
     assert objective.teacher is not None
     section = ModelConfig(
-        path=exported_model(objective.teacher),
+        path=find_exported_model(objective.teacher),
         revision=objective.teacher_revision,
         trust_remote_code=objective.teacher_trust_remote_code,
     )
@@ -93,7 +93,7 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
 def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:
     """Returns the use of a reward model of `rollout.rewards`. max_seq_len: length of the longest rollout in tokens."""
     section = ModelConfig(
-        path=exported_model(source.path), revision=source.revision, trust_remote_code=source.trust_remote_code
+        path=find_exported_model(source.path), revision=source.revision, trust_remote_code=source.trust_remote_code
     )
     return ModelUse(REWARD_MODEL, section, max_seq_len, max(MAX_FORWARD_TOKENS, max_seq_len or 0), scores=True)
 

@@ -8,7 +8,7 @@ from torch import Tensor
 from raylm.config.trainer import LossConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError
-from raylm.models.structure import output_layer
+from raylm.models.structure import get_output_layer
 from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions, next_token_loss
 from raylm.utils.imports import load_function
 
@@ -30,7 +30,7 @@ class SftObjective:
         smoothing = self._extras.label_smoothing if causal.training else 0.0
         self.losses = torch.empty(batch.loss_tokens, device=hidden.device)
         options: Any = {"label_smoothing": smoothing, "dtype": dtype, "count": batch.loss_tokens, "each": self.losses}
-        loss = next_token_loss(hidden, output_layer(causal), batch.labels, **options)
+        loss = next_token_loss(hidden, get_output_layer(causal), batch.labels, **options)
         return torch.stack([loss])  # FSDP warns of views
 
 
@@ -48,7 +48,7 @@ class CustomLoss(SftObjective):
         if not causal.training or not len(labeled):
             return super().__call__(causal, hidden, batch, dtype)
         log_probs = compute_token_log_probs(
-            hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled]
+            hidden.index_select(0, labeled), get_output_layer(causal), batch.labels[labeled]
         )
         losses = self._function(log_probs)
         if getattr(losses, "shape", None) != log_probs.shape:

@@ -185,11 +185,11 @@ def _meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
     """Returns the module of the first training step on the meta device, and the number of parameters that the run
     trains."""
     from raylm.models.attention.packed import resolve_attention
-    from raylm.models.load import stored_dtype, structure_of
+    from raylm.models.load import build_meta_model, read_stored_dtype
     from raylm.models.precision import convert_weights
     from raylm.models.prepare import prepare_model
 
-    model = structure_of(config.model, scores=config.objective.spec.scores).to(stored_dtype(config.model))
+    model = build_meta_model(config.model, scores=config.objective.spec.scores).to(read_stored_dtype(config.model))
     model.set_attn_implementation(resolve_attention("segments", torch.device("cpu")))
     model.config.use_cache = False
     with torch.device("meta"):

@@ -18,9 +18,9 @@ from raylm.config.deepspeed import deepspeed_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig, FsdpConfig
-from raylm.models.export.shards import shard_bytes
-from raylm.models.load import structure_of
-from raylm.models.structure import decoder_blocks, vocabulary_layers
+from raylm.models.export.shards import choose_shard_bytes
+from raylm.models.load import build_meta_model
+from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
@@ -100,7 +100,7 @@ def memory_table(
     module: on the meta device, with the same `requires_grad` as in a step. tokens, loss_tokens, sequences: size of a
     micro-batch. on_gpu: whether the device has separate memory. limit_bytes: memory of a rank on the device.
     """
-    blocks = list(decoder_blocks(module.model))
+    blocks = list(get_decoder_blocks(module.model))
     with_zero = config if config.strategy == "deepspeed" else _with_strategy(config, "deepspeed", {})
     hidden_size = module.model.config.get_text_config().hidden_size
     zero_settings = deepspeed_config(with_zero, hidden_size=hidden_size)["zero_optimization"]
@@ -235,7 +235,7 @@ def _memory(
 @cache
 def _teacher_bytes(section: ModelConfig, precision: str) -> int:
     """Returns the size of the weights of a teacher, without reading them."""
-    model = structure_of(section)
+    model = build_meta_model(section)
     return _bytes(model.parameters(), FP32 if precision == "fp32" else FP32 // 2)
 
 
@@ -261,7 +261,7 @@ def _buffers(
     in_use = _bytes(outside) + 2 * max(sizes)  # the current block and the next one
     if config.strategy == "fsdp":
         kept = 0 if config.fsdp_or_default.reshard_after_forward else sum(sizes)
-        embedding, head = vocabulary_layers(module.model)
+        embedding, head = get_untied_embeddings(module.model)
         if embedding:  # only the output layer stays gathered, in the data type of the blocks
             outside = [p for p in outside if p is not embedding.weight and p is not head.weight]
             in_use = _bytes(outside) + 2 * max(sizes) + _bytes([head.weight], gathered_bytes)
@@ -284,7 +284,7 @@ def _exporting(config: TrainConfig, module: LossModule) -> int:
     adapted = {weight for part in adapters for weight in part.get_base_layer().parameters()}
     total = sum(parameter.numel() for parameter in module.parameters()) * (FP32 if config.export.dtype == "fp32" else 2)
     largest = max(w.numel() * (4 if w in adapted else 1 + w.requires_grad) for w in module.parameters())
-    return 2 * shard_bytes(total) + FP32 * largest
+    return 2 * choose_shard_bytes(total) + FP32 * largest
 
 
 def _zero_stage(config: TrainConfig) -> int:

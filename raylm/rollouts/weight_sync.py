@@ -16,7 +16,7 @@ from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, i
 from vllm.platforms import current_platform
 
 from raylm.config.train import TrainConfig
-from raylm.models.export.shards import merged_tensors, stored_tensors, unique_tensors
+from raylm.models.export.shards import convert_to_stored_tensors, iterate_merged_tensors, iterate_unique_tensors
 from raylm.models.load import load_for_sharding
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
@@ -92,8 +92,8 @@ class MergedWeights:
         state = SavedState(checkpoint, read_meta(checkpoint))
         if self._config.method.merges:
             restore_weights(self._trainable, state)
-            weights = merged_tensors(self._model)
+            weights = iterate_merged_tensors(self._model)
         else:
-            tensors = unique_tensors(unwrap_model(self._model))
+            tensors = iterate_unique_tensors(unwrap_model(self._model))
             weights = ((name, state.get(f"model/{name}", tensor)) for name, tensor in tensors)
-        return stored_tensors(self._model, weights, torch.float32)
+        return convert_to_stored_tensors(self._model, weights, torch.float32)

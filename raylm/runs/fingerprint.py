@@ -17,12 +17,12 @@ from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.models.folder import (
-    code_files,
     digest_file,
-    exported_model,
-    locate,
-    model_content,
-    model_files,
+    find_exported_model,
+    fingerprint_model,
+    list_code_files,
+    list_model_files,
+    locate_model,
     resolve_commit,
 )
 from raylm.utils.code_files import find_code_files
@@ -108,10 +108,10 @@ def identify_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
 def _identify_model(model: Model) -> str:
     if model.path.startswith(("http://", "https://")):
         return UNKNOWN
-    path = exported_model(model.path)
+    path = find_exported_model(model.path)
     if model.weights != "all":
-        return model_content(path, model.revision, with_weights=model.weights == "sample")
-    location = locate(path)
+        return fingerprint_model(path, model.revision, with_weights=model.weights == "sample")
+    location = locate_model(path)
     if location.kind == "hub":
         return f"{path}@{resolve_commit(path, model.revision)}"
     if location.kind == "gguf":
@@ -122,7 +122,7 @@ def _identify_model(model: Model) -> str:
 def _digest_model_files(folder: Path) -> str:
     """Returns a digest of the files that an engine reads from a folder."""
     others = [file for pattern in _OTHER_MODEL_FILES for file in folder.glob(pattern)]
-    candidates = {*model_files(folder), *code_files(folder), *others}
+    candidates = {*list_model_files(folder), *list_code_files(folder), *others}
     files = sorted(file for file in candidates if file.is_file() and file.name != "README.md")
     with ThreadPoolExecutor() as pool:
         digests = list(pool.map(digest_file, files))

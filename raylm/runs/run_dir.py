@@ -21,7 +21,7 @@ from typing import Any
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.models.folder import model_files, user_cache
+from raylm.models.folder import get_user_cache, list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.checkpoints.layout import checkpoint_folders
 from raylm.runs.checkpoints.mirror import check_unused, check_writable, is_stored
@@ -148,7 +148,7 @@ def delete_run(path: Path, *, keep: Iterable[str] = ()) -> None:
             links = [link for link in inner.glob("*") if link.is_symlink() and inner / link.readlink() in folders]
             _delete([*links, *folders, *inner.glob(".step-*")])
         elif name in _MODEL_FOLDERS and inner.is_dir():
-            _delete(model_files(inner))
+            _delete(list_model_files(inner))
         else:
             _delete([inner])
         if inner.is_dir() and not inner.is_symlink() and not any(inner.iterdir()):  # a link can lead to a larger disk
@@ -209,7 +209,7 @@ def storage_address(config: TrainConfig) -> str | None:
 
 def _local_base(storage: str) -> Path:
     """Returns the folder for the run directories of the nodes that belong to an address."""
-    return user_cache("runs") / hashlib.sha256(storage.encode()).hexdigest()[:8]
+    return get_user_cache("runs") / hashlib.sha256(storage.encode()).hexdigest()[:8]
 
 
 def check_run_dir(config: TrainConfig) -> RunDir:

@@ -12,7 +12,7 @@ from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import refuses_chats
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ClusterError, ModelError, ServingError
-from raylm.models.folder import is_adapter, read_model_config
+from raylm.models.folder import is_adapter, read_config_json
 from raylm.models.rope import check_lengths
 from raylm.serving.engine_check import template_warning
 from raylm.utils.formatting import counted
@@ -46,7 +46,7 @@ _PURPOSES = {
 
 def check_fewer_bits(model: str, folder: str, *, use_gpu: bool) -> None:
     """Logs what the type of a quantized model is good for. Raises ModelError if this processor cannot run it."""
-    form = (read_model_config(folder).get("quantization_config") or {}).get("format")
+    form = (read_config_json(folder).get("quantization_config") or {}).get("format")
     if form in _PURPOSES:
         logger.info("%s: %s", model, _PURPOSES[form])
     if not use_gpu:

@@ -9,7 +9,7 @@ from raylm.engines.precision import needs_more_than_bf16
 from raylm.engines.speculative import engine_options
 from raylm.engines.tool_parsers import tool_settings
 from raylm.engines.vllm_engine import cpu_dtype
-from raylm.models.folder import has_score_head, is_embedding_model, name_of_model, read_model_config
+from raylm.models.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.serving.lora.checks import engine_settings
 
 # Arguments that users cannot set in `engine`, and the options that set them instead.
@@ -37,12 +37,12 @@ def is_pooling(args: ModelArgs) -> bool:
     files."""
     if args.engine.get("runner", "auto") != "auto":
         return bool(args.engine["runner"] == "pooling")
-    return is_embedding_model(args.model) or has_score_head(read_model_config(args.model).get("architectures"))
+    return is_embedding_model(args.model) or has_score_head(read_config_json(args.model).get("architectures"))
 
 
 def model_name(args: ModelArgs) -> str:
     """Returns the name that clients send as `model`: `name`, or that of the folder, file or run."""
-    return args.name or name_of_model(args.model)
+    return args.name or derive_model_name(args.model)
 
 
 def command_line(

@@ -18,8 +18,8 @@ from raylm.engines.tool_parsers import chat_template, tokenizer_folder
 from raylm.engines.vllm_engine import cpu_lacks
 from raylm.errors import ModelError, first_line
 from raylm.models.export.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
-from raylm.models.export.probe import PROBE_FILE, Probe, read_probe, template_digest
-from raylm.models.folder import as_folder
+from raylm.models.export.probe import PROBE_FILE, Probe, digest_template, read_probe
+from raylm.models.folder import resolve_model_folder
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
@@ -79,7 +79,7 @@ class EngineCheck:
         elif "generate" not in await self._engine.get_supported_tasks():
             reason = "a pooling engine returns no log-probabilities"
         else:
-            reason = probe.why_unusable()
+            reason = probe.explain_unusable()
         if reason or probe is None:
             logger.info("%s: the weights are not checked, because %s.", where, reason)
             return None
@@ -146,8 +146,8 @@ def template_warning(args: ModelArgs, probe: Probe | None, where: str) -> str | 
     """Returns a warning if a server has another chat template than the training of a model or adapter."""
     if not (args.verify and probe and probe.template):
         return None
-    served = chat_template(args.engine, tokenizer_folder(as_folder(args.model), args.engine))
-    if template_digest(served) == probe.template:
+    served = chat_template(args.engine, tokenizer_folder(resolve_model_folder(args.model), args.engine))
+    if digest_template(served) == probe.template:
         return None
     return (
         f"{where} was trained with another chat template than the server has, so its chats can get other prompts. "

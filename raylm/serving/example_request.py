@@ -9,7 +9,7 @@ from typing import Any
 from raylm.config.load import read_yaml
 from raylm.config.serving import ModelArgs
 from raylm.engines.tool_parsers import refuses_chats
-from raylm.models.folder import as_folder, has_score_head, read_model_config
+from raylm.models.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.serving.engine_args import is_pooling
 from raylm.serving.middleware.auth import KEY_VARIABLE
@@ -23,7 +23,7 @@ def curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) ->
     """
     body: dict[str, Any]
     messages = [{"role": "user", "content": "Who are you?"}]
-    if has_score_head(read_model_config(args.model).get("architectures")):
+    if has_score_head(read_config_json(args.model).get("architectures")):
         messages.append({"role": "assistant", "content": "An assistant."})
         path = "classify"
         body = {"model": model, "messages": messages}
@@ -31,7 +31,7 @@ def curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) ->
         path = "v1/embeddings"
         body = {"model": model, "input": "Who are you?"}
     # Without max_tokens, curl could wait for minutes on a small machine before it prints the answer.
-    elif refuses_chats(as_folder(args.model), args.engine):
+    elif refuses_chats(resolve_model_folder(args.model), args.engine):
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:

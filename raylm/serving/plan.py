@@ -26,7 +26,7 @@ from raylm.engines.speculative import check_set_once, portable, speculative_conf
 from raylm.engines.tool_parsers import tokenizer_folder
 from raylm.engines.vllm_engine import cpu_dtype
 from raylm.errors import ConfigError, RaylmError
-from raylm.models.folder import as_folder, exported_model, locate
+from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.runs.fingerprint import Code, Model, identify, identify_engine_files
 from raylm.serving.checks import check_cluster, check_fewer_bits, check_model, check_tls, warn_about_model
 from raylm.serving.engine_args import RESERVED, command_line, is_pooling, model_name
@@ -171,7 +171,7 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
         settings = {key: value for key, value in shared.items() if key not in replaced} | explicit
         settings |= {"engine": {**shared.get("engine", {}), **explicit.get("engine", {})}, "name": model_name(entry)}
         with _errors_of_entry(config, index, entry):
-            settings["model"] = locate(exported_model(entry.model)).path
+            settings["model"] = locate_model(find_exported_model(entry.model)).path
             model = load_config(ModelArgs, settings)
             if model.record and is_pooling(model):
                 if "record" in explicit:
@@ -222,7 +222,7 @@ def version_of(args: ModelArgs, guard: GuardSettings | None = None) -> str:
 def _plan_model(entry: ModelArgs, guard: GuardSettings | None, has_gpus: bool, *, is_alone: bool) -> PlannedModel:
     """Checks and plans one model. guard: admission control in its replicas; None behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
-    folder = as_folder(entry.model)
+    folder = resolve_model_folder(entry.model)
     check_model(entry, folder)
     warn_about_model(entry, folder)
     num_gpus = float(gpus_of_engine(entry.engine) * has_gpus if entry.num_gpus == "auto" else entry.num_gpus)
@@ -252,7 +252,7 @@ def _engine_words(model: PlannedModel) -> list[str]:
     from raylm.utils.dtypes import has_native_bf16
 
     args = model.args
-    folder = as_folder(args.model)
+    folder = resolve_model_folder(args.model)
     native_bf16 = has_native_bf16(torch.device("cpu"))
     tokenizer = tokenizer_folder(folder, args.engine)
     return command_line(args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer)

@@ -19,7 +19,7 @@ from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import model_may_choose, tokenizer_folder
 from raylm.engines.vllm_engine import check_vllm, shorten_socket_paths
 from raylm.errors import ServingError
-from raylm.models.folder import as_folder
+from raylm.models.folder import resolve_model_folder
 from raylm.serving.engine_args import command_line, model_name
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.routes import check_bases, serve_adapters
@@ -76,7 +76,7 @@ class Replica:
         shorten_socket_paths()
         from vllm.entrypoints.launchers.api_server.entry import build_async_engine_client
 
-        folder = as_folder(args.model)
+        folder = resolve_model_folder(args.model)
         tokenizer = tokenizer_folder(folder, args.engine)
         self._model_may_choose = model_may_choose(args.tool_call_parser, args.engine, tokenizer)
         self._namespace = _parse(args, folder, tokenizer)

@@ -14,7 +14,7 @@ import openai
 from raylm.errors import ModelError, ServingError, first_line
 from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
-from raylm.models.folder import exported_model
+from raylm.models.folder import find_exported_model
 from raylm.runs.run_dir import RunDir
 from raylm.serving.client import connect
 from raylm.utils.urls import hide_secrets
@@ -70,7 +70,7 @@ def verify(address: str, model: Path, api_key: str | None) -> Verification:
 
 def find_probes(model: Path) -> list[Probe]:
     """Returns the probe of a model or adapter, or those of the model and the adapter of a run or a sweep's best run."""
-    folders = (model, Path(exported_model(str(model))), RunDir(model).adapter, RunDir(model / "best").adapter)
+    folders = (model, Path(find_exported_model(str(model))), RunDir(model).adapter, RunDir(model / "best").adapter)
     return [probe for folder in dict.fromkeys(map(Path.resolve, folders)) if (probe := read_probe(folder))]
 
 
@@ -83,7 +83,7 @@ def _rank(result: Verification) -> tuple[bool, bool, float]:
 
 def _compare(client: openai.OpenAI, card: Any, probe: Probe, address: str) -> Comparison:
     """Compares one model of a server. card: its entry in the list of models."""
-    if reason := probe.why_unusable():
+    if reason := probe.explain_unusable():
         return Comparison("cannot tell", None, reason)
     max_model_len = getattr(card, "max_model_len", None) or 2**31
     probe = probe.shorten(max_model_len - 1)

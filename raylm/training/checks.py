@@ -27,7 +27,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     config = resolved.config
     from raylm.data.templates.resolve import load_chat_template
     from raylm.data.tokenization.pipeline import build_row_tokenizer
-    from raylm.models.export.save import check_files
+    from raylm.models.export.save import check_savable
     from raylm.optim.build import check_optimizer
     from raylm.training.export import tokenizer_and_end
     from raylm.training.method_checks import check_compiler
@@ -66,7 +66,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     tokenizer, _ = tokenizer_and_end(config, tokenizer)
     check_embedding(config, tokenizer, model_config, section.path)
     if config.export.enabled:
-        check_files(section.path, model_config.save_pretrained, tokenizer.save_pretrained)
+        check_savable(section.path, model_config.save_pretrained, tokenizer.save_pretrained)
     return resolved
 
 

@@ -19,10 +19,10 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import read_first_rows
 from raylm.data.templates.resolve import find_end_tokens
 from raylm.data.tokenization.prompts import collect_end_token_ids
-from raylm.models.folder import as_folder, folder_with, read_json
+from raylm.models.folder import fetch_model_files, read_json, resolve_model_folder
 from raylm.models.generation_config import GENERATION_FILE
-from raylm.models.load import structure_of
-from raylm.models.output_embeddings import read_output_rows
+from raylm.models.load import build_meta_model
+from raylm.models.output_embeddings import read_output_embeddings
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.utils.filesystem import scheme_of
@@ -40,7 +40,9 @@ _MAX_FILES = 32
 
 def declared_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
     """Returns the end tokens that the configuration, the generation settings and the tokenizer of a model name."""
-    folder = folder_with([GENERATION_FILE], as_folder(section.path, section.revision), section.revision)
+    folder = fetch_model_files(
+        [GENERATION_FILE], resolve_model_folder(section.path, section.revision), section.revision
+    )
     entries = (
         read_json(Path(folder) / GENERATION_FILE).get("eos_token_id"),
         getattr(model_config.get_text_config(), "eos_token_id", None),
@@ -82,7 +84,7 @@ def warn_about_untrained_ends(
     unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), num_rows)}.difference(end_ids)
     neighbors = sorted((token for token in unused if token < num_rows), key=lambda token: abs(token - end_ids[0]))
     is_declared = declared_end_ids(config.model, model_config, tokenizer).issuperset(end_ids)
-    rows = read_output_rows(config.model, model_config, end_ids + neighbors[:_MAX_ROWS], download=not is_declared)
+    rows = read_output_embeddings(config.model, model_config, end_ids + neighbors[:_MAX_ROWS], download=not is_declared)
     if rows is None:
         return
     untrained = [token for place, token in enumerate(end_ids) if _has_copy(rows, place)]
@@ -125,7 +127,7 @@ def _has_copy(rows: Tensor, place: int) -> bool:
 
 def _frozen_rows(config: TrainConfig, model_config: Any, token_ids: list[int]) -> list[int]:
     """Returns the tokens whose rows in the output layer the run does not train."""
-    head = unwrap_model(prepare_model(structure_of(config.model, model_config), config)).get_output_embeddings()
+    head = unwrap_model(prepare_model(build_meta_model(config.model, model_config), config)).get_output_embeddings()
     layer = getattr(head, "token_adapter", head)
     if hasattr(layer, "token_indices"):  # PEFT's trainable tokens
         return [token for token in token_ids if token not in layer.token_indices["default"]]

@@ -15,21 +15,21 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, build_prompt_renderer, find_end_tokens, load_chat_template
 from raylm.errors import CheckpointError, ModelError
-from raylm.models.export.log_probs import log_probs_of, recording_peaks, replacing_weights
-from raylm.models.export.probe import Probe, make_prompts, with_tokenizer
+from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks, replace_weights
+from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts
 from raylm.models.export.read_back import (
     TrainedModel,
+    attach_adapter,
     export_and_read_back,
-    load_mapped,
+    load_memory_mapped,
     read_back_adapter,
     warn_if_unreadable,
-    with_adapter,
 )
-from raylm.models.export.save import export_adapter, storage_dtype
-from raylm.models.export.shards import merged_tensors, unique_tensors
-from raylm.models.folder import as_folder, complete_folder
-from raylm.models.load import load_for_sharding, stored_dtype
-from raylm.models.nf4 import use_4bit
+from raylm.models.export.save import export_adapter, resolve_export_dtype
+from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors
+from raylm.models.folder import resolve_model_folder, write_model_folder
+from raylm.models.load import load_for_sharding, read_stored_dtype
+from raylm.models.nf4 import replace_with_nf4_linears
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
@@ -55,7 +55,7 @@ def tokenizer_and_end(config: TrainConfig, tokenizer: Any = None) -> tuple[Any, 
     """
     section = config.model
     tokenizer = tokenizer or load_tokenizer(
-        as_folder(section.path, section.revision),
+        resolve_model_folder(section.path, section.revision),
         revision=section.revision,
         trust_remote_code=section.trust_remote_code,
     )
@@ -158,10 +158,10 @@ def export(
     base = None
     with warn_if_unreadable("the exported model"):
         _check_disk_space(config, run, model)
-        base = load_mapped(config.model, run.path, scores=config.objective.spec.scores)
+        base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
     if is_quantized and base is not None:
         for loaded in (model, base):
-            use_4bit(loaded, torch.device("cpu"), compute_dtype=torch.float32)
+            replace_with_nf4_linears(loaded, torch.device("cpu"), compute_dtype=torch.float32)
     trained = _measure_trainer(config, model, base, state or {}, tokenizer)
     events = read_events(run.path)
     started = events[0]["time"] if events else 0.0
@@ -177,7 +177,7 @@ def export(
             replace(trained, probe=probe),
             tokenizer,
             run.export,
-            dtype=storage_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
+            dtype=resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
             may_widen=config.export.dtype == "auto",
             setting="export.dtype=",
             end_tokens=find_end_tokens,
@@ -192,7 +192,7 @@ def _check_disk_space(config: TrainConfig, run: RunDir, model: Any) -> None:
     """Raises ModelError if the temporary files with the experts of the base would leave no room for the export."""
     num_in_experts = sum(weight.numel() for weight in model.parameters() if weight.ndim == 3)
     num_weights = sum(weight.numel() for weight in model.parameters())
-    num_bytes = (num_in_experts + num_weights) * stored_dtype(config.model).itemsize
+    num_bytes = (num_in_experts + num_weights) * read_stored_dtype(config.model).itemsize
     if num_in_experts and shutil.disk_usage(run.path).free < num_bytes:
         problem = f"has less than the {num_bytes / 1e9:,.1f} GB of free space for a copy of the experts and the export."
         raise ModelError(str(run.path), problem, "Make room, and run raylm export.")
@@ -202,7 +202,7 @@ def _export_adapter(
     config: TrainConfig, run: RunDir, model: Any, meta: CheckpointMeta, tokenizer: Any, probe: Probe, base: Any
 ) -> float | None:
     """Writes the adapter, and returns the share of the training's change that it keeps."""
-    with complete_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
+    with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
         export_adapter(model, tokenizer, scratch)
         share = read_back_adapter(probe, base, scratch, str(run.adapter))
     write_card(config, run, run.adapter, meta)
@@ -216,29 +216,35 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
     base: None if it cannot be loaded. Nothing is measured then.
     """
     causal = unwrap_model(model)
-    in_memory = dict(unique_tensors(causal))
+    in_memory = dict(iterate_unique_tensors(causal))
 
     def read_weight(name: str) -> Tensor:
         return read_trained_weight(state, name, config) if f"model/{name}" in state else in_memory[name]
 
     def weights() -> Iterator[tuple[str, Tensor]]:
-        return merged_tensors(model) if config.method.merges else ((name, read_weight(name)) for name in in_memory)
+        return (
+            iterate_merged_tensors(model) if config.method.merges else ((name, read_weight(name)) for name in in_memory)
+        )
 
     probe = Probe([], [], [])
     peaks = [0.0]
     if base is not None and not config.objective.spec.scores:
         with warn_if_unreadable("the exported model"):
-            prompts = make_prompts(tokenizer)
+            prompts = make_probe_prompts(tokenizer)
             if config.method.merges:
-                trained = log_probs_of(model, prompts, recording_peaks(model, peaks))
+                trained = compute_probe_log_probs(model, prompts, record_peaks(model, peaks))
             else:
-                trained = log_probs_of(
-                    base, prompts, replacing_weights(base, read_weight), recording_peaks(base, peaks)
+                trained = compute_probe_log_probs(
+                    base, prompts, replace_weights(base, read_weight), record_peaks(base, peaks)
                 )
             continued = config.lora_or_default.adapter if config.method.adapter else None
-            start = log_probs_of(with_adapter(base, Path(continued).expanduser()), prompts) if continued else []
-            probe = Probe(prompts, trained, log_probs_of(base, prompts), start)
+            start = (
+                compute_probe_log_probs(attach_adapter(base, Path(continued).expanduser()), prompts)
+                if continued
+                else []
+            )
+            probe = Probe(prompts, trained, compute_probe_log_probs(base, prompts), start)
             render = build_prompt_renderer(tokenizer, config.data.chat_template_kwargs)
-            probe = with_tokenizer(probe, tokenizer, render, causal.config.get_text_config().vocab_size)
+            probe = add_tokenizer_encodings(probe, tokenizer, render, causal.config.get_text_config().vocab_size)
     base_weights = {} if base is None else base.state_dict()
     return TrainedModel(causal, weights, base_weights, probe, max(peaks), config.model.trust_remote_code)

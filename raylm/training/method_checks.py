@@ -5,8 +5,8 @@ from typing import Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.models.load import quantization_method, structure_of
-from raylm.models.lora.apply import check_lora, check_new_rows
+from raylm.models.load import build_meta_model, get_quantization_method
+from raylm.models.lora.apply import check_lora, check_new_tokens
 from raylm.models.nf4 import check_bitsandbytes, check_quantizable
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
@@ -21,7 +21,7 @@ def check_quantized_base(config: TrainConfig, stored: dict[str, Any]) -> None:
     if not stored.get("load_in_4bit") or not config.method.quantized or needs_merging:
         remedy = "Use the original model. 4-bit weights of bitsandbytes need training.method=qlora, without tasks."
         raise ModelError(
-            path, f"is quantized ({quantization_method(stored)}), which this run does not support.", remedy
+            path, f"is quantized ({get_quantization_method(stored)}), which this run does not support.", remedy
         )
     merge = "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL --output FOLDER"
     logger.warning("%s is quantized, so the run exports only an adapter. To get a merged model: %s", path, merge)
@@ -43,11 +43,11 @@ def check_method(config: TrainConfig, model_config: Any) -> None:
     if training.method == "lisa":
         check_lisa(config.lisa_or_default, model_config)
     if training.method == "new_rows":
-        check_new_rows(model_config, section.path)
+        check_new_tokens(model_config, section.path)
     has_patterns = training.freeze or config.optimizer.learning_rates
     if not (scores or method.adapter or has_patterns):
         return
-    model = structure_of(section, model_config, scores=scores)
+    model = build_meta_model(section, model_config, scores=scores)
     if method.adapter:
         check_lora(model, config.lora_or_default, vision_tower=training.vision_tower)
         if method.quantized:

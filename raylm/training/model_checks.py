@@ -9,8 +9,8 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
-from raylm.models.load import structure_of
-from raylm.models.rope import rope_overrides
+from raylm.models.load import build_meta_model
+from raylm.models.rope import build_rope_overrides
 from raylm.objectives.load import check_model_use, locate_tokenizer
 from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_teacher_use
 from raylm.training.end_tokens import learned_end_ids, warn_about_untrained_ends
@@ -24,11 +24,11 @@ def check_models(config: TrainConfig) -> Any:
     fit the run. Reads neither weights nor tokenizers."""
     model_config = check_model_use(make_policy_use(config))
     if config.training.sequence_parallel_size > 1:
-        check_heads(structure_of(config.model, model_config), config.training.sequence_parallel_size)
+        check_heads(build_meta_model(config.model, model_config), config.training.sequence_parallel_size)
     check_method(config, model_config)
     if config.rollout:
         if config.model.rope:
-            rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
+            build_rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
         for source in config.rollout.rewards:
             if not source.is_function:
                 check_model_use(make_reward_model_use(source, config.data.max_seq_len))

@@ -22,8 +22,8 @@ from raylm.data.sources.feedback import resolve_recorded_format
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
 from raylm.errors import ConfigError, nearest
-from raylm.models.folder import as_folder, exported_model, locate, resolve_commit
-from raylm.models.lora.files import adopt_settings
+from raylm.models.folder import find_exported_model, locate_model, resolve_commit, resolve_model_folder
+from raylm.models.lora.files import adopt_adapter_settings
 from raylm.optim.checks import check_optimizer_use
 from raylm.runs.metrics import metrics_of
 from raylm.runs.run_dir import RunDir, locate_run_dir, storage_address
@@ -74,7 +74,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
     check_optimizer_use(config)
-    locate(config.model.path)
+    locate_model(config.model.path)
     if not config.objective.is_online:
         for files in (train_files, eval_files):
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
@@ -82,7 +82,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
 
     config = _with_commits(config)
     model = config.model
-    tokenizer = TokenizerSource(as_folder(model.path), model.path, model.revision, model.trust_remote_code)
+    tokenizer = TokenizerSource(resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code)
     return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
 
 
@@ -120,7 +120,7 @@ def with_absolute_inputs(config: TrainConfig) -> TrainConfig:
         },
         "objective": {
             "function": _absolute(config.objective.function),
-            "teacher": (teacher := config.objective.teacher) and _absolute(exported_model(teacher)),
+            "teacher": (teacher := config.objective.teacher) and _absolute(find_exported_model(teacher)),
         },
     }
     if (zero := config.deepspeed) is not None and isinstance(zero.config, str):
@@ -135,7 +135,7 @@ def with_absolute_inputs(config: TrainConfig) -> TrainConfig:
         names = tuple(map(_absolute_yaml, tasks.tasks))
         changes["evaluation"] = {"tasks": names, "task_data": _absolute(tasks.task_data)}
     sections = {name: getattr(config, name).model_copy(update=update) for name, update in changes.items()}
-    lora = adopt_settings(config.lora) if config.lora and config.lora.adapter else config.lora
+    lora = adopt_adapter_settings(config.lora) if config.lora and config.lora.adapter else config.lora
     return config.model_copy(update={**sections, "lora": lora})
 
 
@@ -178,7 +178,7 @@ def _with_commits(config: TrainConfig) -> TrainConfig:
 def _with_commit(source: RewardConfig) -> RewardConfig:
     if source.is_function:
         return source
-    return source.model_copy(update={"revision": resolve_commit(exported_model(source.path), source.revision)})
+    return source.model_copy(update={"revision": resolve_commit(find_exported_model(source.path), source.revision)})
 
 
 def _absolute_location(location: str | None) -> str | None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from raylm.models.structure import decoder_blocks
+from raylm.models.structure import get_decoder_blocks
 
 
 def select_evenly(num_layers: int, count: int) -> tuple[int, ...]:
@@ -21,7 +21,7 @@ def keep_layers(model: Any, layers: Sequence[int]) -> Any:
 
     Both models share their tensors. Raises ModelError if the decoder blocks cannot be found.
     """
-    blocks = decoder_blocks(model)
+    blocks = get_decoder_blocks(model)
     prefix = next(name for name, module in model.named_modules() if module is blocks) + "."
     config = _with_layers(model.config, layers)
     with torch.device("meta"):

@@ -25,9 +25,9 @@ from raylm.engines.vllm_engine import engine_environment, load_engine
 from raylm.errors import DataError, ModelError
 from raylm.inference.generate import run_generation
 from raylm.models.export.save import save_tokenizer
-from raylm.models.folder import as_folder, complete_folder
+from raylm.models.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_as_stored, load_model_config
-from raylm.models.rope import max_positions
+from raylm.models.rope import get_max_positions
 from raylm.models.tokenizer import load_tokenizer
 from raylm.training.run import run_training
 from raylm.utils.cluster import ray_session
@@ -68,7 +68,7 @@ class DistillResult:
 def run_distillation(config: DistillConfig) -> DistillResult:
     """Creates, trains and measures a draft. Raises RaylmError, if possible before a model is loaded."""
     output = Path(config.output).expanduser().resolve()
-    target = as_folder(config.model)
+    target = resolve_model_folder(config.model)
     work = output / _WORK
     if output.exists() and (not output.is_dir() or {path.name for path in output.iterdir()} - {_WORK}):
         raise ModelError(str(output), "exists and is not an empty folder.", "Choose another output.")
@@ -83,7 +83,7 @@ def run_distillation(config: DistillConfig) -> DistillResult:
     with lock_file(work / "lock"), ray_session(config.cluster_address, num_cpus=num_cpus) as ray:
         parameters, target_parameters = _write_untrained(section, layers, untrained)
         rows = _generate_rows(config, work)
-        train, held_out = split_rows(rows, eval_rows=config.eval_rows, max_tokens=config.max_tokens)
+        train, held_out = split_held_out(rows, eval_rows=config.eval_rows, max_tokens=config.max_tokens)
         encoder = PromptEncoder(load_tokenizer(target), config.model)
         prompts = [encoder.encode_conversation(_conversation(row, row["messages"])) for row in held_out]
         export = _train(config, train, str(untrained), work)
@@ -108,7 +108,7 @@ def run_distillation(config: DistillConfig) -> DistillResult:
     return result
 
 
-def split_rows(
+def split_held_out(
     rows: Sequence[dict[str, Any]], *, eval_rows: int, max_tokens: int
 ) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
     """Splits answered rows of `raylm generate` into training rows and the last `eval_rows` for measurements.
@@ -161,9 +161,9 @@ def _write_untrained(section: ModelConfig, layers: Sequence[int], target: Path) 
     """Writes the draft before training. Returns the numbers of parameters of the draft and the target."""
     model = load_as_stored(section)
     draft = keep_layers(model, layers)
-    with complete_folder(target, draft.config) as scratch:
+    with write_model_folder(target, draft.config) as scratch:
         draft.save_pretrained(scratch)
-        save_tokenizer(load_tokenizer(as_folder(section.path)), model, scratch)
+        save_tokenizer(load_tokenizer(resolve_model_folder(section.path)), model, scratch)
     return draft.num_parameters(), model.num_parameters()
 
 
@@ -205,7 +205,7 @@ def _train(config: DistillConfig, rows: Sequence[dict[str, Any]], draft: str, wo
 def _seq_len(rows: Sequence[dict[str, Any]], draft: str) -> int:
     """Returns the length of the longest row, plus a few tokens that the template adds after an answer."""
     longest = max(row["prompt_tokens"] + row["tokens"] for row in rows)
-    limit = max_positions(load_model_config(ModelConfig(path=draft)))
+    limit = get_max_positions(load_model_config(ModelConfig(path=draft)))
     wanted = max(_MIN_SEQ_LEN, longest + 8)
     return wanted if limit is None else min(wanted, limit)
 

@@ -15,14 +15,14 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, nearest
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
-from raylm.models.export.shards import weight_files
+from raylm.models.export.shards import list_weight_files
 from raylm.models.folder import read_json
-from raylm.models.gguf_tokenizer import write_tokenizer
-from raylm.models.load import check_not_quantized, load_config, load_for_sharding
-from raylm.models.rope import max_positions, original_positions
+from raylm.models.gguf_tokenizer import write_gguf_tokenizer
+from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
+from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.utils.locks import work_folder
 
-TYPES = ("f32", "f16", "bf16", "q8_0", "q4_0")
+GGUF_TYPES = ("f32", "f16", "bf16", "q8_0", "q4_0")
 """Data types of matrices, by llama.cpp's names."""
 
 
@@ -55,7 +55,7 @@ ARCHITECTURES = {
 """`model_type` in config.json -> architecture."""
 
 
-class Tensor(NamedTuple):
+class GgufTensor(NamedTuple):
     """A tensor of the file. storage: gguf.GGMLQuantizationType; read: returns it as a contiguous fp32 array."""
 
     shape: tuple[int, ...]
@@ -69,7 +69,7 @@ def write_gguf(folder: Path, file: Path, kind: str) -> float | None:
     Returns the share of the training's change that the weights in the file keep, or None if it is unknown. Raises
     ModelError if the model is not supported, or the file exists or cannot be written.
     """
-    check_file(file, kind)
+    check_gguf_target(file, kind)
     check_not_quantized(folder)
     try:
         with work_folder(file) as work:
@@ -115,7 +115,7 @@ def _write(folder: Path, file: Path, kind: str) -> None:
     import numpy as np
     from transformers import AutoTokenizer
 
-    config = load_config(ModelConfig(path=str(folder)))
+    config = load_model_config(ModelConfig(path=str(folder)))
     architecture = _architecture(config, str(folder))
     with closing(gguf.GGUFWriter(file, architecture.name)) as writer, ExitStack() as files:
         tensors = _tensors(folder, config, architecture, kind, files)
@@ -126,7 +126,7 @@ def _write(folder: Path, file: Path, kind: str) -> None:
         tensors |= _write_rope(writer, config, architecture)
         num_rows = tensors["token_embd.weight"].shape[0]
         tokenizer = AutoTokenizer.from_pretrained(folder)
-        write_tokenizer(writer, tokenizer, str(folder), num_rows=num_rows, ends=_ends(folder))
+        write_gguf_tokenizer(writer, tokenizer, str(folder), num_rows=num_rows, ends=_ends(folder))
         for name, (shape, storage, _) in tensors.items():
             block, size = gguf.GGML_QUANT_SIZES[storage]
             writer.add_tensor_info(name, shape, np.dtype(np.float32), math.prod(shape) // block * size, storage)
@@ -170,10 +170,10 @@ def _ends(folder: Path) -> list[int]:
     return ends if isinstance(ends, list) else [] if ends is None else [ends]
 
 
-def check_file(file: Path, kind: str) -> None:
+def check_gguf_target(file: Path, kind: str) -> None:
     """Raises ModelError if the file exists, or its folder or the type does not."""
-    if kind not in TYPES:
-        raise ModelError(f"type={kind}", "is not a type of GGUF exports.", nearest(kind, TYPES))
+    if kind not in GGUF_TYPES:
+        raise ModelError(f"type={kind}", "is not a type of GGUF exports.", nearest(kind, GGUF_TYPES))
     if file.exists():
         raise ModelError(str(file), "exists.", "Delete it, or choose another name.")
     if not file.parent.is_dir():
@@ -183,7 +183,7 @@ def check_file(file: Path, kind: str) -> None:
 def _write_shape(writer: Any, config: Any, architecture: Architecture) -> None:
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
     window = getattr(config, "sliding_window", None)
-    context = max_positions(config)
+    context = get_max_positions(config)
     if window and getattr(config, "use_sliding_window", True):
         if architecture.has_windows:
             writer.add_sliding_window(window)
@@ -204,7 +204,7 @@ def _write_shape(writer: Any, config: Any, architecture: Architecture) -> None:
         writer.add_final_logit_softcapping(cap)
 
 
-def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[str, Tensor]:
+def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[str, GgufTensor]:
     """Writes the rotary positions. Returns a tensor with the factors of Llama 3's scaling. Raises ModelError for other
     scalings that llama.cpp does not support for this architecture."""
     import gguf
@@ -220,7 +220,7 @@ def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[st
         writer.add_rope_scaling_type(gguf.RopeScalingType(scaling))
         writer.add_rope_scaling_factor(rope["factor"])
         if scaling == "yarn":
-            writer.add_rope_scaling_orig_ctx_len(original_positions(config))
+            writer.add_rope_scaling_orig_ctx_len(get_original_positions(config))
             writer.add_rope_scaling_yarn_beta_fast(rope.get("beta_fast") or 32.0)
             writer.add_rope_scaling_yarn_beta_slow(rope.get("beta_slow") or 1.0)
     elif scaling == "llama3" and architecture.name == "llama":
@@ -229,7 +229,7 @@ def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[st
         scaled, _ = ROPE_INIT_FUNCTIONS[scaling](config, "cpu")
         plain = rope["rope_theta"] ** -(scaled.new_tensor(range(0, dim, 2)) / dim)
         factors = (plain / scaled).numpy()
-        return {"rope_freqs.weight": Tensor(factors.shape, gguf.GGMLQuantizationType.F32, lambda: factors)}
+        return {"rope_freqs.weight": GgufTensor(factors.shape, gguf.GGMLQuantizationType.F32, lambda: factors)}
     elif scaling != "default":
         raise ModelError(
             f"rope_type={scaling}",
@@ -239,15 +239,17 @@ def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[st
     return {}
 
 
-def _tensors(folder: Path, config: Any, architecture: Architecture, kind: str, files: ExitStack) -> dict[str, Tensor]:
+def _tensors(
+    folder: Path, config: Any, architecture: Architecture, kind: str, files: ExitStack
+) -> dict[str, GgufTensor]:
     """Returns the tensors of the file by name. Raises ModelError for weights that the architecture does not have."""
     import torch
     from safetensors import safe_open
     from transformers import AutoModelForCausalLM
 
     names = _tensor_names(config, architecture)
-    tensors: dict[str, Tensor] = {}
-    for path in weight_files(folder):
+    tensors: dict[str, GgufTensor] = {}
+    for path in list_weight_files(folder):
         weights = files.enter_context(safe_open(path, framework="pt"))
         for key in weights.keys():  # noqa: SIM118
             name = names.get_name(key, try_suffixes=(".weight", ".bias"))
@@ -255,7 +257,7 @@ def _tensors(folder: Path, config: Any, architecture: Architecture, kind: str, f
                 raise ModelError(f"{path}: {key}", f"is not part of llama.cpp's {architecture.name}.")
             shape = tuple(weights.get_slice(key).get_shape())
             read = partial(_read, weights, key, config, architecture)
-            tensors[name] = Tensor(shape, _storage(name, shape, kind), read)
+            tensors[name] = GgufTensor(shape, _storage(name, shape, kind), read)
     with torch.device("meta"):
         expected = [key for key, _ in AutoModelForCausalLM.from_config(config).named_parameters()]
     missing = [key for key in expected if names.get_name(key, try_suffixes=(".weight", ".bias")) not in tensors]

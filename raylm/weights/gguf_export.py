@@ -4,8 +4,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.models.export.probe import read_probe
-from raylm.weights.gguf import check_file, write_gguf
-from raylm.weights.hub import local_folder
+from raylm.weights.gguf import check_gguf_target, write_gguf
+from raylm.weights.hub import resolve_source_folder
 
 _FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
 """llama.cpp's names of data types, in the order in which `auto` tries them -> those of `export.dtype`."""
@@ -24,8 +24,8 @@ class GgufResult:
 
 def export_gguf(model: str, file: Path, kind: str) -> GgufResult:
     """Writes a GGUF file. See `raylm.export_gguf`."""
-    check_file(file, "bf16" if kind == "auto" else kind)
-    folder = local_folder(model)
+    check_gguf_target(file, "bf16" if kind == "auto" else kind)
+    folder = resolve_source_folder(model)
     if kind == "auto":
         probe = read_probe(folder)
         kind = next(name for name, dtype in _FLOAT_TYPES.items() if not (probe and probe.loses_change_in(dtype)))

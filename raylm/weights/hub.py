@@ -4,7 +4,7 @@ import logging
 from pathlib import Path
 
 from raylm.errors import ModelError, first_line
-from raylm.models.folder import code_files, exported_model, is_adapter, locate, model_files
+from raylm.models.folder import find_exported_model, is_adapter, list_code_files, list_model_files, locate_model
 from raylm.runs.checkpoints.layout import newest_checkpoint
 from raylm.runs.run_dir import RunDir
 
@@ -15,7 +15,7 @@ def push(model: str, repository: str) -> str:
     """Uploads a model to the Hugging Face hub. See `raylm.push_to_hub`."""
     from huggingface_hub import HfApi
 
-    folder = local_folder(model)
+    folder = resolve_source_folder(model)
     api = HfApi()
     try:
         if api.repo_exists(repository):
@@ -24,7 +24,7 @@ def push(model: str, repository: str) -> str:
         api.upload_folder(
             folder_path=folder,
             repo_id=address.repo_id,
-            allow_patterns=[path.name for path in (*model_files(folder), *code_files(folder))],
+            allow_patterns=[path.name for path in (*list_model_files(folder), *list_code_files(folder))],
             delete_patterns=["*.safetensors", "*.safetensors.index.json"],  # of a model with other files
             commit_message="Model trained with raylm",
         )
@@ -34,7 +34,7 @@ def push(model: str, repository: str) -> str:
     return str(address)
 
 
-def local_folder(model: str) -> Path:
+def resolve_source_folder(model: str) -> Path:
     """Returns the folder of a run's exported model, or of another model. Downloads hub models. Raises RaylmError.
 
     If the run has a newer checkpoint than its exported model, that is exported first.
@@ -47,7 +47,7 @@ def local_folder(model: str) -> Path:
 
         logger.info("exporting the model of %s", run.path)
         export_run(run.path)
-    location = locate(exported_model(model))
+    location = locate_model(find_exported_model(model))
     if location.kind == "gguf":
         raise ModelError(model, "is a GGUF file already.", "Use the folder of the model.")
     if location.kind == "hub":

@@ -6,20 +6,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raylm.config.load import load_config as load_settings
+from raylm.config.load import load_model_config as load_settings
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import build_prompt_renderer, find_end_tokens
 from raylm.errors import ModelError
-from raylm.models.export.comparison import compare_with_files, distance
-from raylm.models.export.log_probs import log_probs_of, recording_peaks
-from raylm.models.export.probe import Probe, make_prompts, read_probe, with_tokenizer
-from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_mapped, warn_if_unreadable
-from raylm.models.export.save import check_files, check_output, storage_dtype
-from raylm.models.export.shards import unique_tensors
-from raylm.models.folder import as_folder
-from raylm.models.load import load_config
-from raylm.models.lora.load import load_adapted, merge_checked, read_peft_config, sample_logits
+from raylm.models.export.comparison import compare_with_files, compute_rms_distance
+from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks
+from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts, read_probe
+from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_memory_mapped, warn_if_unreadable
+from raylm.models.export.save import check_output_folder, check_savable, resolve_export_dtype
+from raylm.models.export.shards import iterate_unique_tensors
+from raylm.models.folder import resolve_model_folder
+from raylm.models.load import load_model_config
+from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 
@@ -47,64 +47,66 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     """
     adapter = adapter.expanduser()
     output = output.expanduser()
-    check_output(output)
+    check_output_folder(output)
     load_settings(ExportConfig, {"dtype": dtype})
     base = base or read_peft_config(adapter).base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Name it with --base.")
     section = ModelConfig(path=base, attention="eager")  # the prompts of the probe are padded
-    if getattr(load_config(section), "quantization_config", None) is not None:
+    if getattr(load_model_config(section), "quantization_config", None) is not None:
         raise ModelError(
             base, "is quantized, so an adapter cannot be merged into it.", "Name the original model with --base."
         )
     has_tokenizer = (adapter / "tokenizer_config.json").is_file()  # plain PEFT saves none
-    tokenizer = load_tokenizer(str(adapter) if has_tokenizer else as_folder(base))
-    check_files(str(adapter), tokenizer.save_pretrained)
+    tokenizer = load_tokenizer(str(adapter) if has_tokenizer else resolve_model_folder(base))
+    check_savable(str(adapter), tokenizer.save_pretrained)
     ends = find_end_tokens(tokenizer, str(adapter))
-    adapted = load_adapted(section, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)
+    adapted = load_base_with_adapter(section, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)
     is_scorer = not unwrap_model(adapted).can_generate()
     probe = Probe([], [], [])
     peaks = [0.0]
     if not is_scorer:
         with warn_if_unreadable(output):
             probe = _measure_adapter(adapted, adapter, tokenizer, peaks)
-    expected = sample_logits(adapted)
-    model = merge_checked(adapted, str(adapter))
+    expected = compute_sample_logits(adapted)
+    model = merge_and_verify(adapted, str(adapter))
     output.parent.mkdir(parents=True, exist_ok=True)
-    base_weights = load_mapped(section, output.parent, scores=is_scorer).state_dict()
+    base_weights = load_memory_mapped(section, output.parent, scores=is_scorer).state_dict()
     written = export_and_read_back(
-        TrainedModel(model, partial(unique_tensors, model), base_weights, probe, max(peaks)),
+        TrainedModel(model, partial(iterate_unique_tensors, model), base_weights, probe, max(peaks)),
         tokenizer,
         output,
-        dtype=storage_dtype(dtype, section, scores=is_scorer),
+        dtype=resolve_export_dtype(dtype, section, scores=is_scorer),
         may_widen=dtype == "auto",
         setting="--dtype=",
         end_tokens=ends,
     )
-    merged = load_mapped(ModelConfig(path=str(output)), output.parent, scores=is_scorer)
-    difference = float((sample_logits(merged) - expected).abs().max())
+    merged = load_memory_mapped(ModelConfig(path=str(output)), output.parent, scores=is_scorer)
+    difference = float((compute_sample_logits(merged) - expected).abs().max())
     return MergeResult(str(output), base, difference, written.dtype, written.kept_share)
 
 
 def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[float]) -> Probe:
-    """Returns the log-probabilities of base and adapter before they are merged. peaks: see `recording_peaks`.
+    """Returns the log-probabilities of base and adapter before they are merged. peaks: see `record_peaks`.
 
     The probe names the adapter's run only if they are those of its trainer.
     """
     saved = read_probe(folder)
-    if saved and saved.why_unusable():
+    if saved and saved.explain_unusable():
         saved = None
-    prompts = saved.prompts if saved else make_prompts(tokenizer)
-    trained = log_probs_of(adapted, prompts, recording_peaks(adapted, peaks))
+    prompts = saved.prompts if saved else make_probe_prompts(tokenizer)
+    trained = compute_probe_log_probs(adapted, prompts, record_peaks(adapted, peaks))
     if saved and not saved.is_quantized:
         if compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
             return replace(saved, written=[], kept_share=None)
         message = "%s gives other log-probabilities with this base than in its training, by %.2g nats per token."
-        logger.warning(f"{message} Was it trained on another model?", folder, distance(trained, saved.trained))
+        logger.warning(
+            f"{message} Was it trained on another model?", folder, compute_rms_distance(trained, saved.trained)
+        )
         saved = None
     with adapted.disable_adapter():
-        probe = Probe(prompts, trained, log_probs_of(adapted, prompts))
+        probe = Probe(prompts, trained, compute_probe_log_probs(adapted, prompts))
     if saved:  # trained on the quantized version of this base
         probe = replace(probe, run=saved.run, started=saved.started, step=saved.step)
     num_rows = unwrap_model(adapted).config.get_text_config().vocab_size
-    return with_tokenizer(probe, tokenizer, build_prompt_renderer(tokenizer), num_rows)
+    return add_tokenizer_encodings(probe, tokenizer, build_prompt_renderer(tokenizer), num_rows)

@@ -8,7 +8,7 @@ import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.models.vocabulary import NEW_ROWS
+from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.training.checks import check_run
 from tests.data.traffic import Traffic
 from tests.tiny import build_tiny_model
@@ -21,7 +21,7 @@ EXAMPLES.remove(ROOT / "examples/vision/sft.yaml")  # needs another model: tests
 @pytest.fixture(scope="module")
 def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("tiny") / "model"
-    return build_tiny_model(folder, max_position_embeddings=1024, **{NEW_ROWS: [300, 3]})
+    return build_tiny_model(folder, max_position_embeddings=1024, **{NEW_TOKENS_KEY: [300, 3]})
 
 
 def _record_answers(folder: Path) -> Path:

@@ -116,7 +116,7 @@ def test_the_host_waits_for_the_gpu_once_in_a_step(process: Ranks, model: Path, 
 def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -> str:
     """Trains packed rows of a family for a step. Returns the attention that `auto` uses."""
     from raylm.config.shared import ModelConfig
-    from raylm.models.load import attention_of
+    from raylm.models.load import select_attention
     from raylm.objectives.module import LossModule, verify_model_outputs
     from raylm.utils.device import autocast
     from tests.gpu.pretended import GPU, pretended_gpu
@@ -126,7 +126,7 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     more = {"gemma4_text": {"global_head_dim": 16}, "granitemoehybrid": {"mamba_n_heads": 16}}
     settings |= more.get(family, {})
     with pretended_gpu(has_flash=has_flash):
-        chosen = attention_of(ModelConfig(path="x"), families._config(family, settings), GPU, precision="bf16")
+        chosen = select_attention(ModelConfig(path="x"), families._config(family, settings), GPU, precision="bf16")
         module = LossModule(families._model(family, settings, chosen).to(GPU))
         verify_model_outputs(module, family, packing=True, precision="bf16", may_change=True)
         with autocast("bf16", GPU):

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.models.vocabulary import NEW_ROWS
+from raylm.models.vocabulary import NEW_TOKENS_KEY
 from tests.tiny import build_tiny_model
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
@@ -30,7 +30,7 @@ def _assert_same_losses(folder: Path, run: list[str], on_gpu: list[str], rows: R
     """run: settings of both runs; on_gpu: further ones there. The run on the CPU is in fp32."""
     # With heads of 16 dimensions. flex_attention supports no smaller ones.
     model = build_tiny_model(
-        folder / "model", hidden_size=64, **{NEW_ROWS: [200, 80]} if "training.method=new_rows" in run else {}
+        folder / "model", hidden_size=64, **{NEW_TOKENS_KEY: [200, 80]} if "training.method=new_rows" in run else {}
     )
     run = [*run, "optimizer.learning_rate=1e-3", "training.num_epochs=6"]
     expected = run_in_process(make_config(model, folder / "cpu", *run), rows)

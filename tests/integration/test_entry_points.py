@@ -22,7 +22,7 @@ from examples.vision.tiny import write_data
 from raylm.config.load import load_config, read_yaml
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RunDirError
-from raylm.models.folder import model_files
+from raylm.models.folder import list_model_files
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
@@ -194,7 +194,7 @@ def check_train(case: Case, folder: Path) -> None:
     assert all(0 < norm < math.inf for norm in norms.values())
     card = (case.run / "export/README.md").read_text()
     assert f"{Path(case.data).name}: 12 rows, digest" in card
-    for path in model_files(case.run / "export"):  # which --push uploads
+    for path in list_model_files(case.run / "export"):  # which --push uploads
         assert str(Path(case.data).parent).encode() not in path.read_bytes(), path
     (folder / "run.yaml").write_text(card.partition("```yaml\n")[2].partition("```")[0])
     settings = hide_folders(read_yaml(case.run / "config.yaml"))

@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 from raylm.errors import ModelError
-from raylm.models.folder import ModelLocation, as_folder, locate
+from raylm.models.folder import ModelLocation, locate_model, resolve_model_folder
 from tests.models.gguf_file import TOKENS, write_gguf
 
 
 def test_hub_ids_and_folders(tiny_model_dir: Path) -> None:
-    assert locate("org/name") == ModelLocation("hub", "org/name")
-    assert locate(str(tiny_model_dir)) == ModelLocation("folder", str(tiny_model_dir))
-    assert as_folder(str(tiny_model_dir)) == str(tiny_model_dir)
+    assert locate_model("org/name") == ModelLocation("hub", "org/name")
+    assert locate_model(str(tiny_model_dir)) == ModelLocation("folder", str(tiny_model_dir))
+    assert resolve_model_folder(str(tiny_model_dir)) == str(tiny_model_dir)
 
 
 @pytest.mark.parametrize(
@@ -28,15 +28,15 @@ def test_hub_ids_and_folders(tiny_model_dir: Path) -> None:
 )
 def test_paths_that_do_not_exist(path: str, problem: str) -> None:
     with pytest.raises(ModelError, match=problem):
-        locate(path)
+        locate_model(path)
 
 
 def test_a_run_that_does_not_exist_is_no_hub_id(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ModelError, match=r"^runs/nope: there is no such file or folder\."):
-        locate("runs/nope")
+        locate_model("runs/nope")
     (tmp_path / "org").mkdir()
-    assert locate("org/name").kind == "hub"
+    assert locate_model("org/name").kind == "hub"
 
 
 @pytest.mark.parametrize("inside", ["export", "best/export"])
@@ -44,28 +44,28 @@ def test_the_folder_of_a_run_names_its_export(inside: str, tmp_path: Path) -> No
     (tmp_path / inside).mkdir(parents=True)
     (tmp_path / inside / "config.json").write_text("{}")
     with pytest.raises(ModelError, match=rf"has no config\.json.* Its model is {tmp_path}/{inside}\.$"):
-        locate(str(tmp_path))
+        locate_model(str(tmp_path))
 
 
 def test_a_run_without_an_exported_model_names_the_command(tmp_path: Path) -> None:
     (tmp_path / "checkpoints").mkdir()
     with pytest.raises(ModelError, match=f"Export the model of this run: raylm export {tmp_path}$"):
-        locate(str(tmp_path))
+        locate_model(str(tmp_path))
     (tmp_path / "adapter").mkdir()
     (tmp_path / "adapter" / "adapter_config.json").write_text("{}")
     with pytest.raises(ModelError, match=f"with the adapter {tmp_path}/adapter\\.$"):
-        locate(str(tmp_path))
+        locate_model(str(tmp_path))
 
 
 def test_folders_without_weights_or_configuration(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match=r"has no config\.json"):
-        locate(str(tmp_path))
+        locate_model(str(tmp_path))
     (tmp_path / "config.json").write_text("{}")
     with pytest.raises(ModelError, match="has no weights"):
-        locate(str(tmp_path))
+        locate_model(str(tmp_path))
     (tmp_path / "pytorch_model.bin").write_text("")
     with pytest.raises(ModelError, match="pickle format only"):
-        locate(str(tmp_path))
+        locate_model(str(tmp_path))
 
 
 def test_weights_that_were_not_copied_completely(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -75,12 +75,12 @@ def test_weights_that_were_not_copied_completely(tiny_model_dir: Path, tmp_path:
     for size in (0, 1000, len(content) - 1):
         weights.write_bytes(content[:size])
         with pytest.raises(ModelError, match=r"model\.safetensors: is incomplete or damaged"):
-            locate(str(folder))
+            locate_model(str(folder))
     weights.write_bytes(content)
     index = {"weight_map": {"a": "model.safetensors", "b": "model-2.safetensors"}}
     (folder / "model.safetensors.index.json").write_text(json.dumps(index))
     with pytest.raises(ModelError, match=r"has no model-2\.safetensors, which its index lists"):
-        locate(str(folder))
+        locate_model(str(folder))
 
 
 def _write_tiny(file: Path) -> dict[str, np.ndarray]:
@@ -94,13 +94,13 @@ def test_a_gguf_file_becomes_a_folder_once(monkeypatch: pytest.MonkeyPatch, tmp_
     file = tmp_path / "tiny.gguf"
     arrays = _write_tiny(file)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    folder = as_folder(str(file))
+    folder = resolve_model_folder(str(file))
     weights = load_file(Path(folder) / "model.safetensors")
     np.testing.assert_allclose(
         weights["model.embed_tokens.weight"].float().numpy(), arrays["token_embd.weight"], rtol=1e-2
     )
-    assert locate(folder).kind == "folder"
-    assert as_folder(str(file)) == folder
+    assert locate_model(folder).kind == "folder"
+    assert resolve_model_folder(str(file)) == folder
 
 
 def test_a_gguf_file_is_hashed_again_only_after_it_has_changed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -109,15 +109,15 @@ def test_a_gguf_file_is_hashed_again_only_after_it_has_changed(monkeypatch: pyte
     file = tmp_path / "tiny.gguf"
     _write_tiny(file)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    folder = as_folder(str(file))
+    folder = resolve_model_folder(str(file))
     with monkeypatch.context() as patched:
         patched.delattr(hashlib, "file_digest")
-        assert as_folder(str(file)) == folder
+        assert resolve_model_folder(str(file)) == folder
     before = file.stat()
     content = file.read_bytes()
     file.write_bytes(content[:-4] + b"\0\0\0\0")
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
-    assert as_folder(str(file)) != folder
+    assert resolve_model_folder(str(file)) != folder
 
 
 def test_folders_of_older_conversions_are_not_reused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -127,4 +127,4 @@ def test_folders_of_older_conversions_are_not_reused(monkeypatch: pytest.MonkeyP
     digest = hashlib.sha256(file.read_bytes()).hexdigest()[:12]
     older = tmp_path / "cache" / "raylm" / "models" / f"tiny-{digest}"
     older.mkdir(parents=True)
-    assert as_folder(str(file)) != str(older)
+    assert resolve_model_folder(str(file)) != str(older)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raylm.errors import ModelError
-from raylm.models.folder import as_folder
+from raylm.models.folder import resolve_model_folder
 from raylm.models.gguf_tokenizer import PRE_TOKENIZERS, load_gguf_tokenizer
 from raylm.models.tokenizer import load_tokenizer
 from tests.models.gguf_file import TOKENS, write_gguf
@@ -67,7 +67,7 @@ def test_without_a_known_pre_tokenizer_nothing_is_converted(
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     write_gguf(tmp_path / "tiny.gguf", "gpt2", TOKENS, control=[], settings=settings)
     with pytest.raises(ModelError, match=problem):
-        as_folder(str(tmp_path / "tiny.gguf"))
+        resolve_model_folder(str(tmp_path / "tiny.gguf"))
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_the_folder_keeps_what_the_file_says_of_its_tokenizer(
         control=control,
         settings={**ids_of_control, **settings},
     )
-    tokenizer = load_tokenizer(as_folder(str(tmp_path / "tiny.gguf")))
+    tokenizer = load_tokenizer(resolve_model_folder(str(tmp_path / "tiny.gguf")))
     assert tokenizer("a")["input_ids"] == ids
     assert tokenizer("<｜begin｜>", add_special_tokens=False)["input_ids"] == [1]
     assert len(tokenizer) == 31
@@ -107,5 +107,5 @@ def test_answers_end_with_any_token_that_the_file_names(monkeypatch: pytest.Monk
     tokens = ["<unk>", "<bos>", "<eos>", "<end_of_turn>", "▁", *TOKENS]
     settings = {"bos_token_id": 1, "eos_token_id": 2, "eot_token_id": 3}
     write_gguf(tmp_path / "tiny.gguf", "llama", tokens, control=tokens[:4], settings=settings)
-    folder = Path(as_folder(str(tmp_path / "tiny.gguf")))
+    folder = Path(resolve_model_folder(str(tmp_path / "tiny.gguf")))
     assert json.loads((folder / "generation_config.json").read_text())["eos_token_id"] == [2, 3]

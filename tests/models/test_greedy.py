@@ -9,7 +9,7 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.data.templates.reasoning import CompletionReader
-from raylm.models.greedy import MAX_TOKENS, sample_answers, split_answer
+from raylm.models.greedy import MAX_TOKENS, generate_greedy_completions, split_last_turn
 from raylm.models.load import load_model
 from raylm.models.tokenizer import load_tokenizer
 
@@ -22,10 +22,10 @@ def _row(tokenizer: Any, question: str, answer: str = "yes") -> tuple[np.ndarray
 
 def test_the_last_answer_of_a_conversation_is_split_off() -> None:
     ids = np.arange(8)
-    before, answer = split_answer(ids, np.array([0, 0, 1, 0, 0, 1, 1, 0], bool)) or ([], [])
+    before, answer = split_last_turn(ids, np.array([0, 0, 1, 0, 0, 1, 1, 0], bool)) or ([], [])
     assert (list(before), list(answer)) == ([0, 1, 2, 3, 4], [5, 6])
-    assert split_answer(ids, np.ones(8, bool)) is None, "plain text has no question"
-    assert split_answer(ids, np.zeros(8, bool)) is None
+    assert split_last_turn(ids, np.ones(8, bool)) is None, "plain text has no question"
+    assert split_last_turn(ids, np.zeros(8, bool)) is None
 
 
 @pytest.mark.parametrize("attention", ["segments", "sdpa", "eager"])
@@ -35,7 +35,7 @@ def test_answers_are_the_most_likely_ones_for_prompts_of_different_lengths(
     model = load_model(ModelConfig(path=str(tiny_model_dir), attention=attention), torch.device("cpu")).eval()
     tokenizer = load_tokenizer(str(tiny_model_dir))
     rows = [_row(tokenizer, "Hi"), _row(tokenizer, "How many words does this longer question have?")]
-    found = sample_answers(model, tokenizer, rows, CompletionReader(tokenizer).show)
+    found = generate_greedy_completions(model, tokenizer, rows, CompletionReader(tokenizer).show)
     assert [one["question"] for one in found] == ["Hi", "How many words does this longer question have?"]
     assert [one["expected"] for one in found] == ["yes", "yes"]
     for (prompt, _), one in zip(rows, found, strict=True):  # one token after the other, without padding or a cache

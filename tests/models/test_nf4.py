@@ -13,8 +13,14 @@ from transformers.models.auto import AutoModelForCausalLM
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_for_sharding, load_model
-from raylm.models.nf4 import check_bitsandbytes, check_quantizable, num_elements, quantize_weights, use_4bit
-from raylm.models.structure import decoder_blocks
+from raylm.models.nf4 import (
+    check_bitsandbytes,
+    check_quantizable,
+    count_elements,
+    quantize_weights,
+    replace_with_nf4_linears,
+)
+from raylm.models.structure import get_decoder_blocks
 from tests.tiny import build_tiny_model
 
 CPU = torch.device("cpu")
@@ -73,7 +79,7 @@ def model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def _quantized(folder: Path, dtype: torch.dtype = torch.float32) -> Any:
     model = load_for_sharding(ModelConfig(path=str(folder)), CPU, precision="fp32")
-    use_4bit(model.requires_grad_(False), CPU, compute_dtype=dtype)
+    replace_with_nf4_linears(model.requires_grad_(False), CPU, compute_dtype=dtype)
     quantize_weights(model, CPU)
     return model
 
@@ -123,17 +129,17 @@ def test_only_linear_modules_of_blocks_are_quantised_and_the_rest_is_fp32(model_
     for name, parameter in model.named_parameters():
         is_matrix = ".layers." in name and name.endswith("proj.weight")
         assert parameter.dtype == (torch.uint8 if is_matrix else torch.float32)
-        assert num_elements(parameter) == plain.get_parameter(name).numel()
+        assert count_elements(parameter) == plain.get_parameter(name).numel()
         if not is_matrix:
             assert torch.equal(parameter, plain.get_parameter(name))
 
 
 def test_a_weight_takes_4_127_bits(model_dir: Path) -> None:
-    linear = decoder_blocks(_quantized(model_dir))[0].mlp
+    linear = get_decoder_blocks(_quantized(model_dir))[0].mlp
     weight = linear.down_proj.weight
     state = weight.quant_state
     held = (weight, state.absmax, state.state2.absmax)
-    assert sum(part.nbytes for part in held) * 8 / num_elements(weight) == pytest.approx(4.127, abs=2e-3)
+    assert sum(part.nbytes for part in held) * 8 / count_elements(weight) == pytest.approx(4.127, abs=2e-3)
 
 
 def test_a_stored_type_gives_the_codes_of_its_values(model_dir: Path, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.models.prepare import compile_blocks, prepare_model
-from raylm.models.structure import decoder_blocks
+from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.training.method_checks import check_compiler
 from tests.ranks import Ranks, train_rank
@@ -43,7 +43,7 @@ def test_every_nth_block_is_computed_again(deep_model: Path, tmp_path: Path, set
     module = LossModule(prepare_model(load_model(config.model, CPU), config)).train()
     plain = LossModule(load_model(config.model, CPU)).train()
     calls: Counter[int] = Counter()
-    for number, block in enumerate(decoder_blocks(module.model)):
+    for number, block in enumerate(get_decoder_blocks(module.model)):
         block.input_layernorm.register_forward_hook(lambda *_, number=number: calls.update([number]))
     for each in (module, plain):
         each(_batch(5, 9, 3)).backward()

@@ -12,7 +12,7 @@ from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import check_max_seq_len, load_model, load_model_config
-from raylm.models.rope import max_positions, scale_rope
+from raylm.models.rope import get_max_positions, scale_rope
 
 THETA = 10_000.0
 DIM = 8
@@ -78,12 +78,12 @@ def test_the_context_is_longer_by_the_factor(tiny_model_dir: Path, tmp_path: Pat
 
     section = _section(tiny_model_dir, kind)
     config = load_model_config(section)
-    assert max_positions(config) == ORIGINAL * FACTOR
+    assert get_max_positions(config) == ORIGINAL * FACTOR
     check_max_seq_len(section, config, 1024)
     with pytest.raises(ModelError, match="above the maximum context"):
         check_max_seq_len(section, config, 1025)
     load_model(section, torch.device("cpu")).save_pretrained(tmp_path)
-    assert max_positions(load_model_config(ModelConfig(path=str(tmp_path)))) == ORIGINAL * FACTOR
+    assert get_max_positions(load_model_config(ModelConfig(path=str(tmp_path)))) == ORIGINAL * FACTOR
     assert vllm_config.ModelConfig(str(tmp_path), skip_tokenizer_init=True).max_model_len == ORIGINAL * FACTOR
 
 
@@ -109,7 +109,7 @@ def test_a_scaling_of_the_models_own_is_kept_unless_another_is_asked_for(tiny_mo
     assert (kept["rope_type"], kept["factor"]) == ("yarn", FACTOR)
     other = load_model_config(ModelConfig(path=str(tmp_path), rope=RopeConfig(type="linear", factor=8)))
     assert other.rope_parameters["rope_type"] == "linear"
-    assert max_positions(other) == 8 * ORIGINAL  # of what it was trained on, not of what yarn made of it
+    assert get_max_positions(other) == 8 * ORIGINAL  # of what it was trained on, not of what yarn made of it
 
 
 @pytest.mark.parametrize("kind", [*TYPES, "dynamic"])

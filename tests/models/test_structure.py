@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from raylm.errors import ModelError
-from raylm.models.structure import decoder_blocks
+from raylm.models.structure import get_decoder_blocks
 
 SMALL = {"num_hidden_layers": 3, "hidden_size": 32, "num_attention_heads": 4, "vocab_size": 64}
 
@@ -30,7 +30,7 @@ def test_blocks_are_found_in_every_architecture(kind: str, options: dict[str, An
 
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **{**SMALL, **options}))
-    blocks = decoder_blocks(model)
+    blocks = get_decoder_blocks(model)
     assert len(blocks) == 3
     assert any("attn" in name or "attention" in name for name, _ in blocks[0].named_modules())
 
@@ -41,4 +41,4 @@ def test_a_model_without_blocks_is_refused(tiny_model_dir: Any) -> None:
     model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
     model.config.num_hidden_layers = 7
     with pytest.raises(ModelError, match="no list of 7 decoder blocks"):
-        decoder_blocks(model)
+        get_decoder_blocks(model)

@@ -13,7 +13,7 @@ import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError
 from raylm.models.vision import PROCESSOR_FILES
-from raylm.models.vocabulary import extend_rows, new_rows
+from raylm.models.vocabulary import extend_embeddings, get_new_token_ids
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.vllm_programs import VllmPrograms
 
@@ -75,7 +75,7 @@ def test_new_rows_are_the_mean_of_what_their_text_was_and_all_else_is_the_same(
     model = AutoModelForCausalLM.from_pretrained(output)
     assert model.config.vocab_size == model.get_input_embeddings().weight.shape[0] == rows + 22
     assert (model.lm_head.weight is model.model.embed_tokens.weight) is tied
-    assert new_rows(model.config) == range(rows, rows + 22)
+    assert get_new_token_ids(model.config) == range(rows, rows + 22)
 
 
 @torch.no_grad()
@@ -98,7 +98,7 @@ def test_the_bias_of_an_output_layer_is_extended_alike() -> None:
     torch.nn.init.normal_(model.lm_head.bias)
     weight = model.lm_head.weight.clone()
     bias = model.lm_head.bias.clone()
-    extend_rows(model, {20: (3, 5), 21: (7,)}, num_rows=22)
+    extend_embeddings(model, {20: (3, 5), 21: (7,)}, num_rows=22)
     assert torch.equal(model.lm_head.weight[:20], weight)
     assert torch.equal(model.lm_head.bias[:20], bias)
     torch.testing.assert_close(model.lm_head.bias[20:], torch.stack([(bias[3] + bias[5]) / 2, bias[7]]))
@@ -196,7 +196,7 @@ def test_a_second_extension_adds_to_the_new_rows(tmp_path: Path, corpus: Path) -
     one = _extend(base, tmp_path / "one", special=["<|act|>"])
     two = _extend(tmp_path / "one", tmp_path / "two", corpus=str(corpus), size=8)
     config = AutoModelForCausalLM.from_pretrained(tmp_path / "two").config
-    assert new_rows(config) == range(one.first_new_id, two.rows)
+    assert get_new_token_ids(config) == range(one.first_new_id, two.rows)
 
 
 def test_an_extended_vision_language_model_keeps_its_image_processor(vision_model_dir: Path, tmp_path: Path) -> None:

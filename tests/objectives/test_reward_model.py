@@ -14,10 +14,10 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.export.save import export_model
-from raylm.models.load import load_model, structure_of
+from raylm.models.load import build_meta_model, load_model
 from raylm.models.lora.apply import add_lora
-from raylm.models.lora.files import adopt_settings
-from raylm.models.lora.load import continue_adapter, load_adapted
+from raylm.models.lora.files import adopt_adapter_settings
+from raylm.models.lora.load import continue_adapter, load_base_with_adapter
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.preference import PairObjective, compute_sequence_scores
@@ -104,7 +104,7 @@ def test_a_classifier_is_no_reward_model(tiny_model_dir: Path, tmp_path: Path) -
 
 def test_architectures_without_a_classifier_are_named(vision_model_dir: Path) -> None:
     with pytest.raises(ModelError, match="cannot become a reward model: transformers has no classifier for idefics3"):
-        structure_of(ModelConfig(path=str(vision_model_dir)), scores=True)
+        build_meta_model(ModelConfig(path=str(vision_model_dir)), scores=True)
 
 
 def test_adapters_of_reward_models_and_language_models_are_kept_apart(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -113,11 +113,11 @@ def test_adapters_of_reward_models_and_language_models_are_kept_apart(tiny_model
     for scores in (False, True):
         adapter = tmp_path / str(scores)
         add_lora(load_model(model, CPU, scores=scores), section, seed=0).save_pretrained(adapter)
-        adopted = adopt_settings(LoraConfig(adapter=str(adapter)))
+        adopted = adopt_adapter_settings(LoraConfig(adapter=str(adapter)))
         assert continue_adapter(load_model(model, CPU, scores=scores), adopted)
         with pytest.raises(ModelError, match=r"is an adapter of a .* model, and the run trains a"):
             continue_adapter(load_model(model, CPU, scores=not scores), adopted)
-    assert load_adapted(model, tmp_path / "True", num_tokens=0).config.num_labels == 1
+    assert load_base_with_adapter(model, tmp_path / "True", num_tokens=0).config.num_labels == 1
 
 
 def test_a_reward_model_has_no_output_layer_to_train(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> None:

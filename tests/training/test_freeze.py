@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.models.load import load_model, structure_of
+from raylm.models.load import build_meta_model, load_model
 from raylm.models.prepare import freeze
 from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import newest_checkpoint
@@ -58,7 +58,7 @@ def test_the_first_step_of_the_others_is_that_of_all(tiny_model_dir: Path, tmp_p
 
 
 def test_patterns_match_whole_parts_of_names(tmp_path: Path) -> None:
-    structure = structure_of(ModelConfig(path=str(build_tiny_model(tmp_path, num_hidden_layers=12))))
+    structure = build_meta_model(ModelConfig(path=str(build_tiny_model(tmp_path, num_hidden_layers=12))))
     freeze(structure, ["layers.1"])
     assert {name.split(".")[2] for name, p in structure.named_parameters() if not p.requires_grad} == {"1"}
     optimizer = build_optimizer(structure.named_parameters(), OptimizerConfig(learning_rates={"layers.1": 1e-6}))
@@ -66,7 +66,7 @@ def test_patterns_match_whole_parts_of_names(tmp_path: Path) -> None:
 
 
 def test_patterns_that_cannot_be_meant_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
-    structure = structure_of(ModelConfig(path=str(tiny_model_dir)))
+    structure = build_meta_model(ModelConfig(path=str(tiny_model_dir)))
     with pytest.raises(ModelError, match=r"training.freeze: 'h\.0\.' matches no parameter"):
         freeze(structure, ["norm", "h.0."])
     with pytest.raises(ModelError, match="freezes all parameters"):

@@ -16,8 +16,8 @@ from raylm.config.trainer import LoraConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
-from raylm.models.nf4 import quantize_weights, use_4bit
-from raylm.models.structure import decoder_blocks
+from raylm.models.nf4 import quantize_weights, replace_with_nf4_linears
+from raylm.models.structure import get_decoder_blocks
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import newest_checkpoint
 from raylm.training.checks import check_before_start
@@ -34,10 +34,12 @@ def test_the_run_is_that_of_lora_over_dequantised_weights(tiny_model_dir: Path, 
     section = ModelConfig(path=str(tiny_model_dir))
     plain = load_model(section, CPU)
     quantized = load_model(section, CPU)
-    use_4bit(quantized.requires_grad_(False), CPU, compute_dtype=torch.float32)
+    replace_with_nf4_linears(quantized.requires_grad_(False), CPU, compute_dtype=torch.float32)
     quantize_weights(quantized, CPU)
     with torch.no_grad():
-        for own, other in zip(decoder_blocks(plain).modules(), decoder_blocks(quantized).modules(), strict=True):
+        for own, other in zip(
+            get_decoder_blocks(plain).modules(), get_decoder_blocks(quantized).modules(), strict=True
+        ):
             if isinstance(own, torch.nn.Linear):
                 own.weight.copy_(other(torch.eye(own.in_features)).t())
     plain.save_pretrained(tmp_path / "dequantised")
@@ -86,9 +88,9 @@ def test_dora_and_gradient_checkpointing_go_with_it(tiny_model_dir: Path, tmp_pa
 @torch.no_grad()
 def test_the_norms_of_a_new_dora_adapter_are_those_of_the_weights_in_4_bits(tiny_model_dir: Path) -> None:
     model = add_lora(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), LoraConfig(use_dora=True), seed=0)
-    use_4bit(model, CPU, compute_dtype=torch.float32, new_norms=True)
+    replace_with_nf4_linears(model, CPU, compute_dtype=torch.float32, new_norms=True)
     quantize_weights(model, CPU)
-    layer = decoder_blocks(model)[0].mlp.up_proj
+    layer = get_decoder_blocks(model)[0].mlp.up_proj
     states = torch.randn(3, layer.in_features)
     torch.testing.assert_close(layer(states), layer.base_layer(states))
 

@@ -18,7 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model
-from raylm.models.lora.apply import add_lora, add_new_rows
+from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.runs.checkpoints.layout import newest_checkpoint
 from raylm.training.run import run_training
 from tests.tiny import build_tiny_model
@@ -189,4 +189,4 @@ def test_an_output_layer_with_a_bias_is_refused() -> None:
     settings = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     model = PhiForCausalLM(PhiConfig(vocab_size=20, raylm_new_tokens=[18, 2], **settings))
     with pytest.raises(ModelError, match="its output layer has a bias"):
-        add_new_rows(model)
+        add_trainable_tokens(model)

@@ -9,7 +9,7 @@ from raylm.data.formats.images import inspect_image
 from raylm.data.schema import RowProblem
 from raylm.data.sources.readers import READERS, read_rows
 from raylm.errors import ModelError
-from raylm.models.folder import locate
+from raylm.models.folder import locate_model
 from raylm.models.lora.files import read_adapter
 
 POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'ab' * 32}\nsize 4096\n"
@@ -34,10 +34,10 @@ def test_an_image(tmp_path: Path) -> None:
 def test_a_model(name: str, tiny_model_dir: Path, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(tiny_model_dir, tmp_path / "model"))
     (folder / "tokenizer.model").write_text(POINTER)
-    locate(str(folder))  # this file is not needed
+    locate_model(str(folder))  # this file is not needed
     (folder / name).write_text(POINTER)
     with pytest.raises(ModelError, match=f"{name}: {MESSAGE}"):
-        locate(str(folder / name if name.endswith(".gguf") else folder))
+        locate_model(str(folder / name if name.endswith(".gguf") else folder))
 
 
 def test_an_adapter(tmp_path: Path) -> None:

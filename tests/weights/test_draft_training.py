@@ -14,7 +14,7 @@ from raylm.config.draft import DistillConfig
 from raylm.config.load import load_config
 from raylm.data.batching.sampler import plan_run
 from raylm.errors import ConfigError, DataError, ModelError
-from raylm.weights.draft_training import _seq_len, _train_config, split_rows
+from raylm.weights.draft_training import _seq_len, _train_config, split_held_out
 from tests.tiny import build_tiny_model, build_tokenizer
 
 
@@ -63,14 +63,14 @@ def test_prompts_that_are_measured_with_and_cut_answers_are_not_trained_on() -> 
         answered("b"),
         answered("e", finish_reason="length"),
     ]
-    train, held_out = split_rows(rows, eval_rows=2, max_tokens=3)
+    train, held_out = split_held_out(rows, eval_rows=2, max_tokens=3)
     assert train == [rows[0], rows[2], rows[4]], "the same words with tools are another prompt"
     assert held_out == rows[5:]
     with pytest.raises(DataError, match=r"only 0 of 20 answers end within 3 tokens\. Raise max_tokens"):
-        split_rows([answered(str(n), finish_reason="length") for n in range(21)], eval_rows=1, max_tokens=3)
+        split_held_out([answered(str(n), finish_reason="length") for n in range(21)], eval_rows=1, max_tokens=3)
     for few in (rows[:2], [answered("a")] * 5):
         with pytest.raises(DataError, match="Give more rows"):
-            split_rows(few, eval_rows=2, max_tokens=3)
+            split_held_out(few, eval_rows=2, max_tokens=3)
 
 
 def test_training_takes_whole_rows_and_reaches_its_steps(tmp_path: Path, tiny_model_dir: Path) -> None:

@@ -13,7 +13,7 @@ import torch
 
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
-from raylm.models.folder import as_folder
+from raylm.models.folder import resolve_model_folder
 from raylm.weights.gguf import write_gguf
 from tests.tiny import build_tokenizer, smollm2_gguf
 
@@ -172,7 +172,7 @@ def test_answers_are_those_of_transformers(tmp_path: Path) -> None:
     """SmolLM2 gives the same greedy answers, unless the two best tokens are within 0.05 nats."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    folder = Path(as_folder(str(smollm2_gguf())))
+    folder = Path(resolve_model_folder(str(smollm2_gguf())))
     write_gguf(folder, tmp_path / "model.gguf", "f32")
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     tokenizer = AutoTokenizer.from_pretrained(folder)

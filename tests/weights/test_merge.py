@@ -17,7 +17,7 @@ from raylm.models.export.save import export_adapter
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
-from raylm.models.vocabulary import new_rows
+from raylm.models.vocabulary import get_new_token_ids
 from tests.tiny import build_tiny_model, build_tokenizer
 
 TOKENS = ["<|act|>", "<|obs|>", "<|end|>"]
@@ -52,7 +52,7 @@ def test_the_merged_model_is_the_live_one_whatever_rows_the_base_has(tmp_path: P
     assert merged.config.vocab_size == len(tokenizer) == last + 1
     torch.testing.assert_close(_logits(merged, last), _logits(live, last), rtol=1e-4, atol=1e-4)
     assert (merged.lm_head.weight is merged.model.embed_tokens.weight) is tied
-    assert new_rows(merged.config) == range(last - 2, last + 1)
+    assert get_new_token_ids(merged.config) == range(last - 2, last + 1)
 
 
 @pytest.mark.parametrize("tied", [True, False])

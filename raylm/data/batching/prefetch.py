@@ -20,7 +20,7 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.data.batching.reader import BatchIndices
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
-from raylm.models.folder import as_folder
+from raylm.models.folder import resolve_model_folder
 
 THREADS = 4
 """Number of threads of a worker, and of micro-batches that are read ahead."""
@@ -96,5 +96,5 @@ class BatchReader:
         from raylm.models.tokenizer import load_processor
 
         section = self._section
-        folder = as_folder(section.path, section.revision)
+        folder = resolve_model_folder(section.path, section.revision)
         return load_processor(folder, revision=section.revision, trust_remote_code=section.trust_remote_code)

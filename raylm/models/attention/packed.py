@@ -18,7 +18,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 from raylm.errors import ModelError
 from raylm.models.attention.ulysses import attend_by_heads
-from raylm.models.kernels import package_problem
+from raylm.models.kernels import find_package_problem
 
 SEGMENTS = "raylm_segments"
 VARLEN = "raylm_varlen"
@@ -43,7 +43,7 @@ class AttentionSpec:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Traits:
+class AttentionTraits:
     """Properties of the model and the run that decide which implementations work.
 
     unsupported: implementations that the class of the model does not support. dropout: dropout of attention
@@ -89,12 +89,12 @@ def check_attention(name: str, *, on_gpu: bool) -> None:
         )
 
 
-def resolve_attention(name: str, device: torch.device, traits: Traits | None = None) -> str:
+def resolve_attention(name: str, device: torch.device, traits: AttentionTraits | None = None) -> str:
     """Returns the name in transformers of the implementation for `model.attention`.
 
     Raises ModelError if the implementation cannot run.
     """
-    traits = traits or Traits()
+    traits = traits or AttentionTraits()
     if name == "auto":
         name = _fastest(device, traits)
     check_attention(name, on_gpu=device.type == "cuda")
@@ -108,7 +108,7 @@ def resolve_attention(name: str, device: torch.device, traits: Traits | None = N
     return register() if register else name
 
 
-def _fastest(device: torch.device, traits: Traits) -> str:
+def _fastest(device: torch.device, traits: AttentionTraits) -> str:
     for name in BY_SPEED:
         missing = _missing(name, device, traits)
         if not missing:
@@ -118,7 +118,7 @@ def _fastest(device: torch.device, traits: Traits) -> str:
     return "eager"
 
 
-def _missing(name: str, device: torch.device, traits: Traits) -> str:
+def _missing(name: str, device: torch.device, traits: AttentionTraits) -> str:
     """Returns what an implementation needs and does not have, or an empty string if it can run."""
     row = ATTENTIONS[name]
     if row.not_on_cpu and device.type != "cuda":
@@ -135,10 +135,10 @@ def _missing(name: str, device: torch.device, traits: Traits) -> str:
         return "heads whose dimension is a multiple of 8 and at most 256"
     if name in ("varlen", "flex_attention") and traits.dropout:
         return "a model without attention dropout"
-    return package_problem(row.package, row.module) if row.package else ""
+    return find_package_problem(row.package, row.module) if row.package else ""
 
 
-def packed_arguments(
+def build_packed_arguments(
     seq_lengths: Tensor,
     implementation: str,
     device: torch.device,
@@ -166,7 +166,7 @@ def packed_arguments(
     return {"cu_seq_lens_q": boundaries, "cu_seq_lens_k": boundaries, "max_length_q": longest, "max_length_k": longest}
 
 
-HARMLESS = frozenset(
+HARMLESS_ARGUMENTS = frozenset(
     {
         *("position_ids", "use_cache", "cu_seq_lens_k", "max_length_q", "max_length_k"),
         *("output_attentions", "output_hidden_states", "output_router_logits", "return_dict"),
@@ -319,7 +319,7 @@ def _check_arguments(
     name: str, module: torch.nn.Module, query: Tensor, mask: Tensor | None, is_causal: bool | None, others: Any
 ) -> None:
     """Raises ModelError for masks, bidirectional attention and arguments that an implementation does not know."""
-    unknown = sorted(key for key, value in others.items() if value is not None and key not in HARMLESS)
+    unknown = sorted(key for key, value in others.items() if value is not None and key not in HARMLESS_ARGUMENTS)
     if is_causal is False or (is_causal is None and not getattr(module, "is_causal", True)):
         unknown.append("is_causal=False")
     if unknown:

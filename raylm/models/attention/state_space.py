@@ -32,8 +32,8 @@ def find_mixers(causal: Any) -> list[Any]:
 
 
 def split_mixers(causal: Any) -> list[Any]:
-    """Changes the state-space and linear-attention layers of a model, and returns them. Call `set_lengths` before each
-    forward pass. Rows with another number of tokens are one sequence."""
+    """Changes the state-space and linear-attention layers of a model, and returns them. Call `set_seq_lengths` before
+    each forward pass. Rows with another number of tokens are one sequence."""
     mixers = find_mixers(causal)
     for module in mixers:
         if not isinstance(module, _Split):
@@ -42,7 +42,7 @@ def split_mixers(causal: Any) -> list[Any]:
     return mixers
 
 
-def set_lengths(mixers: Iterable[Any], seq_lengths: Tensor) -> None:
+def set_seq_lengths(mixers: Iterable[Any], seq_lengths: Tensor) -> None:
     """Sets the lengths of the sequences in the next packed row."""
     for mixer in mixers:
         mixer.seq_lengths = tuple(seq_lengths.tolist())

@@ -11,7 +11,7 @@ from typing import Literal
 
 import numpy as np
 
-from raylm.models.export.probe import MIN_SHARE, Probe
+from raylm.models.export.probe import MIN_KEPT_FRACTION, Probe
 
 Verdict = Literal["yes", "no", "cannot tell"]
 
@@ -40,7 +40,7 @@ class Comparison:
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class FractionEstimate:
     """A multiple of the training's change, and its standard error."""
 
     value: float
@@ -58,31 +58,33 @@ class _Limits:
     other_share: float
 
 
-def distance(first: Sequence[float], second: Sequence[float]) -> float:
+def compute_rms_distance(first: Sequence[float], second: Sequence[float]) -> float:
     """Returns the root mean square of the differences between log-probabilities, in nats."""
     return float(np.sqrt(np.mean(np.subtract(first, second) ** 2)))
 
 
-def measure_share(probe: Probe, log_probs: Sequence[float], origin: Sequence[float]) -> Share | None:
+def measure_change_fraction(
+    probe: Probe, log_probs: Sequence[float], origin: Sequence[float]
+) -> FractionEstimate | None:
     """Returns how far `log_probs` are from `origin` in the direction of the training's change, by least squares.
 
     Returns None if the training has not changed the log-probabilities of the probe. Tokens that prompts have in common,
     such as a system prompt, count once.
     """
     prefixes = [tuple(ids[:end]) for ids in probe.prompts for end in range(2, len(ids) + 1)]
-    if not prefixes or distance(probe.trained, probe.base) < _MIN_CHANGE:
+    if not prefixes or compute_rms_distance(probe.trained, probe.base) < _MIN_CHANGE:
         return None
     distinct = list({prefix: index for index, prefix in enumerate(prefixes)}.values())
     change = np.subtract(probe.trained, probe.base)[distinct]
     moved = np.subtract(log_probs, origin)[distinct]
     share = moved @ change / (change @ change)
     error = np.linalg.norm((moved - share * change) * change) / (change @ change)
-    return Share(float(share), float(error))
+    return FractionEstimate(float(share), float(error))
 
 
-def is_rounded(probe: Probe, first: Sequence[float], second: Sequence[float]) -> bool:
+def is_within_rounding(probe: Probe, first: Sequence[float], second: Sequence[float]) -> bool:
     """Returns whether weights or arithmetic with 16 bits can explain the distance between log-probabilities."""
-    return distance(first, second) <= _limits(probe, is_fp32=False).other_distance
+    return compute_rms_distance(first, second) <= _limits(probe, is_fp32=False).other_distance
 
 
 def compare_with_files(
@@ -92,11 +94,11 @@ def compare_with_files(
 
     expected: `probe.written`, or `probe.base` for the base of an adapter. is_fp32: whether the engine computes in fp32.
     """
-    difference = distance(log_probs, expected)
+    difference = compute_rms_distance(log_probs, expected)
     if not np.isfinite(difference):
         return Comparison("no", None, "the log-probabilities are not finite")
     limits = _limits(probe, is_fp32=is_fp32)
-    offset = measure_share(probe, log_probs, expected) or Share(0.0, 0.0)
+    offset = measure_change_fraction(probe, log_probs, expected) or FractionEstimate(0.0, 0.0)
     text = f"the log-probabilities differ by {difference:.2g} nats"
     if abs(offset.value) > max(limits.other_share, 4 * offset.error):
         side = "less" if offset.value < 0 else "more"
@@ -127,22 +129,24 @@ def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: b
     difference = comparison.difference
     if comparison.verdict == "no" or difference is None:
         return comparison
-    share = measure_share(probe, log_probs, probe.base)
+    share = measure_change_fraction(probe, log_probs, probe.base)
     if share and share.value < min(0.5, 1 - 2 * share.error):
         return Comparison("no", difference, "the log-probabilities are nearer to the training's start than to its end")
-    if probe.kept_share is not None and probe.kept_share < MIN_SHARE:
+    if probe.kept_share is not None and probe.kept_share < MIN_KEPT_FRACTION:
         text = f"the exported files keep only {probe.kept_share:.0%} of the training's change"
         if not probe.is_quantized:
             return Comparison("no", difference, f"{text}. Set export.dtype=auto")
-        is_certain = share is not None and probe.kept_share + 2 * share.error < MIN_SHARE  # quantization adds noise
+        is_certain = (
+            share is not None and probe.kept_share + 2 * share.error < MIN_KEPT_FRACTION
+        )  # quantization adds noise
         return Comparison("no" if is_certain else "cannot tell", difference, f"{text}. Choose a more precise type")
-    if not probe.is_quantized and not is_rounded(probe, probe.written, probe.trained):
+    if not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
         return Comparison("no", difference, "the exported files give other log-probabilities than the trainer")
     if share is None:
         return Comparison("cannot tell", difference, "the training has not changed the log-probabilities of the probe")
     if probe.kept_share is None:
         return Comparison("cannot tell", difference, "the rounding of the exported files hides the training's change")
-    change = distance(probe.trained, probe.base)
+    change = compute_rms_distance(probe.trained, probe.base)
     if difference > _MAX_RELATIVE_DISTANCE * change:
         text = f"the server rounds by {difference:.2g} nats, and the training has changed only {change:.2g}"
         return Comparison("cannot tell", difference, text)
@@ -152,13 +156,13 @@ def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: b
 def _limits(probe: Probe, *, is_fp32: bool) -> _Limits:
     rounding = max(probe.rounding, _MIN_ROUNDING)
     if probe.is_quantized:  # kernels round activations in different ways, or not at all
-        quantization = distance(probe.written, probe.trained)
-        kernel_error = _MAX_KERNEL_ERROR * distance(probe.trained, probe.base)
+        quantization = compute_rms_distance(probe.written, probe.trained)
+        kernel_error = _MAX_KERNEL_ERROR * compute_rms_distance(probe.trained, probe.base)
         other_distance = max(6 * rounding, 2 * quantization, kernel_error)
     elif is_fp32:  # GPUs may multiply fp32 with the precision of fp16
         return _Limits(_EXACT, rounding / 2, 0.01, 0.02)
     else:
         other_distance = 6 * rounding
     # Rounding and training both act most on the same tokens, so a part of the noise points along the change.
-    noise_share = rounding / max(distance(probe.trained, probe.base), _MIN_CHANGE)
+    noise_share = rounding / max(compute_rms_distance(probe.trained, probe.base), _MIN_CHANGE)
     return _Limits(SAME_ROUNDINGS * rounding, other_distance, max(0.03, noise_share / 2), max(0.25, noise_share))

@@ -8,17 +8,19 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from raylm.models.layerwise import pad, running_in_fp32
-from raylm.models.structure import decoder_blocks
+from raylm.models.layerwise import pad_token_ids, run_in_fp32
+from raylm.models.structure import get_decoder_blocks
 
 
-def log_probs_of(model: Any, prompts: Sequence[Sequence[int]], *hooks: AbstractContextManager[Any]) -> list[float]:
+def compute_probe_log_probs(
+    model: Any, prompts: Sequence[Sequence[int]], *hooks: AbstractContextManager[Any]
+) -> list[float]:
     """Returns the log-probability of each token of the prompts except the first ones, in nats, computed in fp32.
 
     hooks: contexts of this module, which change or watch the forward pass.
     """
-    ids, mask = pad(prompts)
-    with torch.no_grad(), torch.compiler.set_stance("force_eager"), running_in_fp32(model), ExitStack() as stack:
+    ids, mask = pad_token_ids(prompts)
+    with torch.no_grad(), torch.compiler.set_stance("force_eager"), run_in_fp32(model), ExitStack() as stack:
         for hook in hooks:
             stack.enter_context(hook)
         logits = model(input_ids=ids, attention_mask=mask.long(), use_cache=False).logits[:, :-1].float()
@@ -26,14 +28,14 @@ def log_probs_of(model: Any, prompts: Sequence[Sequence[int]], *hooks: AbstractC
     return [round(value, 6) for value in log_probs[mask[:, 1:]].tolist()]
 
 
-def replacing_weights(model: Any, read_weight: Callable[[str], Tensor]) -> AbstractContextManager[None]:
+def replace_weights(model: Any, read_weight: Callable[[str], Tensor]) -> AbstractContextManager[None]:
     """Returns a context in which a model computes with other weights. One decoder block at a time is in memory.
 
     read_weight: returns a weight by its name, on any device. A tied weight has the first of its names.
     """
     names = {weight: name for name, weight in model.named_parameters()}
     stored = {weight: weight.data for weight in names}  # before a hook converts them
-    blocks = decoder_blocks(model)
+    blocks = get_decoder_blocks(model)
     inside = set(blocks.modules())
 
     def replace(weights: Sequence[nn.Parameter], *_: Any) -> None:
@@ -58,12 +60,12 @@ def replacing_weights(model: Any, read_weight: Callable[[str], Tensor]) -> Abstr
     return hooks()
 
 
-def rounding_outputs(model: Any, dtype: torch.dtype = torch.bfloat16) -> AbstractContextManager[None]:
+def round_outputs(model: Any, dtype: torch.dtype = torch.bfloat16) -> AbstractContextManager[None]:
     """Returns a context in which each module rounds its result, as an engine with 16 bits does."""
     return _after_each_module(model, lambda output: output.to(dtype).to(output.dtype))
 
 
-def recording_peaks(model: Any, peaks: list[float]) -> AbstractContextManager[None]:
+def record_peaks(model: Any, peaks: list[float]) -> AbstractContextManager[None]:
     """Returns a context in which each module appends the largest magnitude of its result to `peaks`."""
     return _after_each_module(model, lambda output: peaks.extend(abs(float(end)) for end in torch.aminmax(output)))
 

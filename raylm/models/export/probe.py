@@ -17,7 +17,7 @@ from raylm.utils.files import write_whole
 PROBE_FILE = "verify.json"
 VERSION = 2
 """Version of the file. In version 1, `trained` was computed from the exported files."""
-MIN_SHARE = 0.9
+MIN_KEPT_FRACTION = 0.9
 """Share of the training's change below which a model does not count as the trained one."""
 _CONVERSATIONS = (
     ("What is the capital of France?", "The capital of France is Paris."),
@@ -94,14 +94,14 @@ class Probe:
     """Whether these files, or the base of this adapter, are quantized."""
     encodings: list[Encoding] = field(default_factory=list)
     template: str = ""
-    """`template_digest` of the training's chat template."""
+    """`digest_template` of the training's chat template."""
     version: int = VERSION
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""
         write_whole(folder / PROBE_FILE, json.dumps(asdict(self)))
 
-    def why_unusable(self) -> str | None:
+    def explain_unusable(self) -> str | None:
         """Returns why no engine can be compared with this probe, or None."""
         if self.version != VERSION:
             return f"its {PROBE_FILE} is not from this version of raylm. Export the run again"
@@ -126,7 +126,7 @@ class Probe:
     def loses_change_in(self, dtype: str) -> bool:
         """Returns whether an engine that casts the weights to `dtype` (bf16, fp16, fp32) loses too much of a change
         that the files keep."""
-        return self.dtype_shares.get(dtype, 1.0) < MIN_SHARE <= (self.kept_share or 0.0)
+        return self.dtype_shares.get(dtype, 1.0) < MIN_KEPT_FRACTION <= (self.kept_share or 0.0)
 
 
 def read_probe(folder: Path) -> Probe | None:
@@ -146,17 +146,17 @@ def parse_probe(content: bytes) -> Probe:
         return Probe([], [], [], version=0)
 
 
-def probe_digest(probe: Probe | None) -> str:
+def digest_probe(probe: Probe | None) -> str:
     """Returns a digest that changes with each export of other weights. Empty for None."""
     return hashlib.sha256(repr((probe.base, probe.trained)).encode()).hexdigest()[:16] if probe else ""
 
 
-def template_digest(template: object) -> str:
+def digest_template(template: object) -> str:
     """Returns a digest of the text of a chat template. Empty if there is none, or several named ones."""
     return hashlib.sha256(template.strip().encode()).hexdigest()[:16] if isinstance(template, str) else ""
 
 
-def make_prompts(tokenizer: Any) -> list[list[int]]:
+def make_probe_prompts(tokenizer: Any) -> list[list[int]]:
     """Returns the token ids of the prompts, in the chat template of the model if it has one."""
     if not tokenizer.chat_template:
         return [tokenizer(f"{question}\n{answer}")["input_ids"] for question, answer in _CONVERSATIONS]
@@ -167,13 +167,13 @@ def make_prompts(tokenizer: Any) -> list[list[int]]:
     return [tokenizer.apply_chat_template(chat, return_dict=False) for chat in chats]
 
 
-def with_tokenizer(probe: Probe, tokenizer: Any, render: Render | None, num_rows: int) -> Probe:
+def add_tokenizer_encodings(probe: Probe, tokenizer: Any, render: Render | None, num_rows: int) -> Probe:
     """Returns the probe with what identifies a tokenizer and its chat template.
 
     render: None without a template. num_rows: of the model's embedding.
     """
     encodings = _encode(tokenizer, render, num_rows)
-    return replace(probe, encodings=encodings, template=template_digest(tokenizer.chat_template))
+    return replace(probe, encodings=encodings, template=digest_template(tokenizer.chat_template))
 
 
 def _encode(tokenizer: Any, render: Render | None, num_rows: int) -> list[Encoding]:

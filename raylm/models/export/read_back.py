@@ -19,12 +19,12 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.export.comparison import distance, is_rounded, measure_share
-from raylm.models.export.log_probs import log_probs_of, rounding_outputs
-from raylm.models.export.probe import MIN_SHARE, PROBE_FILE, Probe, read_probe
+from raylm.models.export.comparison import compute_rms_distance, is_within_rounding, measure_change_fraction
+from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs
+from raylm.models.export.probe import MIN_KEPT_FRACTION, PROBE_FILE, Probe, read_probe
 from raylm.models.export.save import export_model
-from raylm.models.export.weight_change import measure_weight_shares
-from raylm.models.folder import complete_folder
+from raylm.models.export.weight_change import measure_weight_fractions
+from raylm.models.folder import write_model_folder
 from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import read_peft_config
 from raylm.models.vision import accepts_images
@@ -85,14 +85,14 @@ def export_and_read_back(
     first = next(name for name, known in DTYPES.items() if known == dtype)
     shares = _predict_shares(trained, first)
     candidates = list(DTYPES)[list(DTYPES).index(first) :] if may_widen else [first]
-    with complete_folder(target) as scratch:  # the folder appears together with its verify.json
+    with write_model_folder(target) as scratch:  # the folder appears together with its verify.json
         for name in candidates:
-            if name != candidates[-1] and shares.get(name, 1.0) < MIN_SHARE:
+            if name != candidates[-1] and shares.get(name, 1.0) < MIN_KEPT_FRACTION:
                 continue
             weights = trained.weights()
             export_model(trained.causal, tokenizer, scratch, dtype=DTYPES[name], end_tokens=end_tokens, weights=weights)
             probe = _read_back(trained, scratch, target)
-            if probe.kept_share is None or probe.kept_share >= MIN_SHARE:
+            if probe.kept_share is None or probe.kept_share >= MIN_KEPT_FRACTION:
                 break
             if name != "fp32":
                 shares[name] = probe.kept_share
@@ -113,7 +113,7 @@ def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float
     """
     with warn_if_unreadable(name):
         if probe.prompts:
-            probe = _with_adapter_log_probs(probe, with_adapter(base, folder))
+            probe = _with_adapter_log_probs(probe, attach_adapter(base, folder))
             is_exact = probe.written == probe.trained != probe.base  # also for a change that is too small to measure
             probe = replace(probe, kept_share=1.0 if is_exact else _share_of_log_probs(probe))
             _log_share(name, probe)
@@ -121,7 +121,7 @@ def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float
     return probe.kept_share
 
 
-def with_adapter(base: Any, folder: Path) -> Any:
+def attach_adapter(base: Any, folder: Path) -> Any:
     """Returns a PEFT model with the adapter of a folder, in fp32. It shares the weights of `base`, which stays as it
     is."""
     from peft import get_peft_model
@@ -144,7 +144,7 @@ def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
     """
     (folder / PROBE_FILE).unlink(missing_ok=True)
     probe = read_probe(source)
-    reason = probe.why_unusable() if probe else f"it has no {PROBE_FILE}"
+    reason = probe.explain_unusable() if probe else f"it has no {PROBE_FILE}"
     if probe is None or reason:
         logger.info("%s: the share of a training's change cannot be measured, because %s.", source, reason)
         return None
@@ -155,7 +155,7 @@ def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
     return probe.kept_share
 
 
-def load_mapped(section: ModelConfig, scratch: Path | None, *, scores: bool = False) -> Any:
+def load_memory_mapped(section: ModelConfig, scratch: Path | None, *, scores: bool = False) -> Any:
     """Loads a memory-mapped model for the CPU. scratch: folder for temporary files with the joined experts. With None,
     the weights of experts are undefined."""
     section = section.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
@@ -184,7 +184,7 @@ def warn_if_unreadable(name: object) -> Iterator[None]:
 def _predict_shares(trained: TrainedModel, dtype: str) -> dict[str, float]:
     """Returns `Probe.dtype_shares`, from the weights. dtype: the type that the base or the user selects."""
     casts = [lambda _, weight: weight.bfloat16(), lambda _, weight: weight.half()]
-    shares = measure_weight_shares(trained.base, trained.weights(), casts)
+    shares = measure_weight_fractions(trained.base, trained.weights(), casts)
     if shares is None:
         return {}
     has_small_peak = bool(trained.probe.prompts) and trained.peak <= _MAX_FP16_PEAK  # without prompts it is unknown
@@ -204,16 +204,16 @@ def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
     scores = not trained.causal.can_generate()
     model = None
     with warn_if_unreadable(target):
-        model = load_mapped(section, folder.parent, scores=scores)
+        model = load_memory_mapped(section, folder.parent, scores=scores)
         stored = model.state_dict()
-        shares = measure_weight_shares(trained.base, trained.weights(), [lambda name, _: stored[name]])
+        shares = measure_weight_fractions(trained.base, trained.weights(), [lambda name, _: stored[name]])
         probe = replace(probe, kept_share=shares[0] if shares else None)
         if probe.prompts:
             probe = _with_log_probs(probe, model)
     if model is None:
         _check_loadable(section, target, scores=scores)
     # A few weights can matter much, so the log-probabilities count where they show a loss beyond their noise.
-    share = measure_share(probe, probe.written, probe.base) if probe.written else None
+    share = measure_change_fraction(probe, probe.written, probe.base) if probe.written else None
     if share and (probe.kept_share is None or share.value + 3 * share.error < probe.kept_share):
         return replace(probe, kept_share=min(max(share.value, 0.0), 1.0))
     return probe
@@ -225,7 +225,7 @@ def _check_loadable(section: ModelConfig, target: Path, *, scores: bool) -> None
     The files are then moved next to `target`, because another program may be able to use them.
     """
     try:
-        load_mapped(section, None, scores=scores)
+        load_memory_mapped(section, None, scores=scores)
     except Exception as error:  # each class reads its own files
         kept = target.with_name(f"{target.name}.unreadable")
         shutil.rmtree(kept, ignore_errors=True)
@@ -235,22 +235,22 @@ def _check_loadable(section: ModelConfig, target: Path, *, scores: bool) -> None
 
 
 def _with_log_probs(probe: Probe, model: Any) -> Probe:
-    written = log_probs_of(model, probe.prompts)
-    rounded = log_probs_of(model, probe.prompts, rounding_outputs(model))
-    return replace(probe, written=written, rounding=distance(rounded, written))
+    written = compute_probe_log_probs(model, probe.prompts)
+    rounded = compute_probe_log_probs(model, probe.prompts, round_outputs(model))
+    return replace(probe, written=written, rounding=compute_rms_distance(rounded, written))
 
 
 def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
     """Also measures `dtype_shares`. An engine adds the result of an adapter to that of the base after it has rounded
     this, so it loses a small change as a merge does."""
-    probe = replace(probe, written=log_probs_of(adapted, probe.prompts))
+    probe = replace(probe, written=compute_probe_log_probs(adapted, probe.prompts))
     shares = {}
     for name in ("bf16", "fp16"):
-        rounded = log_probs_of(adapted, probe.prompts, rounding_outputs(adapted, DTYPES[name]))
+        rounded = compute_probe_log_probs(adapted, probe.prompts, round_outputs(adapted, DTYPES[name]))
         if name == "bf16":
-            probe = replace(probe, rounding=distance(rounded, probe.written))
-        share = measure_share(probe, rounded, probe.base)
-        if share is None or share.value + 2 * share.error >= MIN_SHARE:
+            probe = replace(probe, rounding=compute_rms_distance(rounded, probe.written))
+        share = measure_change_fraction(probe, rounded, probe.base)
+        if share is None or share.value + 2 * share.error >= MIN_KEPT_FRACTION:
             break
         shares[name] = share.value if share.value > 0 else 0.0  # also for NaN after an overflow
     if shares and _avoids_fp16(adapted.config):
@@ -260,25 +260,25 @@ def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
 
 def _share_of_log_probs(probe: Probe) -> float | None:
     """Returns the share in `probe.written`, but no more than the source has kept. None if noise hides it."""
-    share = measure_share(probe, probe.written, probe.base)
+    share = measure_change_fraction(probe, probe.written, probe.base)
     if share is None or not share.error <= _MAX_SHARE_ERROR:
         return None
     return min(max(share.value, 0.0), 1.0 if probe.kept_share is None else probe.kept_share)
 
 
 def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
-    change = distance(probe.trained, probe.base) if probe.written else 0.0
-    error = distance(probe.written, probe.trained) if probe.written else 0.0
+    change = compute_rms_distance(probe.trained, probe.base) if probe.written else 0.0
+    error = compute_rms_distance(probe.written, probe.trained) if probe.written else 0.0
     numbers = f"differs from the trainer by {error:.2g} nats per token, and the base by {change:.2g}"
     if probe.kept_share is None:
         details = f": it {numbers}" if probe.written else ""
         logger.warning("%s: its share of the training's change cannot be measured%s.", name, details)
-    elif probe.kept_share < MIN_SHARE:
+    elif probe.kept_share < MIN_KEPT_FRACTION:
         logger.warning("%s", f"{name} keeps only {_describe(probe.kept_share)}. {remedy}".strip())
     else:
         details = f" It {numbers}." if probe.is_quantized else ""
         logger.info("%s keeps %s.%s", name, _describe(probe.kept_share), details)
-    if probe.written and not probe.is_quantized and not is_rounded(probe, probe.written, probe.trained):
+    if probe.written and not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
         logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will refuse it.", name, numbers)
 
 

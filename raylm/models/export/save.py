@@ -1,6 +1,6 @@
 """Writes models and adapters to folders that transformers and vLLM can load.
 
-`check_files` finds files that cannot be written before a run starts.
+`check_savable` finds files that cannot be written before a run starts.
 """
 
 import copy
@@ -13,10 +13,10 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.export.shards import unique_tensors, write_model
-from raylm.models.folder import complete_folder
+from raylm.models.export.shards import iterate_unique_tensors, write_model
+from raylm.models.folder import write_model_folder
 from raylm.models.generation_config import DEFAULT_SAMPLING, has_sampling
-from raylm.models.load import load_config, stored_dtype
+from raylm.models.load import load_model_config, read_stored_dtype
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
 
@@ -37,8 +37,8 @@ def export_model(
     write_model. Raises ModelError if a weight becomes infinite in `dtype`.
     """
     _set_for_inference(model, tokenizer, end_tokens)
-    with complete_folder(target, model.config) as scratch:
-        write_model(model, unique_tensors(model) if weights is None else weights, scratch, dtype)
+    with write_model_folder(target, model.config) as scratch:
+        write_model(model, iterate_unique_tensors(model) if weights is None else weights, scratch, dtype)
         save_tokenizer(tokenizer, model, scratch)
 
 
@@ -57,7 +57,7 @@ def _set_for_inference(model: Any, tokenizer: Any, end_tokens: Sequence[str]) ->
 
 def export_adapter(peft_model: Any, tokenizer: Any, target: Path) -> None:
     """Writes a PEFT adapter with the tokenizer of its training."""
-    with complete_folder(target) as scratch:
+    with write_model_folder(target) as scratch:
         # New rows are part of the adapter. With the default, PEFT would look up the base model on the hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
         (scratch / "README.md").unlink()  # an empty model card
@@ -71,7 +71,7 @@ def save_tokenizer(tokenizer: Any, causal: Any, folder: Path) -> None:
         copy_processor(causal.name_or_path, getattr(causal.config, "_commit_hash", None), folder)
 
 
-def check_files(name: str, *writers: Callable[[Path], Any]) -> None:
+def check_savable(name: str, *writers: Callable[[Path], Any]) -> None:
     """Raises ModelError if a configuration or tokenizer can be loaded but not saved.
 
     name: the model, for the message. writers: methods `save_pretrained` to test.
@@ -85,14 +85,14 @@ def check_files(name: str, *writers: Callable[[Path], Any]) -> None:
                 raise ModelError(name, problem, "Correct the file in the model's folder.") from None
 
 
-def storage_dtype(name: str, section: ModelConfig, *, scores: bool = False) -> torch.dtype:
+def resolve_export_dtype(name: str, section: ModelConfig, *, scores: bool = False) -> torch.dtype:
     """Returns the data type for `export.dtype`. `auto`: that of the base model. scores: it is for a reward model."""
     if name != "auto":
         return DTYPES[name]
     if scores:  # rounding to bf16 would change scores noticeably
         return torch.float32
-    configured = load_config(section).dtype  # GPT-2 and other old models have none
-    return configured if isinstance(configured, torch.dtype) else stored_dtype(section)
+    configured = load_model_config(section).dtype  # GPT-2 and other old models have none
+    return configured if isinstance(configured, torch.dtype) else read_stored_dtype(section)
 
 
 def _padding_of_scores(tokenizer: Any) -> int | None:
@@ -111,7 +111,7 @@ def _end_token_ids(tokenizer: Any, model: Any, end_tokens: Sequence[str]) -> lis
     return list(dict.fromkeys(ids))
 
 
-def check_output(target: Path) -> None:
+def check_output_folder(target: Path) -> None:
     """Raises ModelError if the folder exists and is not empty."""
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise ModelError(str(target), "exists and is not an empty folder.", "Choose another output.")

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from raylm.errors import ModelError
-from raylm.models.folder import read_json, without_progress_bars
-from raylm.models.structure import decoder_blocks, unwrap_model
+from raylm.models.folder import hide_progress_bars, read_json
+from raylm.models.structure import get_decoder_blocks, unwrap_model
 
 MIN_SHARD_BYTES = 50 * 2**20
 MAX_SHARD_BYTES = 5 * 2**30
@@ -19,7 +19,7 @@ NUM_SHARDS = 20
 """Number of files of a model, if their size is within the limits."""
 
 
-def weight_files(folder: Path) -> list[Path]:
+def list_weight_files(folder: Path) -> list[Path]:
     """Returns the files of a model folder that transformers reads. Others can have the same weights in another form."""
     if (folder / "model.safetensors").is_file():
         return [folder / "model.safetensors"]
@@ -27,18 +27,18 @@ def weight_files(folder: Path) -> list[Path]:
     return [folder / name for name in sorted(set(names))]
 
 
-def stored_shapes(folder: Path) -> dict[str, list[int]]:
+def read_stored_shapes(folder: Path) -> dict[str, list[int]]:
     """Returns the shape of each tensor of a model folder, by its name in the files."""
     from safetensors import safe_open
 
     shapes: dict[str, list[int]] = {}
-    for path in weight_files(folder):
+    for path in list_weight_files(folder):
         with safe_open(path, framework="pt") as file:
             shapes |= {key: file.get_slice(key).get_shape() for key in file.offset_keys()}
     return shapes
 
 
-def keys_of_weights(model: Any, keys: Iterable[str]) -> dict[str, str]:
+def map_weights_to_keys(model: Any, keys: Iterable[str]) -> dict[str, str]:
     """Returns for the weights of a loaded model their names in its files, which transformers can have renamed.
 
     keys: all names in the files. Omits weights that the files lack, and those that transformers has split or joined.
@@ -61,15 +61,15 @@ def keys_of_weights(model: Any, keys: Iterable[str]) -> dict[str, str]:
 
 def write_model(model: Any, weights: Iterable[tuple[str, Tensor]], folder: Path, dtype: torch.dtype) -> None:
     """Writes a model as transformers does, with other weights than its own, cast to `dtype`. weights: see
-    `stored_tensors`."""
+    `convert_to_stored_tensors`."""
     causal = unwrap_model(model)
     size = sum(parameter.numel() for parameter in causal.parameters()) * dtype.itemsize
     # Before the weights, because it deletes all files of weights that it does not write itself.
-    with without_progress_bars():
+    with hide_progress_bars():
         causal.save_pretrained(folder, state_dict={})
     causal.config.dtype = dtype  # save_pretrained has written the data type of the weights in memory
     causal.config.save_pretrained(folder)
-    write_shards(stored_tensors(model, weights, dtype), folder, num_bytes=size)
+    write_shards(convert_to_stored_tensors(model, weights, dtype), folder, num_bytes=size)
 
 
 def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, *, num_bytes: int) -> None:
@@ -79,7 +79,7 @@ def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, *, num_byt
     """
     from safetensors.torch import save_file
 
-    limit = shard_bytes(num_bytes)
+    limit = choose_shard_bytes(num_bytes)
     folder.mkdir(parents=True, exist_ok=True)
     shards: list[list[str]] = []
     for shard in _groups_of(tensors, limit):
@@ -97,7 +97,7 @@ def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, *, num_byt
         (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=1))
 
 
-def shard_bytes(num_bytes: int) -> int:
+def choose_shard_bytes(num_bytes: int) -> int:
     """Returns the size of each file for a model of `num_bytes`. Larger weights get their own file."""
     return min(MAX_SHARD_BYTES, max(MIN_SHARD_BYTES, num_bytes // NUM_SHARDS))
 
@@ -112,7 +112,7 @@ def _groups_of(tensors: Iterable[tuple[str, Tensor]], limit: int) -> Iterator[di
     yield shard
 
 
-def stored_tensors(
+def convert_to_stored_tensors(
     model: Any, weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype
 ) -> Iterator[tuple[str, Tensor]]:
     """Converts weights to the names and shapes in the files of the model, and to `dtype`.
@@ -124,7 +124,7 @@ def stored_tensors(
     from transformers.core_model_loading import revert_weight_conversion
 
     causal = unwrap_model(model)
-    blocks = decoder_blocks(model)
+    blocks = get_decoder_blocks(model)
     prefix = next(name for name, module in causal.named_modules() if module is blocks)
     part: dict[str, Tensor] = {}
     current = ""
@@ -141,7 +141,7 @@ def stored_tensors(
     yield from revert_weight_conversion(causal, part).items()
 
 
-def merged_tensors(adapted: Any) -> Iterator[tuple[str, Tensor]]:
+def iterate_merged_tensors(adapted: Any) -> Iterator[tuple[str, Tensor]]:
     """Merges the adapters and the trained rows of tokens of a PEFT model, and yields one weight at a time.
 
     Names are those of the base model. Modules in `modules_to_save` replace those of the base.
@@ -154,7 +154,7 @@ def merged_tensors(adapted: Any) -> Iterator[tuple[str, Tensor]]:
         if isinstance(module, BaseTunerLayer):
             layers.setdefault(id(module.get_base_layer().weight), []).append(module)
     added = re.compile(rf"base_layer\.|token_adapter\.|modules_to_save\.{adapted.active_adapter}\.")
-    for name, tensor in unique_tensors(causal):
+    for name, tensor in iterate_unique_tensors(causal):
         if not re.search(r"\.(lora_|trainable_tokens_|original_module\.)", name):
             yield added.sub("", name), _merge(tensor, layers[id(tensor)]) if id(tensor) in layers else tensor
 
@@ -172,7 +172,7 @@ def _merge(weight: Tensor, layers: Iterable[Any]) -> Tensor:
     return merged
 
 
-def unique_tensors(causal: Any) -> Iterator[tuple[str, Tensor]]:
+def iterate_unique_tensors(causal: Any) -> Iterator[tuple[str, Tensor]]:
     """Yields the weights and saved buffers of a model. Tied weights are yielded only once."""
     seen: set[int] = set()
     for name, tensor in causal.state_dict(keep_vars=True).items():

@@ -18,7 +18,7 @@ Version = Callable[[str, Tensor], Tensor]
 
 
 @torch.no_grad()
-def measure_weight_shares(
+def measure_weight_fractions(
     base: Mapping[str, Tensor], trained: Iterable[tuple[str, Tensor]], versions: Sequence[Version]
 ) -> list[float] | None:
     """Returns the share of the change from `base` to `trained` that each version keeps, from 0 to 1.

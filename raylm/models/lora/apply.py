@@ -15,9 +15,9 @@ import torch
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.structure import head_of, unwrap_model
-from raylm.models.vision import outside_decoder
-from raylm.models.vocabulary import new_rows
+from raylm.models.structure import get_head, unwrap_model
+from raylm.models.vision import build_non_decoder_pattern
+from raylm.models.vocabulary import get_new_token_ids
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ def add_lora(model: Any, section: LoraConfig, *, seed: int, vision_tower: bool =
     from peft.tuners.lora import LoraLayer
     from transformers.pytorch_utils import Conv1D
 
-    rows = new_rows(model.config)
+    rows = get_new_token_ids(model.config)
     if rows and not section.trainable_tokens:
         logger.warning(
             "lora.trainable_tokens=false: the %d tokens that are new to this model will not be learned", len(rows)
@@ -50,7 +50,7 @@ def add_lora(model: Any, section: LoraConfig, *, seed: int, vision_tower: bool =
             lora_alpha=section.alpha,
             lora_dropout=section.dropout,
             target_modules=targets,
-            exclude_modules=None if vision_tower else outside_decoder(model),
+            exclude_modules=None if vision_tower else build_non_decoder_pattern(model),
             fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),  # else PEFT warns for GPT-2
             use_rslora=section.use_rslora,
             use_dora=section.use_dora,
@@ -83,14 +83,14 @@ def check_lora(model: Any, section: LoraConfig, *, vision_tower: bool = False) -
     _check_heads(model, section)
     _check_token_indices(model, section)
     if section.adapter is None:
-        _check_names(model, section, outside=None if vision_tower else outside_decoder(model))
+        _check_names(model, section, outside=None if vision_tower else build_non_decoder_pattern(model))
 
 
-def add_new_rows(model: Any) -> Any:
+def add_trainable_tokens(model: Any) -> Any:
     """Makes only the rows of new tokens trainable. Raises ModelError if the model has none."""
     from peft import TrainableTokensConfig, get_peft_model
 
-    rows = check_new_rows(model.config, model.name_or_path)
+    rows = check_new_tokens(model.config, model.name_or_path)
     config = TrainableTokensConfig(
         target_modules=_trainable_row_layers(model), token_indices=list(rows), task_type="CAUSAL_LM"
     )
@@ -99,9 +99,9 @@ def add_new_rows(model: Any) -> Any:
         return get_peft_model(model, config)
 
 
-def check_new_rows(model_config: Any, name: str) -> range:
+def check_new_tokens(model_config: Any, name: str) -> range:
     """Returns the rows of new tokens. Raises ModelError if the configuration of the model names none."""
-    rows = new_rows(model_config)
+    rows = get_new_token_ids(model_config)
     if rows is None:
         raise ModelError(name, "has no new rows.", "Make some with raylm vocab extend, or set training.method=full.")
     return rows
@@ -126,7 +126,7 @@ def untie_adapted(model: Any) -> None:
         plain.weight = torch.nn.Parameter(head.weight.detach().clone(), requires_grad=False)
 
 
-def row_layers(model: Any) -> list[str]:
+def list_embedding_layers(model: Any) -> list[str]:
     """Returns the names of the modules with a row per token: the embedding, and the output layer if it is not tied."""
     embedding = model.get_input_embeddings()
     head = model.get_output_embeddings()
@@ -141,7 +141,7 @@ def _trainable_row_layers(model: Any) -> list[str]:
             "its output layer has a bias, so single rows cannot be trained.",
             "Set training.method=full, or lora.trainable_tokens=false without lora.trainable_token_indices.",
         )
-    return row_layers(model)
+    return list_embedding_layers(model)
 
 
 def _linear_modules(model: Any) -> list[str]:
@@ -155,7 +155,7 @@ def _linear_modules(model: Any) -> list[str]:
     experts = [name for name, parameter in model.named_parameters() if ".experts." in name and parameter.ndim == 3]
     routed = {"router"} | {name.split(".experts.")[0].rpartition(".")[2] for name in experts}
     mambas = [module for module in named.values() if isinstance(getattr(module, "D", None), torch.nn.Parameter)]
-    excluded = {head_of(model), *(getattr(module, "out_proj", None) for module in mambas)}
+    excluded = {get_head(model), *(getattr(module, "out_proj", None) for module in mambas)}
     return [
         name
         for name, module in named.items()
@@ -183,7 +183,7 @@ def _check_heads(model: Any, section: LoraConfig) -> None:
                 f"{name} is the output layer, which the loss computes without adapters.",
                 "Remove it, or set training.method=full to train it.",
             )
-        is_tied = module in (embedding, head) and embedding.weight is head_of(model).weight
+        is_tied = module in (embedding, head) and embedding.weight is get_head(model).weight
         if is_tied and _matches(name, section.modules_to_save):
             raise ModelError(
                 "lora.modules_to_save",
@@ -206,7 +206,7 @@ def _check_token_indices(model: Any, section: LoraConfig) -> None:
 def _check_names(model: Any, section: LoraConfig, *, outside: str | None) -> None:
     """Raises ModelError if a name in the section has no effect. outside: pattern of modules without adapters."""
     named = dict(model.named_modules())
-    head = head_of(model)
+    head = get_head(model)
     linear = {name for name, module in named.items() if _is_linear(module) and module is not head}
     linear = {name for name in linear if not (outside and re.match(outside, name))}
     if section.target_modules == "all-linear":

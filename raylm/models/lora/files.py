@@ -17,7 +17,7 @@ from typing import Any, BinaryIO
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.folder import read_model_config
+from raylm.models.folder import read_config_json
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
 
 logger = logging.getLogger(__name__)
@@ -58,12 +58,12 @@ _TRAINABLE = ("use_dora", "modules_to_save", "trainable_token_indices")
 _UNMERGEABLE = ("lora_bias", "alora_invocation_tokens", "layer_replication")
 
 
-def servable_rank(rank: int) -> int | None:
+def round_up_lora_rank(rank: int) -> int | None:
     """Returns the smallest value of `max_lora_rank` that is at least `rank`, or None if there is none."""
     return next((allowed for allowed in SERVABLE_RANKS if allowed >= rank), None)
 
 
-def read_config(stream: BinaryIO, where: str) -> dict[str, Any]:
+def read_adapter_config(stream: BinaryIO, where: str) -> dict[str, Any]:
     """Reads adapter_config.json from a stream. Raises ModelError."""
     try:
         config = json.loads(stream.read(_MAX_HEADER_BYTES).decode())
@@ -107,22 +107,22 @@ def read_adapter(folder: Path, where: str) -> tuple[dict[str, Any], dict[str, Sh
         raise ModelError(where, f"has no {CONFIG_FILE}, so it is not an adapter folder.", remedy)
     if not weights.is_file():
         if any((folder / file).is_file() for file in PICKLE_FILES):
-            raise pickle_error(where)
+            raise make_pickle_error(where)
         raise ModelError(where, f"has no {WEIGHTS_FILE}.", _COPY)
     with config.open("rb") as config_stream, weights.open("rb") as weights_stream:
         shapes = read_shapes(weights_stream, where, num_bytes=weights.stat().st_size)
-        return read_config(config_stream, where), shapes
+        return read_adapter_config(config_stream, where), shapes
 
 
-def check_folder(folder: str, model: str) -> int:
+def check_adapter_folder(folder: str, model: str) -> int:
     """Checks that vLLM can serve a local adapter with `model`, a folder or hub id. Returns its rank. Raises
     ModelError."""
     check_not_merged(folder, model)
     config, shapes = read_adapter(Path(folder).expanduser(), folder)
-    return check_servable(config, shapes, folder, linear=linear_shapes(model))
+    return check_servable(config, shapes, folder, linear=read_linear_shapes(model))
 
 
-def adopt_settings(section: LoraConfig) -> LoraConfig:
+def adopt_adapter_settings(section: LoraConfig) -> LoraConfig:
     """Replaces the settings of section `lora` by those of the adapter that training continues.
 
     Raises ModelError if raylm cannot train the adapter, or if a setting contradicts it.
@@ -170,7 +170,7 @@ def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str
         raise ModelError(where, f"{problem}, which raylm does not train.", remedy)
 
 
-def pickle_error(where: str) -> ModelError:
+def make_pickle_error(where: str) -> ModelError:
     """Returns the error for weights in pickle format."""
     return ModelError(
         where,
@@ -189,8 +189,8 @@ def check_servable(
 ) -> int:
     """Checks that vLLM can serve an adapter. Returns its rank. Raises ModelError.
 
-    linear: result of `linear_shapes` for the base. None: names and shapes are not checked, with a warning. max_rank:
-    limit of the running server, or None.
+    linear: result of `read_linear_shapes` for the base. None: names and shapes are not checked, with a warning.
+    max_rank: limit of the running server, or None.
     """
     _check_features(config, where)
     found = _pairs(tensors, where)
@@ -205,7 +205,7 @@ def check_servable(
             where,
         )
     warn_about_layers(pairs, linear or (), where)
-    if servable_rank(rank) is None:
+    if round_up_lora_rank(rank) is None:
         raise ModelError(where, f"its rank {rank} is above {SERVABLE_RANKS[-1]}, the maximum of vLLM.", _MERGE)
     if max_rank is not None and rank > max_rank:
         raise ModelError(
@@ -238,14 +238,14 @@ def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: st
         logger.warning("%s has nothing for %s. Was it trained on a smaller model?", where, missing[0])
 
 
-def check_base(model: str, engine: Mapping[str, Any]) -> None:
+def check_vllm_lora_support(model: str, engine: Mapping[str, Any]) -> None:
     """Raises ModelError if vLLM has no LoRA for a model, a folder or hub id. engine: vLLM's arguments."""
-    for name in read_model_config(model).get("architectures") or ():
+    for name in read_config_json(model).get("architectures") or ():
         if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
             raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", _MERGE)
 
 
-def linear_shapes(model: str) -> dict[str, Shape] | None:
+def read_linear_shapes(model: str) -> dict[str, Shape] | None:
     """Returns (out_features, in_features) of the linear modules of a text decoder by name, without the output layer.
 
     model: folder or hub id. Modules whose weights have another name in the files of the model have both names: adapters
@@ -256,15 +256,15 @@ def linear_shapes(model: str) -> dict[str, Shape] | None:
     from transformers.core_model_loading import revert_weight_conversion
 
     from raylm.config.shared import ModelConfig
-    from raylm.models.load import structure_of
-    from raylm.models.vision import outside_decoder
+    from raylm.models.load import build_meta_model
+    from raylm.models.vision import build_non_decoder_pattern
 
     try:
-        built = structure_of(ModelConfig(path=model))
+        built = build_meta_model(ModelConfig(path=model))
     except (ModelError, OSError, ValueError, ImportError, RuntimeError, KeyError, TypeError, AttributeError):
         return None
     head = built.get_output_embeddings()
-    outside = outside_decoder(built)
+    outside = build_non_decoder_pattern(built)
     weights = {
         f"{name}.weight": module.weight
         for name, module in built.named_modules()

@@ -14,11 +14,11 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.layerwise import running_in_fp32
+from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_model
-from raylm.models.lora.apply import row_layers, untie_adapted
+from raylm.models.lora.apply import list_embedding_layers, untie_adapted
 from raylm.models.lora.files import CONFIG_FILE, check_not_merged, read_adapter, warn_about_layers
-from raylm.models.vocabulary import NEW_ROWS, new_rows
+from raylm.models.vocabulary import NEW_TOKENS_KEY, get_new_token_ids
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ def read_peft_config(folder: Path) -> Any:
         raise ModelError(str(folder), f"{CONFIG_FILE} is not valid: {first_line(error)}") from None
 
 
-def load_into(model: Any, folder: Path, peft_config: Any, *, trainable: bool = False) -> Any:
+def load_peft_adapter(model: Any, folder: Path, peft_config: Any, *, trainable: bool = False) -> Any:
     """Loads an adapter into a model. Returns the PEFT model. On the meta device, checks only names and shapes.
 
     Raises ModelError if a tensor of the adapter matches no module of the model, or one is missing.
@@ -90,15 +90,15 @@ def continue_adapter(model: Any, section: LoraConfig) -> Any:
             else "Set objective.name=reward, or use another adapter.",
         )
     peft_config.lora_dropout = section.dropout
-    rows = new_rows(model.config)
+    rows = get_new_token_ids(model.config)
     if rows and not peft_config.trainable_token_indices:
         logger.warning(
             "%s does not hold the %d tokens that are new to this model: they are not trained", folder, len(rows)
         )
-    return load_into(model, folder, peft_config, trainable=True)
+    return load_peft_adapter(model, folder, peft_config, trainable=True)
 
 
-def load_adapted(section: ModelConfig, folder: Path, *, num_tokens: int) -> Any:
+def load_base_with_adapter(section: ModelConfig, folder: Path, *, num_tokens: int) -> Any:
     """Loads a base model in fp32 on the CPU, and an adapter into it. Does not merge them.
 
     num_tokens: size of the tokenizer in the adapter folder, 0 if it has none. If the adapter was trained with another
@@ -111,8 +111,12 @@ def load_adapted(section: ModelConfig, folder: Path, *, num_tokens: int) -> Any:
     model = load_model(section, torch.device("cpu"), scores=peft_config.task_type == "SEQ_CLS")
     num_rows = model.get_input_embeddings().weight.shape[0]
     added = set(range(num_rows, num_tokens))
-    saved = _saved_rows(folder, row_layers(model))
-    if added and not saved and not all(added <= held for held in _trained_rows(peft_config, row_layers(model))):
+    saved = _saved_rows(folder, list_embedding_layers(model))
+    if (
+        added
+        and not saved
+        and not all(added <= held for held in _trained_rows(peft_config, list_embedding_layers(model)))
+    ):
         raise ModelError(
             str(folder),
             f"was trained with {num_tokens} tokens and does not hold the rows from {num_rows} on, which "
@@ -122,23 +126,23 @@ def load_adapted(section: ModelConfig, folder: Path, *, num_tokens: int) -> Any:
     if (rows := saved or max(num_rows, num_tokens)) != num_rows:
         model.resize_token_embeddings(rows, mean_resizing=False)
     if added:
-        setattr(model.config, NEW_ROWS, [num_rows, len(added)])
-    return load_into(model, folder, peft_config)
+        setattr(model.config, NEW_TOKENS_KEY, [num_rows, len(added)])
+    return load_peft_adapter(model, folder, peft_config)
 
 
 @torch.no_grad()
-def merge_checked(adapted: Any, name: str) -> Any:
+def merge_and_verify(adapted: Any, name: str) -> Any:
     """Merges an adapter into its base in place, and returns the model.
 
     Raises ModelError if its logits differ from those before merging. name: the adapter, for messages.
     """
-    expected = sample_logits(adapted)
+    expected = compute_sample_logits(adapted)
     untie_adapted(adapted)
     try:
         model = adapted.merge_and_unload()
     except (RuntimeError, ValueError) as error:  # NotImplementedError is a RuntimeError
         raise ModelError(name, f"cannot be merged: {first_line(error)}", _UNMERGED) from None
-    difference = float((sample_logits(model) - expected).abs().max())
+    difference = float((compute_sample_logits(model) - expected).abs().max())
     if not difference <= _TOLERANCE * max(1.0, float(expected.abs().max())):  # also True for NaN
         raise ModelError(
             name,
@@ -149,11 +153,11 @@ def merge_checked(adapted: Any, name: str) -> Any:
 
 
 @torch.no_grad()
-def sample_logits(model: Any) -> torch.Tensor:
+def compute_sample_logits(model: Any) -> torch.Tensor:
     """Returns the logits of a short sequence with tokens from the full range of the vocabulary, in fp32."""
     num_rows = model.get_input_embeddings().weight.shape[0]
     ids = torch.linspace(0, num_rows - 1, _PROBE_TOKENS).long()[None]
-    with running_in_fp32(model):
+    with run_in_fp32(model):
         logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits
     return logits.float()
 

@@ -23,7 +23,7 @@ from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files, name_files
 from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
 from raylm.errors import DataError, RunDirError
-from raylm.models.folder import as_folder
+from raylm.models.folder import resolve_model_folder
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import list_stages, loudest_rows, row_files, row_names, row_numbers, sort_by_loss, trained_rows
@@ -120,7 +120,9 @@ def _explain_rows(
 def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> dict[bytes, str]:
     """Reads and tokenizes rows again. Returns their texts by their records, if the tokens are still the same."""
     model = config.model
-    source = TokenizerSource(as_folder(model.path, model.revision), model.path, model.revision, model.trust_remote_code)
+    source = TokenizerSource(
+        resolve_model_folder(model.path, model.revision), model.path, model.revision, model.trust_remote_code
+    )
     files = list_files(config.data.train)
     tokenizer = source.load()
     texts = dict[bytes, str]()

@@ -9,7 +9,7 @@ from typing import Any
 from raylm.config.base import flatten
 from raylm.errors import ModelError, RunDirError
 from raylm.models.export.probe import read_probe
-from raylm.models.folder import name_of_model
+from raylm.models.folder import derive_model_name
 from raylm.runs.metrics import EVENTS_FILE, latest_metrics, read_events
 from raylm.runs.reports.run_report import LAST_PHASES
 from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
@@ -99,7 +99,7 @@ def table_lines(summaries: Sequence[RunSummary]) -> list[str]:
             run.date[:10],
             run.objective,
             _shorten(run.data, _MAX_DATA),
-            _shorten(name_of_model(run.model), _MAX_MODEL),
+            _shorten(derive_model_name(run.model), _MAX_MODEL),
             run.result,
             _place(run),
         ]

@@ -16,7 +16,7 @@ from typing import Any
 from raylm.config.base import flat_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
-from raylm.models.folder import locate, signed
+from raylm.models.folder import locate_model, sign_card
 from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.environment import this_host
@@ -39,7 +39,7 @@ def write_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointM
 
     model = config.model
     facts = ModelCardData(
-        base_model=model.path if locate(model.path).kind == "hub" else None,
+        base_model=model.path if locate_model(model.path).kind == "hub" else None,
         library_name="peft" if folder == run.adapter else "transformers",
         tags=["raylm", config.objective.name, config.training.method],
     )
@@ -59,7 +59,7 @@ def write_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointM
     text = f"---\n{facts.to_yaml().strip()}\n---\n\n# {name}\n\n"
     text += f"{hide_folders(model.path)}{revision}, after {counted(meta.step, 'step')}.\n"
     text += "".join(f"\n## {title}\n\n{chr(10).join(lines)}\n" for title, lines in sections.items() if lines)
-    write_whole(folder / "README.md", signed(text))
+    write_whole(folder / "README.md", sign_card(text))
 
 
 def _describe_dataset(dataset: DatasetRecord) -> str:

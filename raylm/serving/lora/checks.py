@@ -8,9 +8,15 @@ from typing import Any
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import warn_if_adapter_is_lost
 from raylm.errors import ConfigError, DataError, ModelError, ServingError
-from raylm.models.export.probe import probe_digest
-from raylm.models.folder import as_folder
-from raylm.models.lora.files import Shape, check_base, check_not_merged, linear_shapes, servable_rank
+from raylm.models.export.probe import digest_probe
+from raylm.models.folder import resolve_model_folder
+from raylm.models.lora.files import (
+    Shape,
+    check_not_merged,
+    check_vllm_lora_support,
+    read_linear_shapes,
+    round_up_lora_rank,
+)
 from raylm.serving.engine_check import template_warning
 from raylm.serving.lora.store import AdapterRoot
 from raylm.utils.filesystem import reason, shown
@@ -31,7 +37,7 @@ _ENGINE_KEYS = {
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """settings: those of ModelArgs that depend on the adapters. accepted: name -> `probe_digest` of each adapter that
+    """settings: those of ModelArgs that depend on the adapters. accepted: name -> `digest_probe` of each adapter that
     can be served."""
 
     settings: dict[str, Any]
@@ -58,10 +64,10 @@ def resolve_adapters(args: ModelArgs) -> Survey:
     for key, remedy in _ENGINE_KEYS.items():
         if key in args.engine:
             raise ConfigError(f"engine.{key}", "excludes adapter and adapters.", remedy)
-    check_base(as_folder(args.model), args.engine)
-    check_not_merged(args.adapter or "", as_folder(args.model))
-    linear = linear_shapes(as_folder(args.model))
-    limit = servable_rank(args.max_lora_rank) if args.max_lora_rank else None
+    check_vllm_lora_support(resolve_model_folder(args.model), args.engine)
+    check_not_merged(args.adapter or "", resolve_model_folder(args.model))
+    linear = read_linear_shapes(resolve_model_folder(args.model))
+    limit = round_up_lora_rank(args.max_lora_rank) if args.max_lora_rank else None
 
     def check(name: str, shapes: dict[str, Shape] | None = linear) -> int | ModelError:
         try:
@@ -92,18 +98,18 @@ def resolve_adapters(args: ModelArgs) -> Survey:
         logger.warning("%s Other adapters are served.", item)
     highest = max((item for item in results if isinstance(item, int)), default=DEFAULT_RANK)
     accepted = {
-        name: probe_digest(probe)
+        name: digest_probe(probe)
         for name, result, probe in zip(names, results, probes, strict=True)
         if isinstance(result, int)
     }
-    return Survey({"max_lora_rank": limit or servable_rank(highest)}, accepted)
+    return Survey({"max_lora_rank": limit or round_up_lora_rank(highest)}, accepted)
 
 
 def engine_settings(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:
     """Returns vLLM's arguments for the adapters. `args` must contain the settings of `resolve_adapters`."""
     if args.adapter is None and args.adapters is None:
         return {}
-    rank = servable_rank(args.max_lora_rank or DEFAULT_RANK)
+    rank = round_up_lora_rank(args.max_lora_rank or DEFAULT_RANK)
     count = 1 if args.adapter is not None else args.max_loras
     # A single adapter gets a second slot, because a new version is loaded while requests still use the old one.
     slots = count + 1 if args.adapter is not None else count

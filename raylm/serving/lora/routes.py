@@ -15,9 +15,9 @@ from typing import Any
 
 from raylm.config.serving import ModelArgs
 from raylm.errors import ModelError, RaylmError, ServingError
-from raylm.models.export.probe import Probe, probe_digest
-from raylm.models.folder import as_folder
-from raylm.models.lora.files import linear_shapes
+from raylm.models.export.probe import Probe, digest_probe
+from raylm.models.folder import resolve_model_folder
+from raylm.models.lora.files import read_linear_shapes
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import DEFAULT_RANK, open_adapters
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
@@ -44,7 +44,7 @@ async def check_bases(check: EngineCheck, args: ModelArgs, planned: Mapping[str,
 
 def _is_replaced(name: str, probe: Probe | None, planned: Mapping[str, str]) -> bool:
     """Returns whether another export has replaced a planned adapter. It must not keep a replica from restarting."""
-    return probe is not None and name in planned and planned[name] != probe_digest(probe)
+    return probe is not None and name in planned and planned[name] != digest_probe(probe)
 
 
 async def serve_adapters(
@@ -64,7 +64,7 @@ async def serve_adapters(
     if root is None:
         return None
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))
-    linear = await asyncio.to_thread(linear_shapes, as_folder(args.model))
+    linear = await asyncio.to_thread(read_linear_shapes, resolve_model_folder(args.model))
     max_rank = args.max_lora_rank or DEFAULT_RANK
     pool = AdapterPool(root, engine, Path(folder), linear=linear, max_rank=max_rank, verify=check.check_adapter)
     if args.adapter is not None:

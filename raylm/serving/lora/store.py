@@ -17,7 +17,7 @@ from raylm.models.lora.files import (
     WEIGHTS_FILE,
     Shape,
     check_servable,
-    read_config,
+    read_adapter_config,
     read_shapes,
 )
 from raylm.utils.filesystem import ARROW_SCHEMES, as_os_error, inner_path, key_of, scheme_of, shown
@@ -83,7 +83,7 @@ class AdapterRoot:
         config, weights = (self._path(name, file) for file in _FILES)
         try:
             with as_os_error(), self._storage[0].open_input_file(config) as stream:
-                settings = read_config(stream, where)
+                settings = read_adapter_config(stream, where)
             with as_os_error(), self._storage[0].open_input_file(weights) as stream:
                 shapes = read_shapes(stream, where, num_bytes=stream.size())
         except FileNotFoundError:

@@ -12,7 +12,7 @@ from raylm.data.schema import IGNORE_INDEX
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.errors import first_line
-from raylm.models.greedy import sample_answers, split_answer
+from raylm.models.greedy import generate_greedy_completions, split_last_turn
 from raylm.objectives.load import locate_tokenizer
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run
@@ -54,7 +54,7 @@ class SampleCompletions(Callback):
         module.eval()
         try:
             with use_averaged_weights(run.strategy, run.config), autocast(run.precision, run.strategy.device):
-                answers = sample_answers(module.model, tokenizer, rows, reader.show)
+                answers = generate_greedy_completions(module.model, tokenizer, rows, reader.show)
         except Exception as error:  # a few classes of models cannot generate; samples must not end a training
             logger.warning("the report has no sample answers: %s: %s", type(error).__name__, first_line(error))
             return
@@ -72,6 +72,6 @@ def _rows(batches: Iterable[PackedBatch]) -> Iterator[tuple[np.ndarray, np.ndarr
         for start, stop in sequences[:: 2 if len(batch.digests) else 1]:  # of a pair, only the first answer
             ids = batch.input_ids[0, start:stop].numpy()
             carries_loss = np.append(False, batch.labels[start : stop - 1].numpy() != IGNORE_INDEX)
-            parts = split_answer(ids, carries_loss)
+            parts = split_last_turn(ids, carries_loss)
             if parts and not batch.images:
                 yield parts

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.models.structure import OutputLayer, output_layer
+from raylm.models.structure import OutputLayer, get_output_layer
 from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions, get_matmul_dtype, next_token_loss
 from raylm.training.callbacks.base import Callback, Run, get_step_seed
 from raylm.training.step import accumulate_gradients
@@ -51,7 +51,7 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
 
 def _loss_of_samples(seed: int, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the next-token loss for labels that are sampled from the model."""
-    head = output_layer(causal)
+    head = get_output_layer(causal)
     return torch.stack([next_token_loss(hidden, head, draw_labels(hidden, head, batch.labels, _uniforms(batch, seed)))])
 
 

@@ -13,7 +13,7 @@ from torch import nn
 
 from raylm.config.trainer import LisaConfig
 from raylm.errors import ConfigError
-from raylm.models.structure import decoder_blocks
+from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks.base import Callback, Run
 from raylm.utils.formatting import counted
 
@@ -32,7 +32,7 @@ class Lisa(Callback):
         self._section = section
         self._seed = seed
         self._interval = -1
-        blocks = decoder_blocks(model)
+        blocks = get_decoder_blocks(model)
         prefix = next(name for name, module in model.named_modules() if module is blocks) + "."
         self._num_layers = len(blocks)
         self._blocks = {

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch
-from raylm.models.structure import OutputLayer, output_layer, unwrap_model
+from raylm.models.structure import OutputLayer, get_output_layer, unwrap_model
 from raylm.objectives.distillation import DistillObjective
 from raylm.objectives.load import load_checked, locate_tokenizer
 from raylm.objectives.roles import make_teacher_use
@@ -61,7 +61,7 @@ class Teacher(Callback):
         with torch.no_grad(), module.override_objective(lambda causal, hidden, batch: hidden):
             hidden = module(batch)
         try:
-            head = output_layer(unwrap_model(module.model))
+            head = get_output_layer(unwrap_model(module.model))
             bias = None if head.bias is None else head.bias[: self._num_rows]
             yield hidden, OutputLayer(head.weight[: self._num_rows], bias, head.cap)
         finally:

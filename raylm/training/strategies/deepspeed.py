@@ -26,9 +26,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from raylm.data.batching.batch import PackedBatch, append_sequences
-from raylm.models.precision import weights_as_stored
-from raylm.models.structure import decoder_blocks, unwrap_model
-from raylm.models.vision import vision_parts
+from raylm.models.precision import select_weights_kept_as_stored
+from raylm.models.structure import get_decoder_blocks, unwrap_model
+from raylm.models.vision import get_vision_modules
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import Piece, check_weights, read_range, restore_weights, share_of
 from raylm.training.strategies.base import BuildOptimizer, Strategy
@@ -64,7 +64,9 @@ class DeepspeedStrategy(Strategy):
         self._running: Any = None
         self._ranges: dict[str, tuple[int, int]] = {}
         self._parts: dict[Tensor, list[tuple[str, slice]]] = {}
-        vision = [parameter for part in vision_parts(unwrap_model(module.model)) for parameter in part.parameters()]
+        vision = [
+            parameter for part in get_vision_modules(unwrap_model(module.model)) for parameter in part.parameters()
+        ]
         self._joins_images = bool(vision) and (self._stage == 3 or any(one.requires_grad for one in vision))
         self._load_blank = blank_image
         if self._stage == 3:
@@ -73,8 +75,8 @@ class DeepspeedStrategy(Strategy):
 
     def _shard(self, precision: str) -> None:
         """Replaces all weights by the parts of this rank, one after the other."""
-        as_stored = weights_as_stored(self.module.model, precision)
-        for block in decoder_blocks(self.module.model):
+        as_stored = select_weights_kept_as_stored(self.module.model, precision)
+        for block in get_decoder_blocks(self.module.model):
             matrices = [parameter for parameter in block.parameters() if parameter.ndim > 1]
             if all(parameter.requires_grad for parameter in matrices):  # adapters are gathered in fp32, see fsdp.py
                 for parameter in matrices:

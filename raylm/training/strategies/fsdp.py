@@ -33,9 +33,9 @@ from torch.distributed.tensor._utils import compute_local_shape_and_global_offse
 from raylm.config.trainer import FsdpConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError
-from raylm.models.nf4 import quantize_weights, scales_as_parameters
+from raylm.models.nf4 import quantize_weights, store_scales_as_parameters
 from raylm.models.precision import convert_weights
-from raylm.models.structure import decoder_blocks, vocabulary_layers
+from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, read_range, restore_state, shape_of
@@ -80,8 +80,8 @@ class FsdpStrategy(Strategy):
 
     def _shard(self, module: LossModule, device: torch.device, precision: str) -> list[Any]:
         """Shards a module in place. Returns the parts that stay gathered after a forward pass."""
-        blocks = decoder_blocks(module.model)
-        (embedding, head) = vocabulary_layers(module.model)
+        blocks = get_decoder_blocks(module.model)
+        (embedding, head) = get_untied_embeddings(module.model)
         # No variable refers to the matrices: each block is released when it is sharded.
         fully_shard(
             module,
@@ -111,7 +111,7 @@ class FsdpStrategy(Strategy):
             trains = all(parameter.requires_grad for parameter in block.parameters() if parameter.ndim > 1)
             gathered = DTYPES[precision] if trains else None
             quantize_weights(block, device)
-            scales_as_parameters(block)
+            store_scales_as_parameters(block)
             fully_shard(
                 block,
                 mesh=self._mesh,

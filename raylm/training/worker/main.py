@@ -14,7 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.data.batching.prefetch import BatchReader
 from raylm.errors import UnscoredError
-from raylm.models.load import head_dim
+from raylm.models.load import get_head_dim
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
 from raylm.objectives.module import LossModule
@@ -138,7 +138,7 @@ def run_worker(
             _report_parameters(module, events)
         return get_strategy_class(config.strategy)(
             module,
-            lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=head_dim(module.model.config)),
+            lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=get_head_dim(module.model.config)),
             device,
             *strategy_settings(config, module.model, precision, world_size),
         )

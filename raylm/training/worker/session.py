@@ -19,7 +19,7 @@ from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.batching.reader import BatchIndices
 from raylm.errors import ConfigError, TrainingError
-from raylm.models.structure import output_layer
+from raylm.models.structure import get_output_layer
 from raylm.objectives.base import map_labels_to_sequences
 from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
 from raylm.objectives.sft import SftObjective
@@ -224,7 +224,9 @@ def _own_loss(
     """Returns the summed loss of a user's function, the number of rows, and the log-probabilities. pack: None for a
     batch without rows."""
     labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = compute_token_log_probs(hidden.index_select(0, labeled), output_layer(causal), batch.labels[labeled])
+    log_probs = compute_token_log_probs(
+        hidden.index_select(0, labeled), get_output_layer(causal), batch.labels[labeled]
+    )
     sequences = log_probs.split(_labels_of_sequences(batch))
     rows = list(zip(pack.rows, pack.num_stored, strict=True)) if pack else []
     remaining = iter(sequences)

@@ -54,7 +54,7 @@ def read_dataset_rows(section: DataConfig, source: TokenizerSource) -> list[list
     return rows
 
 
-def read_round_rows(folder: Path) -> list[list[int]]:
+def read_rollout_rows(folder: Path) -> list[list[int]]:
     """Returns prompts with their completions from the last rounds of online training, with about CALIBRATION_TOKENS
     tokens. Empty if the folder has no rounds."""
     from pyarrow import feather

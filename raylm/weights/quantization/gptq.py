@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from raylm.weights.quantization.int4_int8 import Rounded, compute_scales, round_to_integers
+from raylm.weights.quantization.int4_int8 import QuantizedWeight, compute_scales, round_to_grid
 
 _DAMPING = 0.01
 """Fraction of the mean that is added to the diagonal."""
@@ -12,7 +12,7 @@ _LAZY = 128
 _SHARES = (1.0, 0.95, 0.9, 0.85, 0.8, 0.75, 0.7)
 
 
-def gptq(weight: Tensor, products: Tensor, group: int, dtype: torch.dtype) -> Rounded:
+def quantize_gptq(weight: Tensor, products: Tensor, group: int, dtype: torch.dtype) -> QuantizedWeight:
     """Rounds to 4 bits, and corrects the columns that follow for the error of each column (GPTQ, arXiv:2210.17323,
     Algorithm 1). Columns with large inputs come first, because the last ones are corrected least.
 
@@ -34,12 +34,12 @@ def gptq(weight: Tensor, products: Tensor, group: int, dtype: torch.dtype) -> Ro
         errors = torch.empty(len(weight), end - start)
         for column in range(end - start):
             scale = by_column[:, start + column]
-            numbers[:, start + column] = round_to_integers(part[:, column] / scale, "int4")
+            numbers[:, start + column] = round_to_grid(part[:, column] / scale, "int4")
             rounded = numbers[:, start + column] * scale
             errors[:, column] = (part[:, column] - rounded) / rows[column, start + column]
             part[:, column + 1 :] -= errors[:, column, None] * rows[column, start + column + 1 : end]
         weight[:, end:] -= errors @ rows[:, end:]
-    return Rounded("int4", numbers[:, order.argsort()], scales)
+    return QuantizedWeight("int4", numbers[:, order.argsort()], scales)
 
 
 def _best_scales(weight: Tensor, importance: Tensor, group: int, dtype: torch.dtype) -> Tensor:
@@ -53,7 +53,7 @@ def _best_scales(weight: Tensor, importance: Tensor, group: int, dtype: torch.dt
     least = torch.empty(0)
     for share in _SHARES:
         scales = (largest * share).to(dtype)
-        rounded = round_to_integers(parts / scales[..., None].float(), "int4") * scales[..., None].float()
+        rounded = round_to_grid(parts / scales[..., None].float(), "int4") * scales[..., None].float()
         errors = ((rounded - parts).square() * importance.view(-1, group)).sum(-1)
         found = torch.where(errors < least, scales, found) if len(found) else scales
         least = torch.minimum(errors, least) if len(least) else errors

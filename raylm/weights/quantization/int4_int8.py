@@ -13,12 +13,12 @@ import torch
 from torch import Tensor, nn
 
 from raylm.errors import ModelError
-from raylm.models.export.shards import keys_of_weights, stored_shapes
-from raylm.models.quantized_layers import METHOD
-from raylm.models.structure import decoder_blocks, vocabulary_layers
-from raylm.models.vision import vision_parts
+from raylm.models.export.shards import map_weights_to_keys, read_stored_shapes
+from raylm.models.quantized_layers import COMPRESSED_TENSORS
+from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
+from raylm.models.vision import get_vision_modules
 
-KINDS = ("fp8", "int8", "int4")
+QUANTIZATION_TYPES = ("fp8", "int8", "int4")
 _GROUPS = (128, 64, 32)
 """Numbers of columns that share a scale of 4-bit weights. vLLM needs one that divides the width of each matrix."""
 _LARGEST = {"fp8": 448.0, "int8": 127.0, "int4": 7.5}
@@ -28,7 +28,7 @@ _OTHER_TOOL = "Serve it as it is, or use llm-compressor."
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class QuantizationLayout:
     """The layers of a model that are quantized.
 
     kind: one of KINDS. group: columns that share a scale of 4-bit weights. layers: by their names in the model.
@@ -42,7 +42,7 @@ class Layout:
     ignore: list[str]
 
 
-class Rounded(NamedTuple):
+class QuantizedWeight(NamedTuple):
     """A rounded weight. numbers: (out, in), float8_e4m3fn or int8. scales: (out, groups), in the model's data type."""
 
     kind: str
@@ -59,30 +59,30 @@ class Rounded(NamedTuple):
         if self.kind != "int4":
             return {name: self.numbers, f"{name}_scale": self.scales}
         shape = torch.tensor(self.numbers.shape)
-        return {f"{name}_packed": pack(self.numbers), f"{name}_scale": self.scales, f"{name}_shape": shape}
+        return {f"{name}_packed": pack_int4(self.numbers), f"{name}_scale": self.scales, f"{name}_shape": shape}
 
 
-def pack(numbers: Tensor) -> Tensor:
+def pack_int4(numbers: Tensor) -> Tensor:
     """Packs eight numbers from -8 to 7 into each int32, the first into the lowest bits: (out, in) -> (out, in / 8)."""
     shifts = torch.arange(0, 32, 4)
     packed = ((numbers.long() + 8).unflatten(1, (-1, 8)) << shifts).sum(-1)
     return torch.where(packed >= 2**31, packed - 2**32, packed).int()
 
 
-def unpack(packed: Tensor) -> Tensor:
-    """Reverses `pack`."""
+def unpack_int4(packed: Tensor) -> Tensor:
+    """Reverses `pack_int4`."""
     return (((packed.long()[..., None] >> torch.arange(0, 32, 4)) & 15) - 8).flatten(1).to(torch.int8)
 
 
-def plan_layout(model: Any, folder: Path, kind: str) -> Layout:
+def plan_layout(model: Any, folder: Path, kind: str) -> QuantizationLayout:
     """Finds the layers to quantize, in a model and in the files from which it was loaded.
 
     Raises ModelError if the model has layers that are not supported, or if a weight is not one tensor of the files.
     """
     layers = _linear_layers(model)
-    shapes = stored_shapes(folder)
-    keys = keys_of_weights(model, shapes)
-    head = vocabulary_layers(model)[1]  # the files of an embedding model have none
+    shapes = read_stored_shapes(folder)
+    keys = map_weights_to_keys(model, shapes)
+    head = get_untied_embeddings(model)[1]  # the files of an embedding model have none
     required = {layer.weight for layer in (*layers.values(), head) if layer is not None}
     for name, weight in model.named_parameters():
         if weight in required and name not in keys:
@@ -101,14 +101,14 @@ def plan_layout(model: Any, folder: Path, kind: str) -> Layout:
         width = next(width for width in widths if width % _GROUPS[-1])
         problem = f"has matrices of {width} columns, but 4-bit weights need a multiple of {_GROUPS[-1]}."
         raise ModelError(str(folder), problem, "Use type=int8.")
-    return Layout(kind, groups[0] if groups else 0, layers, layer_of_key, ignore)
+    return QuantizationLayout(kind, groups[0] if groups else 0, layers, layer_of_key, ignore)
 
 
 def _linear_layers(model: Any) -> dict[str, nn.Linear]:
     """Returns the linear layers of the blocks of the text decoder, by name."""
     problem = "has experts, convolutions or other layers that cannot be quantized yet."
     try:
-        blocks = decoder_blocks(model.get_decoder() if vision_parts(model) else model)
+        blocks = get_decoder_blocks(model.get_decoder() if get_vision_modules(model) else model)
     except ModelError:
         raise ModelError(model.name_or_path, problem, _OTHER_TOOL) from None
     prefix = next(name for name, module in model.named_modules() if module is blocks)
@@ -135,7 +135,7 @@ def _ignore_patterns(others: Iterable[str], quantized: Iterable[str], model: str
     return [rf"re:(.*\.)?{re.escape(part)}(\..*)?$" for part in sorted(parts)]
 
 
-def settings_of(layout: Layout) -> dict[str, Any]:
+def build_quantization_config(layout: QuantizationLayout) -> dict[str, Any]:
     """Returns `quantization_config` for config.json."""
     number_type = "float" if layout.kind == "fp8" else "int"
     weights = {"num_bits": 8, "type": number_type, "strategy": "channel", "symmetric": True, "dynamic": False}
@@ -146,7 +146,7 @@ def settings_of(layout: Layout) -> dict[str, Any]:
         inputs = None
         form = "pack-quantized"
     return {
-        "quant_method": METHOD,
+        "quant_method": COMPRESSED_TENSORS,
         "format": form,
         "quantization_status": "compressed",
         "ignore": layout.ignore,
@@ -154,18 +154,18 @@ def settings_of(layout: Layout) -> dict[str, Any]:
     }
 
 
-def round_weight(weight: Tensor, kind: str, group: int, dtype: torch.dtype) -> Rounded:
+def round_to_nearest(weight: Tensor, kind: str, group: int, dtype: torch.dtype) -> QuantizedWeight:
     """Rounds each number to the nearest. weight: (out, in) fp32. dtype: that of the scales."""
     parts = weight.unflatten(1, (-1, group)) if kind == "int4" else weight[:, None]
     scales = compute_scales(parts, kind, dtype)
-    return Rounded(kind, round_to_integers(parts / scales[..., None].float(), kind).flatten(1), scales)
+    return QuantizedWeight(kind, round_to_grid(parts / scales[..., None].float(), kind).flatten(1), scales)
 
 
 def compute_scales(parts: Tensor, kind: str, dtype: torch.dtype) -> Tensor:
     return (parts.abs().amax(-1) / _LARGEST[kind]).clamp(min=_SMALLEST_SCALE).to(dtype)
 
 
-def round_to_integers(values: Tensor, kind: str) -> Tensor:
+def round_to_grid(values: Tensor, kind: str) -> Tensor:
     if kind == "fp8":
         return values.clamp(-_LARGEST[kind], _LARGEST[kind]).to(torch.float8_e4m3fn)
     low, high = (-8, 7) if kind == "int4" else (-127, 127)

@@ -29,25 +29,39 @@ from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.evaluation.folder_loss import FolderLoss, measure_loss
 from raylm.models.export.read_back import read_back_derived
-from raylm.models.export.save import check_output
-from raylm.models.export.shards import weight_files, write_shards
-from raylm.models.folder import code_files, complete_folder, has_score_head, model_files, read_json, signed
-from raylm.models.layerwise import running_in_fp32
+from raylm.models.export.save import check_output_folder
+from raylm.models.export.shards import list_weight_files, write_shards
+from raylm.models.folder import (
+    has_score_head,
+    list_code_files,
+    list_model_files,
+    read_json,
+    sign_card,
+    write_model_folder,
+)
+from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import check_not_quantized, load_for_sharding
-from raylm.models.quantized_layers import quantized_layers, weight_of
-from raylm.models.rope import max_positions
+from raylm.models.quantized_layers import dequantize_weight, find_quantized_layers
+from raylm.models.rope import get_max_positions
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.formatting import counted, format_share
 from raylm.utils.urls import hide_secrets
-from raylm.weights.hub import local_folder
+from raylm.weights.hub import resolve_source_folder
 from raylm.weights.quantization.calibration import (
     CALIBRATION_TOKENS,
     MAX_ROW_TOKENS,
     read_dataset_rows,
-    read_round_rows,
+    read_rollout_rows,
 )
-from raylm.weights.quantization.gptq import gptq
-from raylm.weights.quantization.int4_int8 import KINDS, Layout, Rounded, plan_layout, round_weight, settings_of
+from raylm.weights.quantization.gptq import quantize_gptq
+from raylm.weights.quantization.int4_int8 import (
+    QUANTIZATION_TYPES,
+    QuantizationLayout,
+    QuantizedWeight,
+    build_quantization_config,
+    plan_layout,
+    round_to_nearest,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +71,7 @@ _LARGE_LOSS = 0.02
 """Relative increase of the loss above which a warning is logged."""
 _CARD = "README.md"
 
-Convert = Callable[[str], Rounded]
+Convert = Callable[[str], QuantizedWeight]
 """Returns the quantized weight of the layer with this name."""
 
 
@@ -90,12 +104,14 @@ class _Baseline:
 
 def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeResult:
     """Writes a quantized model. See `raylm.quantize`."""
-    if kind not in KINDS:
-        raise ConfigError(f"type={kind}", "is not a type of quantized weights.", f"Use {', '.join(KINDS)}.")
-    check_output(target)
+    if kind not in QUANTIZATION_TYPES:
+        raise ConfigError(
+            f"type={kind}", "is not a type of quantized weights.", f"Use {', '.join(QUANTIZATION_TYPES)}."
+        )
+    check_output_folder(target)
     if data:
         list_files([SourceConfig(path=data)], "data=")
-    source = local_folder(model)
+    source = resolve_source_folder(model)
     _check_source(source)
     original = _load(source)
     layout = plan_layout(original, source, kind)
@@ -103,7 +119,7 @@ def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeR
     section = _data_of(run, data)
     rows = _calibration_rows(source, section, None if data else run) if kind == "int4" else []
     baseline = _measure_baseline(source, section, data, kind)
-    with complete_folder(target) as folder:
+    with write_model_folder(target) as folder:
         folder.mkdir()
         calibrated = folder.with_name("calibrated")  # removed with the hidden folder around both
         calibrated.mkdir()
@@ -118,7 +134,7 @@ def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeR
         after = measure_loss(folder, baseline.config).nll if baseline.config else None
         if after is not None and not np.isfinite(after):
             raise ModelError(model, f"has a loss of {after} with type={kind}.", "Use another type.")
-        num_bytes = sum(file.stat().st_size for file in weight_files(folder))
+        num_bytes = sum(file.stat().st_size for file in list_weight_files(folder))
         result = QuantizeResult(str(target), kind, num_bytes, before, after, baseline.note, kept_share)
         _write_card(source, folder, result)
     if before and after and after > (1 + _LARGE_LOSS) * before:
@@ -127,7 +143,7 @@ def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeR
     return result
 
 
-def calibrate(model: Any, layout: Layout, rows: Sequence[Sequence[int]], folder: Path) -> None:
+def calibrate(model: Any, layout: QuantizationLayout, rows: Sequence[Sequence[int]], folder: Path) -> None:
     """Quantizes the layers in the order of the forward pass, each with the inputs that the quantized layers before it
     give. Writes each to a file in `folder`, so that only one is in memory. rows: token ids."""
     image_token = getattr(model.config, "image_token_id", None)  # without pixels, it stands for nothing
@@ -136,17 +152,17 @@ def calibrate(model: Any, layout: Layout, rows: Sequence[Sequence[int]], folder:
     if len(tokens) < _FEW_TOKENS:
         advice = f"Add data=FILE with at least {_FEW_TOKENS:,} tokens, or use type=int8."
         logger.warning("%s are too few for a good calibration. %s", counted(len(tokens), "token"), advice)
-    length = min(MAX_ROW_TOKENS, len(tokens), max_positions(model.config) or MAX_ROW_TOKENS)
+    length = min(MAX_ROW_TOKENS, len(tokens), get_max_positions(model.config) or MAX_ROW_TOKENS)
     ids = torch.tensor(tokens[: len(tokens) // length * length]).view(-1, length)  # without padding
 
     def quantize_layer(name: str, dtype: torch.dtype, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         # The first token of a text can have states a thousand times as large. Without this, only it would count.
         states = torch.nn.functional.normalize(inputs[0].flatten(0, -2))
-        rounded = gptq(layer.weight.data, states.T @ states, layout.group, dtype)
+        rounded = quantize_gptq(layer.weight.data, states.T @ states, layout.group, dtype)
         np.savez(folder / f"{name}.npz", numbers=rounded.numbers.numpy(), scales=rounded.scales.float().numpy())
         layer.weight.data = rounded.values()
 
-    with running_in_fp32(model), torch.no_grad():
+    with run_in_fp32(model), torch.no_grad():
         hooks = [
             layer.register_forward_pre_hook(partial(quantize_layer, name, layer.weight.dtype))
             for name, layer in layout.layers.items()
@@ -184,7 +200,7 @@ def _data_of(run: RunDir | None, data: str | None) -> DataConfig | None:
 def _calibration_rows(folder: Path, section: DataConfig | None, run: RunDir | None) -> list[list[int]]:
     """Returns token ids from the rounds of the run, or else from the training data. Raises ConfigError."""
     remedy = "Add a dataset: data=FILE. Or use type=int8, which needs none."
-    rows = read_round_rows(run.rounds) if run else []
+    rows = read_rollout_rows(run.rounds) if run else []
     if rows:
         return rows
     if section is None or not section.train:
@@ -224,35 +240,35 @@ def _measure_baseline(folder: Path, section: DataConfig | None, data: str | None
     return _Baseline(note, config, loss)
 
 
-def _convert(layout: Layout, calibrated: Path, name: str) -> Rounded:
+def _convert(layout: QuantizationLayout, calibrated: Path, name: str) -> QuantizedWeight:
     """Returns the result of `calibrate` for a layer. Rounds 8-bit weights, and layers that text does not reach."""
     weight = layout.layers[name].weight.data
     file = calibrated / f"{name}.npz"
     if not file.is_file():
-        return round_weight(weight.float(), layout.kind, layout.group, weight.dtype)
+        return round_to_nearest(weight.float(), layout.kind, layout.group, weight.dtype)
     with np.load(file) as arrays:
         scales = torch.from_numpy(arrays["scales"]).to(weight.dtype)
-        return Rounded(layout.kind, torch.from_numpy(arrays["numbers"]), scales)
+        return QuantizedWeight(layout.kind, torch.from_numpy(arrays["numbers"]), scales)
 
 
-def _write_files(source: Path, folder: Path, layout: Layout, convert: Convert) -> None:
+def _write_files(source: Path, folder: Path, layout: QuantizationLayout, convert: Convert) -> None:
     """Writes weights and configuration, and copies the tokenizer and the other files of the model."""
-    for path in (*model_files(source), *code_files(source)):
+    for path in (*list_model_files(source), *list_code_files(source)):
         if path.is_dir():  # further chat templates
             shutil.copytree(path, folder / path.name)
         elif ".safetensors" not in path.name:
             shutil.copyfile(path, folder / path.name)
-    settings = {**read_json(source / "config.json"), "quantization_config": settings_of(layout)}
+    settings = {**read_json(source / "config.json"), "quantization_config": build_quantization_config(layout)}
     (folder / "config.json").write_text(json.dumps(settings, indent=2))
-    num_bytes = sum(file.stat().st_size for file in weight_files(source))
+    num_bytes = sum(file.stat().st_size for file in list_weight_files(source))
     write_shards(_tensors(source, layout, convert), folder, num_bytes=num_bytes)
 
 
-def _tensors(source: Path, layout: Layout, convert: Convert) -> Iterator[tuple[str, Tensor]]:
+def _tensors(source: Path, layout: QuantizationLayout, convert: Convert) -> Iterator[tuple[str, Tensor]]:
     """Yields the tensors of a model's files, with the quantized ones in place of those of the layers."""
     from safetensors import safe_open
 
-    for path in weight_files(source):
+    for path in list_weight_files(source):
         with safe_open(path, framework="pt") as file:
             for key in file.keys():  # noqa: SIM118  (it is not a dictionary)
                 if key in layout.layer_of_key:
@@ -261,19 +277,19 @@ def _tensors(source: Path, layout: Layout, convert: Convert) -> Iterator[tuple[s
                     yield key, file.get_tensor(key)
 
 
-def _compare_weights(original: Any, quantized: Any, layout: Layout, convert: Convert) -> None:
+def _compare_weights(original: Any, quantized: Any, layout: QuantizationLayout, convert: Convert) -> None:
     """Raises ModelError unless the model that was read back has the quantized weights, and else those of the original.
 
     This also finds a tensor that the loader has not found, because it leaves such a weight uninitialized or random.
     """
-    layers = quantized_layers(quantized)
+    layers = find_quantized_layers(quantized)
     remedy = "Nothing was written. Serve the model as it is, or use llm-compressor."
     for name in sorted(layers.keys() ^ layout.layers.keys()):
         raise ModelError(original.name_or_path, f"transformers misreads whether {name} is quantized.", remedy)
     for name, weight in original.named_parameters():
         layer = name.removesuffix(".weight")
         if layer in layers:
-            is_equal = torch.equal(weight_of(layers[layer]), convert(layer).values())
+            is_equal = torch.equal(dequantize_weight(layers[layer]), convert(layer).values())
         else:
             is_equal = torch.equal(quantized.get_parameter(name).to(weight.dtype), weight)
         if not is_equal:
@@ -283,7 +299,7 @@ def _compare_weights(original: Any, quantized: Any, layout: Layout, convert: Con
 
 def _write_card(source: Path, folder: Path, result: QuantizeResult) -> None:
     """Writes a card with the facts of the quantization, followed by the card that raylm wrote for the original."""
-    original = (source / _CARD).read_text() if source / _CARD in model_files(source) else ""
+    original = (source / _CARD).read_text() if source / _CARD in list_model_files(source) else ""
     original = original.rpartition("\n<!--")[0]  # without its signature
     header = re.match(r"(---\n.*?\n---\n\n)?", original, re.DOTALL)
     assert header is not None
@@ -295,4 +311,4 @@ def _write_card(source: Path, folder: Path, result: QuantizeResult) -> None:
     text = f"{header[0]}# {Path(result.folder).name}\n\n{' '.join(facts)}\n"
     if original:
         text += f"\nThe rest of this card describes the model before quantization.\n\n{original[header.end() :]}"
-    (folder / _CARD).write_text(signed(text))
+    (folder / _CARD).write_text(sign_card(text))

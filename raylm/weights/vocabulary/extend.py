@@ -9,12 +9,12 @@ from pathlib import Path
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError, ModelError
-from raylm.models.export.save import check_output
-from raylm.models.folder import as_folder, complete_folder
+from raylm.models.export.save import check_output_folder
+from raylm.models.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_as_stored
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import copy_processor
-from raylm.models.vocabulary import extend_rows, num_rows_of
+from raylm.models.vocabulary import extend_embeddings, read_vocab_size
 from raylm.weights.vocabulary.corpus import iterate_texts
 from raylm.weights.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
 
@@ -45,10 +45,10 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     Raises RaylmError.
     """
     output = Path(config.output).expanduser()
-    check_output(output)
+    check_output_folder(output)
     list_files(config.corpus, "the setting corpus")
-    rows_before = num_rows_of(config.model_section)
-    folder = as_folder(config.model, config.revision)
+    rows_before = read_vocab_size(config.model_section)
+    folder = resolve_model_folder(config.model, config.revision)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:
         check_supports_merges(tokenizer.backend_tokenizer, config.model)
@@ -74,8 +74,8 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     rows = max(rows_before, extension.num_tokens)
     logger.info("%s: added %d tokens, and %d learned from the corpus", config.model, num_given, num_learned)
     model = load_as_stored(config.model_section)
-    extend_rows(model, {token.id: token.parts for token in extension.added}, num_rows=rows)
-    with complete_folder(output, model.config) as scratch:
+    extend_embeddings(model, {token.id: token.parts for token in extension.added}, num_rows=rows)
+    with write_model_folder(output, model.config) as scratch:
         model.save_pretrained(scratch)
         extension.save(scratch)
         copy_processor(folder, config.revision, scratch)

@@ -13,9 +13,9 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import (
     SEGMENTS,
     VARLEN,
-    Traits,
+    AttentionTraits,
+    build_packed_arguments,
     check_attention,
-    packed_arguments,
     resolve_attention,
     segments_attention,
 )
@@ -42,7 +42,7 @@ LENGTHS = (5, 9, 1, 7)
 def _hidden(model: torch.nn.Module, ids: list[torch.Tensor], implementation: str) -> torch.Tensor:
     lengths = torch.tensor([len(part) for part in ids])
     positions = torch.cat([torch.arange(len(part)) for part in ids])[None]
-    extra = packed_arguments(lengths, implementation, CPU)
+    extra = build_packed_arguments(lengths, implementation, CPU)
     return model(input_ids=torch.cat(ids)[None], position_ids=positions, use_cache=False, **extra).logits[0]
 
 
@@ -153,12 +153,12 @@ def test_kernels_that_cannot_be_imported_are_not_chosen(
 @pytest.mark.parametrize(
     ("traits", "reason"),
     [
-        (Traits(unsupported=frozenset({"flex_attention", "varlen"})), "a model class that supports it"),
-        (Traits(head_dim=12), "heads of 16 dimensions or more"),
-        (Traits(dropout=0.1), "a model without attention dropout"),
+        (AttentionTraits(unsupported=frozenset({"flex_attention", "varlen"})), "a model class that supports it"),
+        (AttentionTraits(head_dim=12), "heads of 16 dimensions or more"),
+        (AttentionTraits(dropout=0.1), "a model without attention dropout"),
     ],
 )
-def test_auto_passes_over_what_would_fail_in_a_step(traits: Traits, reason: str, a_gpu: torch.device) -> None:
+def test_auto_passes_over_what_would_fail_in_a_step(traits: AttentionTraits, reason: str, a_gpu: torch.device) -> None:
     assert resolve_attention("auto", a_gpu, traits) == SEGMENTS
     with pytest.raises(ModelError, match=f"flex_attention: needs {reason}"):
         resolve_attention("flex_attention", a_gpu, traits)
@@ -167,19 +167,19 @@ def test_auto_passes_over_what_would_fail_in_a_step(traits: Traits, reason: str,
 @pytest.mark.parametrize(
     ("name", "capability", "traits", "chosen"),
     [
-        ("flash_attention_2", (8, 0), Traits(), "flash_attention_2"),
-        ("flash_attention_2", (8, 0), Traits(precision="fp32"), "flex_attention"),
-        ("flash_attention_2", (8, 0), Traits(unsupported=frozenset({"flash_attention_2"})), VARLEN),
-        ("varlen", (8, 0), Traits(unsupported=frozenset({"flash_attention_2", "varlen"})), "flex_attention"),
-        ("flash_attention_3", (8, 0), Traits(), "flash_attention_2"),
-        ("flash_attention_3", (9, 0), Traits(), "flash_attention_3"),
-        ("flash_attention_2", (7, 5), Traits(), SEGMENTS),
+        ("flash_attention_2", (8, 0), AttentionTraits(), "flash_attention_2"),
+        ("flash_attention_2", (8, 0), AttentionTraits(precision="fp32"), "flex_attention"),
+        ("flash_attention_2", (8, 0), AttentionTraits(unsupported=frozenset({"flash_attention_2"})), VARLEN),
+        ("varlen", (8, 0), AttentionTraits(unsupported=frozenset({"flash_attention_2", "varlen"})), "flex_attention"),
+        ("flash_attention_3", (8, 0), AttentionTraits(), "flash_attention_2"),
+        ("flash_attention_3", (9, 0), AttentionTraits(), "flash_attention_3"),
+        ("flash_attention_2", (7, 5), AttentionTraits(), SEGMENTS),
     ],
 )
 def test_auto_by_gpu_and_precision(
     name: str,
     capability: tuple[int, int],
-    traits: Traits,
+    traits: AttentionTraits,
     chosen: str,
     install: Callable[..., None],
     monkeypatch: pytest.MonkeyPatch,
@@ -198,7 +198,7 @@ def test_borders_are_where_positions_begin_anew(implementation: str) -> None:
     """Compares the arguments for flash-attention's kernels with boundaries computed from position_ids."""
     position_ids = [position for length in LENGTHS for position in range(length)]
     borders = [place for place, position in enumerate(position_ids) if position == 0] + [len(position_ids)]
-    arguments = packed_arguments(torch.tensor(LENGTHS), implementation, CPU)
+    arguments = build_packed_arguments(torch.tensor(LENGTHS), implementation, CPU)
     assert borders == [0, 5, 14, 15, 22]
     assert arguments["cu_seq_lens_q"].tolist() == borders
     assert arguments["cu_seq_lens_q"].dtype == torch.int32, "what the kernels take"

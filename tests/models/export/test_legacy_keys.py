@@ -9,7 +9,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from raylm.models.export.save import export_model
-from raylm.models.folder import complete_folder, read_json
+from raylm.models.folder import read_json, write_model_folder
 from tests.models.test_families import FAMILIES, SMALL
 
 
@@ -26,7 +26,7 @@ def rewrite(base: Path, target: Path, **changes: Any) -> dict[str, Any]:
     """Loads a configuration, changes its text model, and returns the written keys."""
     config = AutoConfig.from_pretrained(base)
     config.get_text_config().update(changes)
-    with complete_folder(target, config) as scratch:
+    with write_model_folder(target, config) as scratch:
         config.save_pretrained(scratch)
     reloaded = AutoConfig.from_pretrained(target).get_text_config().to_dict()
     expected = config.get_text_config().to_dict()
@@ -76,7 +76,7 @@ def test_keys_that_no_longer_hold_are_not_kept(tmp_path: Path) -> None:
     keys = {"full_attention_interval": 2, "num_hidden_layers": 4, "temperature": 0.5, "quantization_config": {"a": 1}}
     config = AutoConfig.from_pretrained(write_base(tmp_path / "base", "qwen3_next", keys))
     del config.quantization_config
-    with complete_folder(tmp_path / "dequantized", config) as scratch:
+    with write_model_folder(tmp_path / "dequantized", config) as scratch:
         config.save_pretrained(scratch)
     assert read_json(tmp_path / "dequantized/config.json").keys().isdisjoint({"temperature", "quantization_config"})
     changes = {"num_hidden_layers": 1, "layer_types": ["full_attention"]}

@@ -11,9 +11,9 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from raylm.data.templates.resolve import build_prompt_renderer
-from raylm.models.export.comparison import compare_with_files, compare_with_trainer, distance
-from raylm.models.export.log_probs import log_probs_of, rounding_outputs
-from raylm.models.export.probe import Probe, make_prompts, read_probe, with_tokenizer
+from raylm.models.export.comparison import compare_with_files, compare_with_trainer, compute_rms_distance
+from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs
+from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts, read_probe
 from raylm.models.export.read_back import read_back_derived
 
 NUM_STEPS = 40
@@ -62,11 +62,17 @@ def models(tiny_model_dir: Path, tokenizer: Any) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def probe(models: dict[str, Any], tokenizer: Any) -> Probe:
-    prompts = make_prompts(tokenizer)
-    trained = log_probs_of(models["trained"], prompts)
-    rounding = distance(trained, log_probs_of(models["trained"], prompts, rounding_outputs(models["trained"])))
-    probe = Probe(prompts, trained, log_probs_of(models["base"], prompts), written=trained, rounding=rounding)
-    return with_tokenizer(replace(probe, kept_share=1.0), tokenizer, build_prompt_renderer(tokenizer), len(tokenizer))
+    prompts = make_probe_prompts(tokenizer)
+    trained = compute_probe_log_probs(models["trained"], prompts)
+    rounding = compute_rms_distance(
+        trained, compute_probe_log_probs(models["trained"], prompts, round_outputs(models["trained"]))
+    )
+    probe = Probe(
+        prompts, trained, compute_probe_log_probs(models["base"], prompts), written=trained, rounding=rounding
+    )
+    return add_tokenizer_encodings(
+        replace(probe, kept_share=1.0), tokenizer, build_prompt_renderer(tokenizer), len(tokenizer)
+    )
 
 
 @torch.no_grad()
@@ -90,12 +96,17 @@ def test_the_same_weights_pass_also_with_16_bits_and_short_prompts(
     assert read_probe(tmp_path) == probe
     assert compare_with_trainer(probe, in_bf16(models["trained"], probe), is_fp32=False).verdict == "yes"
     short = probe.shorten(20)
-    assert compare_with_trainer(short, log_probs_of(models["trained"], short.prompts), is_fp32=True).verdict == "yes"
+    assert (
+        compare_with_trainer(short, compute_probe_log_probs(models["trained"], short.prompts), is_fp32=True).verdict
+        == "yes"
+    )
 
 
 @pytest.mark.parametrize("name", ["base", "early", "late", "other"])
 def test_other_weights_are_refused(models: dict[str, Any], probe: Probe, name: str) -> None:
-    assert compare_with_trainer(probe, log_probs_of(models[name], probe.prompts), is_fp32=True).verdict == "no"
+    assert (
+        compare_with_trainer(probe, compute_probe_log_probs(models[name], probe.prompts), is_fp32=True).verdict == "no"
+    )
     if name != "late":  # it differs by less than bf16 rounds
         assert compare_with_trainer(probe, in_bf16(models[name], probe), is_fp32=False).verdict == "no"
 
@@ -106,7 +117,7 @@ def test_other_weights_are_refused(models: dict[str, Any], probe: Probe, name: s
 def test_a_change_as_small_as_the_rounding_never_certifies_the_base(
     probe: Probe, size: float, base: str, trained: str
 ) -> None:
-    change = np.subtract(probe.trained, probe.base) * size / distance(probe.trained, probe.base)
+    change = np.subtract(probe.trained, probe.base) * size / compute_rms_distance(probe.trained, probe.base)
     gentle = replace(probe, base=list(probe.trained - change), rounding=0.02)
     noise = np.random.default_rng(0).normal(0, 0.02, len(change))
     assert compare_with_trainer(gentle, list(gentle.base + noise), is_fp32=False).verdict == base
@@ -134,7 +145,7 @@ def test_quantized_files_must_keep_the_change_too(
     probe: Probe, share: float, noise: float, kept_share: float | None, verdict: str
 ) -> None:
     change = np.subtract(probe.trained, probe.base)
-    errors = np.random.default_rng(0).normal(0, noise * distance(probe.trained, probe.base), len(change))
+    errors = np.random.default_rng(0).normal(0, noise * compute_rms_distance(probe.trained, probe.base), len(change))
     written = list(probe.base + share * change + errors)
     quantized = replace(probe, written=written, kept_share=kept_share, is_quantized=True)
     assert compare_with_trainer(quantized, written, is_fp32=False).verdict == verdict
@@ -169,7 +180,7 @@ def test_a_quantized_folder_is_compared_with_its_own_values(
 def test_a_template_with_the_date_matches_on_any_day(probe: Probe, tokenizer: Any) -> None:
     dated = copy.deepcopy(tokenizer)
     dated.chat_template = "Today: {{ strftime_now('%d %b %Y') }}\n" + tokenizer.chat_template
-    chat = with_tokenizer(probe, dated, build_prompt_renderer(dated), len(dated)).encodings[-1]
+    chat = add_tokenizer_encodings(probe, dated, build_prompt_renderer(dated), len(dated)).encodings[-1]
     assert chat.matches(dated.apply_chat_template(chat.prompt, add_generation_prompt=True, return_dict=False))
     assert not chat.matches(dated.apply_chat_template(chat.prompt, return_dict=False))
     assert not chat.matches(probe.encodings[-1].ids)
@@ -177,8 +188,8 @@ def test_a_template_with_the_date_matches_on_any_day(probe: Probe, tokenizer: An
 
 def test_a_model_in_bf16_is_computed_in_fp32_and_stays_as_it_is(models: dict[str, Any], probe: Probe) -> None:
     stored = copy.deepcopy(models["trained"]).bfloat16()
-    found = log_probs_of(stored, probe.prompts)
-    expected = log_probs_of(rounded(models["trained"], lambda weight: weight.bfloat16()), probe.prompts)
+    found = compute_probe_log_probs(stored, probe.prompts)
+    expected = compute_probe_log_probs(rounded(models["trained"], lambda weight: weight.bfloat16()), probe.prompts)
     assert found == pytest.approx(expected, abs=3e-3)  # its frequencies for positions are rounded too
     assert {weight.dtype for weight in stored.parameters()} == {torch.bfloat16}
     logits = models["trained"](torch.tensor(probe.prompts[:1])).logits[0, :-1].log_softmax(-1)

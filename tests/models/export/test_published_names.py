@@ -19,8 +19,8 @@ from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
-from raylm.models.lora.files import check_folder, linear_shapes
-from raylm.models.lora.load import load_into, read_peft_config
+from raylm.models.lora.files import check_adapter_folder, read_linear_shapes
+from raylm.models.lora.load import load_peft_adapter, read_peft_config
 from raylm.objectives.module import LossModule, verify_model_outputs
 from tests.models.test_families import CPU, FAMILIES, SMALL
 from tests.vision_models import TOWER
@@ -99,7 +99,7 @@ def test_vllm_has_a_module_for_each_name(published: dict[str, Path], vllm: VllmP
     """Names in new adapters, and all names that `raylm serve` accepts. vLLM ignores others without a warning."""
     names = {}
     for folder in published.values():  # vLLM has one module for all experts
-        linear = [name for name in linear_shapes(str(folder)) or () if ".experts." not in name]
+        linear = [name for name in read_linear_shapes(str(folder)) or () if ".experts." not in name]
         names[str(folder)] = [*_names(folder / "adapter"), *linear]
     (tmp_path / "names.json").write_text(json.dumps(names))
     log = vllm.run(PROGRAM, tmp_path, str(tmp_path / "names.json"))
@@ -110,7 +110,7 @@ def test_vllm_has_a_module_for_each_name(published: dict[str, Path], vllm: VllmP
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_peft_loads_the_adapter_into_the_published_model(published: dict[str, Path], name: str) -> None:
     model = AutoModelForImageTextToText.from_pretrained(published[name])
-    load_into(model, published[name] / "adapter", read_peft_config(published[name] / "adapter"))
+    load_peft_adapter(model, published[name] / "adapter", read_peft_config(published[name] / "adapter"))
 
 
 @pytest.mark.parametrize("name", PUBLISHED)
@@ -125,14 +125,14 @@ def test_an_adapter_with_a_part_for_the_vision_tower_is_served_with_a_warning(
     model = load_model(ModelConfig(path=str(published["gemma3"])), CPU)
     add_lora(model, LoraConfig(rank=2), seed=0, vision_tower=True).save_pretrained(tmp_path)
     assert any("vision_tower" in name for name in _names(tmp_path))
-    assert check_folder(str(tmp_path), str(published["gemma3"])) == 2
+    assert check_adapter_folder(str(tmp_path), str(published["gemma3"])) == 2
     assert "vLLM ignores its part for the vision tower" in caplog.text
 
 
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_an_adapter_with_other_names_is_refused(published: dict[str, Path], name: str, tmp_path: Path) -> None:
     adapter = published[name] / "adapter"
-    assert check_folder(str(adapter), str(published[name])) == 2
+    assert check_adapter_folder(str(adapter), str(published[name])) == 2
     (tmp_path / "adapter_config.json").write_text((adapter / "adapter_config.json").read_text())
     tensors = load_file(adapter / "adapter_model.safetensors")
     renamed = {
@@ -140,4 +140,4 @@ def test_an_adapter_with_other_names_is_refused(published: dict[str, Path], name
     }
     save_file(renamed, tmp_path / "adapter_model.safetensors")
     with pytest.raises(ModelError, match=r"adapts .*decoder\.layers.* which is not a linear module of the base"):
-        check_folder(str(tmp_path), str(published[name]))
+        check_adapter_folder(str(tmp_path), str(published[name]))

@@ -18,7 +18,7 @@ from raylm.cli import main
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.export import read_back, save
-from raylm.models.folder import as_folder
+from raylm.models.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import newest_checkpoint
 from raylm.serving.engine_args import command_line
 from raylm.serving.plan import plan_server
@@ -117,14 +117,14 @@ def test_the_trainers_values_come_from_memory_or_from_the_checkpoint(
 
 
 def test_large_changes_of_a_few_rows_do_not_hide_the_loss_of_the_others() -> None:
-    from raylm.models.export.weight_change import measure_weight_shares
+    from raylm.models.export.weight_change import measure_weight_fractions
 
     before = {"rows": torch.ones(100, 8).bfloat16(), "linear": torch.ones(64, 64).bfloat16()}
     after = {"rows": torch.ones(100, 8), "linear": torch.ones(64, 64) + 1e-3}
     after["rows"][0] = 9.0
     versions = [lambda _, weight: weight.bfloat16(), lambda name, weight: before[name] + torch.randn_like(weight) / 1e3]
-    assert max(measure_weight_shares(before, after.items(), versions) or [1]) < 0.1
-    assert measure_weight_shares(before, before.items(), versions) is None
+    assert max(measure_weight_fractions(before, after.items(), versions) or [1]) < 0.1
+    assert measure_weight_fractions(before, before.items(), versions) is None
 
 
 def test_a_merge_keeps_the_change_and_knows_its_run(
@@ -147,7 +147,7 @@ def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pyte
     result = raylm.export_gguf(gentle, tmp_path / "auto.gguf")
     assert result.type != "bf16"
     assert result.kept_share == pytest.approx(read(gentle / "export")["kept_share"], abs=0.05)
-    converted = load(Path(as_folder(result.file)))
+    converted = load(Path(resolve_model_folder(result.file)))
     torch.testing.assert_close(converted.state_dict(), load(gentle / "export").state_dict(), rtol=0, atol=0)
     assert (raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16").kept_share or 1) < 0.9
     assert "Choose a more precise type" in caplog.text

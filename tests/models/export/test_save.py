@@ -16,8 +16,8 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.export.save import export_adapter, export_model
-from raylm.models.folder import complete_folder, model_files
-from raylm.models.load import check_max_seq_len, load_config, load_model
+from raylm.models.folder import list_model_files, write_model_folder
+from raylm.models.load import check_max_seq_len, load_model, load_model_config
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
 from tests.tiny import build_tiny_model, merge
@@ -84,7 +84,7 @@ def test_exporting_again_replaces_the_model_and_keeps_the_files_of_the_user(
     assert (tmp_path / "out" / "README.md").read_text() == "by hand"
     assert [file.name for file in (tmp_path / "out").glob("*.safetensors")] == ["model.safetensors"]
     assert {file.name for file in (tmp_path / "out").iterdir()} - {
-        file.name for file in model_files(tmp_path / "out")
+        file.name for file in list_model_files(tmp_path / "out")
     } == {"README.md"}
 
 
@@ -137,7 +137,7 @@ def test_lora_targets_that_match_nothing_are_named(tiny_model_dir: Path) -> None
 
 def test_rows_longer_than_the_model_are_refused(tiny_model_dir: Path) -> None:
     section = ModelConfig(path=str(tiny_model_dir))
-    config = load_config(section)
+    config = load_model_config(section)
     check_max_seq_len(section, config, 256)
     with pytest.raises(ModelError, match="257 is above the maximum context"):
         check_max_seq_len(section, config, 257)
@@ -145,7 +145,7 @@ def test_rows_longer_than_the_model_are_refused(tiny_model_dir: Path) -> None:
 
 def test_a_model_without_all_its_files_is_not_exported(tmp_path: Path) -> None:
     def write_half() -> None:
-        with complete_folder(tmp_path / "out") as scratch:
+        with write_model_folder(tmp_path / "out") as scratch:
             scratch.mkdir()
             (scratch / "model-1.safetensors").touch()
             names = {"a": "model-1.safetensors", "b": "model-2.safetensors"}
@@ -157,7 +157,7 @@ def test_a_model_without_all_its_files_is_not_exported(tmp_path: Path) -> None:
 
 
 def test_other_users_may_read_an_export(tmp_path: Path) -> None:
-    with complete_folder(tmp_path / "out") as scratch:
+    with write_model_folder(tmp_path / "out") as scratch:
         scratch.mkdir()
         (scratch / "config.json").write_text("{}")
         save_file({"a": torch.zeros(1)}, scratch / "model.safetensors")
@@ -200,7 +200,7 @@ def test_transformers_4_reads_the_positions_of_each_kind_of_layer(tmp_path: Path
         "full_attention": {"rope_type": "linear", "factor": 8.0, "rope_theta": 1e6},
         "sliding_attention": {"rope_type": "default", "rope_theta": 2e4},
     }
-    with complete_folder(tmp_path / "out") as scratch:
+    with write_model_folder(tmp_path / "out") as scratch:
         Gemma3TextConfig(rope_parameters=rope).save_pretrained(scratch)
     config = json.loads((tmp_path / "out" / "config.json").read_text())
     assert (config["rope_theta"], config["rope_local_base_freq"]) == (1e6, 2e4)
@@ -220,7 +220,7 @@ def _killed(out: Path, *, at_the_end: bool) -> None:
         return os.kill(os.getpid(), signal.SIGKILL) if target == out else rename(path, target)  # type: ignore[return-value]
 
     Path.rename = kill  # type: ignore[method-assign, assignment]
-    with complete_folder(out) as scratch:
+    with write_model_folder(out) as scratch:
         scratch.mkdir()
         (scratch / "merges.txt").write_text("killed")
         if not at_the_end:
@@ -229,11 +229,11 @@ def _killed(out: Path, *, at_the_end: bool) -> None:
 
 def test_an_export_removes_the_files_of_killed_ones(tmp_path: Path) -> None:
     _killed(tmp_path / "out", at_the_end=False)
-    with complete_folder(tmp_path / "out") as scratch:
+    with write_model_folder(tmp_path / "out") as scratch:
         scratch.mkdir()
         _killed(tmp_path / "out", at_the_end=False)
         assert scratch.is_dir(), "a process removes only files of dead processes"
-    with complete_folder(tmp_path / "out") as scratch:
+    with write_model_folder(tmp_path / "out") as scratch:
         scratch.mkdir()
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
 
@@ -244,7 +244,7 @@ def test_the_former_export_is_restored_if_a_process_was_killed_while_it_replaced
     (out / "merges.txt").write_text("former")
     _killed(out, at_the_end=True)
     assert not out.exists()
-    with suppress(RuntimeError), complete_folder(out):
+    with suppress(RuntimeError), write_model_folder(out):
         raise RuntimeError
     assert (out / "merges.txt").read_text() == "former"
     assert [path.name for path in tmp_path.iterdir()] == ["out"]

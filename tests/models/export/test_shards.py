@@ -10,7 +10,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from raylm.config.trainer import LoraConfig
 from raylm.models.export import shards
-from raylm.models.export.shards import merged_tensors, unique_tensors, write_model
+from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors, write_model
 from raylm.models.lora.apply import add_lora
 from tests.tiny import merge
 
@@ -58,7 +58,7 @@ def test_names_and_bits_are_those_of_transformers(
         for parameter in model.parameters():
             if parameter.requires_grad:
                 torch.nn.init.normal_(parameter, std=0.1)
-    weights = unique_tensors(model) if method == "full" else merged_tensors(model)
+    weights = iterate_unique_tensors(model) if method == "full" else iterate_merged_tensors(model)
     write_model(model, weights, tmp_path / "streamed", torch.float32)
     whole = model if method == "full" else merge(model)
     whole.save_pretrained(tmp_path / "whole")

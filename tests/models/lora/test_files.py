@@ -16,8 +16,8 @@ from raylm.config.serving import ServeArgs
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.inference.generate import run_generation
-from raylm.models.lora.files import check_folder
-from raylm.models.lora.load import load_adapted
+from raylm.models.lora.files import check_adapter_folder
+from raylm.models.lora.load import load_base_with_adapter
 from raylm.serving.lora.checks import resolve_adapters
 from tests.models.test_families import SMALL
 from tests.serving.lora.support import build_adapter, edit_config, only_pickle
@@ -90,13 +90,13 @@ def test_what_vllm_cannot_serve_is_refused_with_the_remedy(
     two_versions: Path, served_model_dir: Path, tmp_path: Path, edit: Callable[[Path], None], message: str | None
 ) -> None:
     folder = shutil.copytree(two_versions / "v1", tmp_path / "a")
-    assert check_folder(str(folder), str(served_model_dir)) == 4
+    assert check_adapter_folder(str(folder), str(served_model_dir)) == 4
     edit(folder)
     if message is None:
-        assert check_folder(str(folder), str(served_model_dir)) == 4
+        assert check_adapter_folder(str(folder), str(served_model_dir)) == 4
         return
     with pytest.raises(ModelError, match=message):
-        check_folder(str(folder), str(served_model_dir))
+        check_adapter_folder(str(folder), str(served_model_dir))
     with pytest.raises(ModelError, match=message):  # the whole server, before anything starts
         resolve_adapters(ServeArgs(model=str(served_model_dir), adapter=str(folder)))
     with pytest.raises(ModelError, match=message):
@@ -123,7 +123,7 @@ def test_vllm_refuses_the_same_features_but_when_it_loads(two_versions: Path, ke
 def test_an_adapter_of_another_base_is_refused(served_model_dir: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
     folder = build_adapter(tmp_path / "small", tiny_model_dir, seed=1)
     with pytest.raises(ModelError, match=f"of 32 x 64, but the base has 128 x 64. .*{tiny_model_dir}"):
-        check_folder(str(folder), str(served_model_dir))
+        check_adapter_folder(str(folder), str(served_model_dir))
 
 
 def test_an_adapter_of_the_output_layer_is_refused(two_versions: Path, served_model_dir: Path, tmp_path: Path) -> None:
@@ -133,13 +133,13 @@ def test_an_adapter_of_the_output_layer_is_refused(two_versions: Path, served_mo
     with pytest.raises(
         ModelError, match="adapts lm_head, which is not a linear module of the base, or is its output layer"
     ):
-        check_folder(str(folder), str(served_model_dir))
+        check_adapter_folder(str(folder), str(served_model_dir))
 
 
 def test_ranks_and_patterns_of_peft_are_understood(served_model_dir: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"rank_pattern": {"q_proj": 9}, "alpha_pattern": {"layers.0.mlp.up_proj": 3}}
     folder = build_adapter(tmp_path / "p", served_model_dir, seed=1, use_rslora=True, **options)
-    assert check_folder(str(folder), str(served_model_dir)) == 9
+    assert check_adapter_folder(str(folder), str(served_model_dir)) == 9
 
 
 def test_an_adapter_is_not_applied_to_a_model_that_contains_it(tmp_path: Path) -> None:
@@ -147,8 +147,8 @@ def test_an_adapter_is_not_applied_to_a_model_that_contains_it(tmp_path: Path) -
     model = build_tiny_model(tmp_path / "export")
     adapter = build_adapter(tmp_path / "adapter", model, seed=1)
     for use in (
-        lambda: check_folder(str(adapter), str(model)),
-        lambda: load_adapted(ModelConfig(path=str(model)), adapter, num_tokens=0),
+        lambda: check_adapter_folder(str(adapter), str(model)),
+        lambda: load_base_with_adapter(ModelConfig(path=str(model)), adapter, num_tokens=0),
         lambda: resolve_adapters(ServeArgs(model=str(model), adapter=str(adapter))),
     ):
         with pytest.raises(ModelError, match="is already part of"):
@@ -160,11 +160,11 @@ def test_an_adapter_of_a_smaller_model_is_a_warning(tmp_path: Path, caplog: pyte
     small, large = (build_tiny_model(tmp_path / str(size), num_hidden_layers=size) for size in (1, 2))
     names = [f"model.layers.0.self_attn.{name}" for name in ("q_proj", "v_proj")]
     adapter = build_adapter(tmp_path / "adapter", small, seed=1, target_modules=names)
-    check_folder(str(adapter), str(small))
-    load_adapted(ModelConfig(path=str(small)), adapter, num_tokens=0)
+    check_adapter_folder(str(adapter), str(small))
+    load_base_with_adapter(ModelConfig(path=str(small)), adapter, num_tokens=0)
     assert "smaller model" not in caplog.text
-    check_folder(str(adapter), str(large))
-    load_adapted(ModelConfig(path=str(large)), adapter, num_tokens=0)
+    check_adapter_folder(str(adapter), str(large))
+    load_base_with_adapter(ModelConfig(path=str(large)), adapter, num_tokens=0)
     assert caplog.text.count("Was it trained on a smaller model?") == 2
 
 
@@ -188,13 +188,13 @@ def test_the_names_and_shapes_of_experts_are_checked(
     base = str(tmp_path / "base")
     adapter = tmp_path / "adapter"
     module = f"model.layers.0.{name}"
-    assert check_folder(_adapter_of(adapter, module.format(1), 48, 32), base) == 1
+    assert check_adapter_folder(_adapter_of(adapter, module.format(1), 48, 32), base) == 1
     with pytest.raises(ModelError, match="is not a linear module of the base"):
-        check_folder(str(adapter), str(tiny_model_dir))
+        check_adapter_folder(str(adapter), str(tiny_model_dir))
     with pytest.raises(ModelError, match="is not a linear module of the base"):
-        check_folder(_adapter_of(adapter, module.format(2), 48, 32), base)
+        check_adapter_folder(_adapter_of(adapter, module.format(2), 48, 32), base)
     with pytest.raises(ModelError, match="but the base has 48 x 32"):
-        check_folder(_adapter_of(adapter, module.format(1), 40, 32), base)
+        check_adapter_folder(_adapter_of(adapter, module.format(1), 40, 32), base)
 
 
 def test_an_adapter_that_cannot_be_checked_is_a_warning(
@@ -202,5 +202,5 @@ def test_an_adapter_that_cannot_be_checked_is_a_warning(
 ) -> None:
     base = shutil.copytree(tiny_model_dir, tmp_path / "base")
     (base / "config.json").write_text(json.dumps({"model_type": "mine", "auto_map": {"AutoConfig": "mine.Config"}}))
-    check_folder(_adapter_of(tmp_path / "adapter", "invented", 8, 8), str(base))
+    check_adapter_folder(_adapter_of(tmp_path / "adapter", "invented", 8, 8), str(base))
     assert "its names and shapes are not checked" in caplog.text

@@ -13,7 +13,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.models.export.probe import Probe
 from raylm.models.export.save import export_model
-from raylm.models.folder import model_files
+from raylm.models.folder import list_model_files
 from raylm.runs.attempts import Attempt, DatasetRecord
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.reports.model_card import write_card
@@ -62,9 +62,9 @@ def test_a_card_repeats_its_run_and_keeps_what_the_user_writes(tmp_path: Path) -
     assert "From the checkpoint" not in card.text, "a restart changes no step"
     assert recipe_of(card).training == load_config(TrainConfig, SETTINGS).training
     file = tmp_path / "export/README.md"
-    assert file in model_files(file.parent)
+    assert file in list_model_files(file.parent)
     file.write_text(file.read_text().replace("# ", "# My "))
-    assert file not in model_files(file.parent)  # so an export keeps it
+    assert file not in list_model_files(file.parent)  # so an export keeps it
 
 
 def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ def test_no_uploaded_file_has_the_path_of_the_base(
     loader: Any = AutoModelForCausalLM if fixture == "tiny_model_dir" else AutoModelForImageTextToText
     model = loader.from_pretrained(base)
     export_model(model, AutoTokenizer.from_pretrained(base), tmp_path / "export", dtype=model.dtype, end_tokens=[])
-    assert not [file for file in model_files(tmp_path / "export") if str(base).encode() in file.read_bytes()]
+    assert not [file for file in list_model_files(tmp_path / "export") if str(base).encode() in file.read_bytes()]
 
 
 def test_a_card_has_no_digest_of_unknown_data(tmp_path: Path) -> None:

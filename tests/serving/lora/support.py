@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from raylm.models.lora.files import linear_shapes
+from raylm.models.lora.files import read_linear_shapes
 from raylm.serving.lora.pool import AdapterPool
 from raylm.serving.lora.store import AdapterRoot
 
@@ -101,7 +101,7 @@ def pool_of(
     engine = CountingEngine()
     adapters = AdapterRoot(str(root))
     adapters.fresh_s = fresh_s
-    shapes = linear_shapes(str(model))
+    shapes = read_linear_shapes(str(model))
     return AdapterPool(adapters, engine, tmp_path / "copies", linear=shapes, max_rank=max_rank), engine
 
 

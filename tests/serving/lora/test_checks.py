@@ -18,7 +18,7 @@ from raylm.cli import main
 from raylm.config.serving import ServeArgs
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.export.probe import Probe
-from raylm.models.lora.files import servable_rank
+from raylm.models.lora.files import round_up_lora_rank
 from raylm.serving.engine_args import command_line
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import CPU_EXTENSION, engine_settings, resolve_adapters
@@ -33,7 +33,7 @@ def test_room_is_made_for_the_highest_rank_that_is_there(adapter_root: Path, ser
     assert resolve_adapters(args).settings["max_lora_rank"] == 8
     shutil.rmtree(adapter_root / "one")
     assert resolve_adapters(args).settings["max_lora_rank"] == 64
-    assert [servable_rank(rank) for rank in (1, 2, 65, 512, 513)] == [1, 8, 128, 512, None]
+    assert [round_up_lora_rank(rank) for rank in (1, 2, 65, 512, 513)] == [1, 8, 128, 512, None]
 
 
 def test_a_refused_adapter_is_a_warning_and_the_others_go_on(

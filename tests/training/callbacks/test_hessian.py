@@ -14,7 +14,7 @@ from raylm.data.batching.batch import collate
 from raylm.data.schema import IGNORE_INDEX
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
-from raylm.models.structure import OutputLayer, output_layer, unwrap_model
+from raylm.models.structure import OutputLayer, get_output_layer, unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
 from raylm.optim.build import build_optimizer
@@ -76,7 +76,7 @@ def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) 
         with torch.no_grad():
             causal = unwrap_model(strategy.module.model)
             hidden = strategy.module.compute_hidden_states(causal, single)
-            drawn.append(draw_labels(hidden, output_layer(causal), single.labels, _uniforms(single, 5)))
+            drawn.append(draw_labels(hidden, get_output_layer(causal), single.labels, _uniforms(single, 5)))
     number = sum(int((labels != IGNORE_INDEX).sum()) for labels in drawn)
     total = torch.zeros(())
     for (ids, _), labels in zip(rows, drawn, strict=True):

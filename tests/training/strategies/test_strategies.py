@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from raylm.errors import ConfigError
-from raylm.models.vocabulary import NEW_ROWS
+from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.runs.checkpoints.layout import SavedState, newest_checkpoint, read_meta
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model
@@ -160,7 +160,7 @@ def test_ranks_that_continue_from_an_adapter_take_the_steps_of_one_process(
 @pytest.mark.parametrize("method", [["full"], ["full", "training.precision=bf16"], ["new_rows"]], ids="-".join)
 def test_zero_with_an_output_layer_of_its_own(pool: Ranks, tmp_path: Path, method: list[str]) -> None:
     """The loss reads the weight of the output layer directly, and not in the forward pass of that layer."""
-    model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False, **{NEW_ROWS: [200, 80]})
+    model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False, **{NEW_TOKENS_KEY: [200, 80]})
     found = []
     for number, strategy in enumerate([DDP, _zero("stage=3")]):
         settings = [*COMMON, *strategy, "cluster.num_workers=2", f"training.method={method[0]}", *method[1:]]

@@ -19,15 +19,15 @@ from raylm.config.serving import ServeConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.vllm_engine import load_engine
 from raylm.errors import ConfigError, ModelError
-from raylm.models.export.log_probs import log_probs_of
+from raylm.models.export.log_probs import compute_probe_log_probs
 from raylm.models.load import load_for_sharding
-from raylm.models.quantized_layers import quantized_layers
+from raylm.models.quantized_layers import find_quantized_layers
 from raylm.serving.checks import check_fewer_bits
 from raylm.serving.engine_args import command_line
 from raylm.serving.plan import plan_server
 from raylm.weights.quantization import int4_int8
-from raylm.weights.quantization.gptq import gptq
-from raylm.weights.quantization.int4_int8 import pack, plan_layout, round_weight, unpack
+from raylm.weights.quantization.gptq import quantize_gptq
+from raylm.weights.quantization.int4_int8 import pack_int4, plan_layout, round_to_nearest, unpack_int4
 from raylm.weights.quantization.quantize import calibrate
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
@@ -35,14 +35,14 @@ from tests.vllm_programs import VllmPrograms
 
 def test_numbers_are_packed_as_compressed_tensors_does() -> None:
     numbers = torch.randint(-8, 8, (6, 64), generator=torch.Generator().manual_seed(0)).to(torch.int8)
-    assert torch.equal(pack(numbers), pack_to_int32(numbers, 4))
-    assert torch.equal(unpack(pack(numbers)), numbers)
+    assert torch.equal(pack_int4(numbers), pack_to_int32(numbers, 4))
+    assert torch.equal(unpack_int4(pack_int4(numbers)), numbers)
 
 
 @pytest.mark.parametrize("kind", ["fp8", "int8", "int4"])
 def test_a_rounded_weight_is_near(kind: str) -> None:
     weight = torch.randn(16, 64, generator=torch.Generator().manual_seed(0))
-    rounded = round_weight(weight, kind, 32, torch.bfloat16)
+    rounded = round_to_nearest(weight, kind, 32, torch.bfloat16)
     step = rounded.scales.float().repeat_interleave(64 // rounded.scales.shape[1], dim=1)
     largest = {"fp8": weight.abs() / 16 + step / 512, "int8": step / 2, "int4": step / 2}[kind]
     assert ((rounded.values() - weight).abs() <= largest * 1.01 + step * 0.02).all()
@@ -51,9 +51,9 @@ def test_a_rounded_weight_is_near(kind: str) -> None:
 @pytest.mark.parametrize("kind", ["fp8", "int8", "int4"])
 def test_rows_of_zeros_and_of_tiny_numbers_stay_finite_in_fp16(kind: str) -> None:
     weight = torch.tensor([0.0, 1e-7, 1.0])[:, None].repeat(1, 32)
-    rounded = round_weight(weight, kind, 32, torch.float16)
+    rounded = round_to_nearest(weight, kind, 32, torch.float16)
     if kind == "int4":
-        rounded = gptq(weight, torch.eye(32), 32, torch.float16)
+        rounded = quantize_gptq(weight, torch.eye(32), 32, torch.float16)
     assert (rounded.scales > 0).all()
     torch.testing.assert_close(rounded.values(), weight, atol=1e-7, rtol=0.1)
 
@@ -66,8 +66,8 @@ def test_gptq_has_less_than_half_of_the_error_of_rounding() -> None:
     def error(rounded: Any) -> float:
         return float(((rounded.values() - weight) @ inputs.T).square().sum())
 
-    corrected = gptq(weight, inputs.T @ inputs, 32, torch.float32)
-    assert error(corrected) < 0.5 * error(round_weight(weight, "int4", 32, torch.float32))
+    corrected = quantize_gptq(weight, inputs.T @ inputs, 32, torch.float32)
+    assert error(corrected) < 0.5 * error(round_to_nearest(weight, "int4", 32, torch.float32))
 
 
 @pytest.mark.parametrize("kind", ["fp8", "int8", "int4"])
@@ -80,12 +80,12 @@ def test_transformers_loads_what_was_written(kind: str, tmp_path: Path) -> None:
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / kind, dtype=torch.float32)
     loaded(torch.arange(20)[None])  # transformers converts the weights at the latest now
     stored = load_file(tmp_path / kind / "model.safetensors")
-    layers = quantized_layers(loaded)
+    layers = find_quantized_layers(loaded)
     assert len(layers) == 14
     for name, layer in layers.items():
         numbers = stored.get(f"{name}.weight")
         scales = stored[f"{name}.weight_scale"]
-        numbers = unpack(stored[f"{name}.weight_packed"]) if numbers is None else numbers
+        numbers = unpack_int4(stored[f"{name}.weight_packed"]) if numbers is None else numbers
         expected = numbers.float() * scales.float().repeat_interleave(numbers.shape[1] // scales.shape[1], dim=1)
         torch.testing.assert_close(layer.weight.detach().float(), expected, rtol=1e-2, atol=1e-6)
 
@@ -127,7 +127,7 @@ def test_vllm_answers_with_each_type_that_a_server_accepts(
     lines = vllm.run(ASK, tmp_path, str(folder), VLLM_CPU_KVCACHE_SPACE="1").splitlines()
     found = json.loads(next(line for line in lines if line.startswith("[-")))
     read_back = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
-    gaps = (torch.tensor(found) - torch.tensor(log_probs_of(read_back, [list(range(20, 50))]))).abs()
+    gaps = (torch.tensor(found) - torch.tensor(compute_probe_log_probs(read_back, [list(range(20, 50))]))).abs()
     assert gaps.mean() < 0.05  # both round the inputs too
 
 

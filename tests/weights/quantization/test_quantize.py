@@ -20,7 +20,7 @@ from raylm.config.load import dump_yaml
 from raylm.errors import ConfigError, ModelError
 from raylm.evaluation import folder_loss
 from raylm.models.export.probe import read_probe
-from raylm.models.folder import model_files
+from raylm.models.folder import list_model_files
 from raylm.weights.quantization import quantize
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
@@ -296,7 +296,7 @@ def test_the_folder_has_its_own_card_and_probe(tiny_model_dir: Path, tmp_path: P
     card = tmp_path / "int8/README.md"
     assert "quantized to int8" in card.read_text()
     assert "## Versions" in card.read_text()
-    assert card in model_files(card.parent)
+    assert card in list_model_files(card.parent)
     assert raylm.export_gguf(tmp_path / "run", tmp_path / "f32.gguf", "f32").kept_share == pytest.approx(1, abs=1e-3)
 
 
