@@ -46,7 +46,7 @@ def answers(steps: int) -> list[dict[str, Any]]:
         prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
         for row in draw.sample(rows, SAMPLES):
             answer = [*tokenizer.encode(row["response"]), tokenizer.eos_token_id][:MAX_TOKENS]
-            found.append({"step": group // PROMPTS, "group": group, "prompt_ids": prompt, "answer_ids": answer})
+            found.append({"step": group // PROMPTS, "group": group, "prompt_ids": prompt, "completion_ids": answer})
     return found
 
 
@@ -82,7 +82,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     (folder / "rounds").mkdir()
     rows = answers(steps)
     for place, row in enumerate(rows):
-        size = len(row["answer_ids"])
+        size = len(row["completion_ids"])
         row |= {"sample": place % SAMPLES, "log_probs": [0.0] * size, "weights_steps": [0] * size}
         row |= {"is_truncated": False, "reward": 0.0}
     feather.write_feather(pa.Table.from_pylist(rows, ROUND_SCHEMA), folder / "rounds/round-000000.feather")
@@ -122,7 +122,7 @@ def run_trl(folder: Path, steps: int) -> Found:
         def _generate(self, prompts: list[str]) -> Any:
             """Returns the token ids of prompts and answers, and nothing for tools and images."""
             chosen = [rows[int(prompt)] for prompt in prompts]
-            return [row["prompt_ids"] for row in chosen], [row["answer_ids"] for row in chosen], None, None, None
+            return [row["prompt_ids"] for row in chosen], [row["completion_ids"] for row in chosen], None, None, None
 
     class Watch(TrainerCallback):
         def on_step_begin(self, *arguments: Any, **others: Any) -> None:

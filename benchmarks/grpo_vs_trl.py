@@ -100,7 +100,7 @@ def record(folder: Path) -> None:
             with torch.no_grad():
                 logits = model(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1]
             log_probs = (logits / TEMPERATURE).log_softmax(-1).gather(1, torch.tensor(answer)[:, None])[:, 0].tolist()
-            row = {"group": group, "sample": sample, "prompt_ids": prompt, "answer_ids": answer}
+            row = {"group": group, "sample": sample, "prompt_ids": prompt, "completion_ids": answer}
             row |= {"log_probs": log_probs, "weights_steps": [0] * len(answer)}
             rows.append({**row, "is_truncated": is_truncated, "reward": float(draw.integers(0, 4))})
     (folder / "rounds").mkdir()
@@ -176,7 +176,12 @@ def _replay_with_trl(folder: Path, objective: str) -> dict[str, list[float]]:
     def replay(prompts: list[str], trainer: Any) -> dict[str, Any]:
         """`rollout_func` of TRL. Each prompt is the number of a group."""
         assert [int(prompt) for prompt in prompts] == [row["group"] for row in rows]
-        names = {"prompt_ids": "prompt_ids", "completion_ids": "answer_ids", "logprobs": "log_probs", "score": "reward"}
+        names = {
+            "prompt_ids": "prompt_ids",
+            "completion_ids": "completion_ids",
+            "logprobs": "log_probs",
+            "score": "reward",
+        }
         return {key: [row[name] for row in rows] for key, name in names.items()}
 
     def recorded(completions: list[str], score: list[float], **_: Any) -> list[float]:

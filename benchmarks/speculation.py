@@ -151,7 +151,7 @@ def compare(urls: Mapping[str, str], *, concurrency: int, rounds: int, max_token
     return {
         "tokens_per_second": round(statistics.median(plain), 1),
         "none_to_none": round(statistics.median(noise), 3),
-        "same_answers": round(sum(same) / len(same), 4) if same else None,
+        "same_completions": round(sum(same) / len(same), 4) if same else None,
         "kinds": {
             name: {"speed_up": round(statistics.median(found), 3), **acceptance(last[name].counts)}
             for name, found in ratios.items()

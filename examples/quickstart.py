@@ -30,7 +30,7 @@ def main() -> None:
             "model": result.export_dir,
             "against": BASE,
             "data": [str(IDENTITY), str(GENERAL)],
-            "sample_answers": 20,
+            "sample_completions": 20,
             "tasks": str(HERE / "tasks.yaml"),
             "overwrite": True,
         }

@@ -31,5 +31,5 @@ def _distill(options: Any) -> None:
     length = result.acceptance["mean_accepted_length"] or 1.0
     print(f"accepted        {rate:.1%} of the proposed tokens, {length:.2f} tokens per step")
     print(f"speed-up        {result.speed_up:.2f} times, with one request at a time")
-    print(f"same answers    {result.same_answers:.0%}")
+    print(f"same answers    {result.same_completions:.0%}")
     print(f"serve both      {result.serve}")

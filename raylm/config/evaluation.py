@@ -10,7 +10,7 @@ from raylm.config.rollout import Rewards
 
 HARNESS = "lm_eval:"
 """Prefix of the names of tasks from lm-evaluation-harness."""
-MetricName = Literal["accuracy", "nll", "perplexity", "nll_per_byte", "nll_per_answer", "reward"]
+MetricName = Literal["accuracy", "nll", "perplexity", "nll_per_byte", "nll_per_completion", "reward"]
 
 
 class TaskConfig(BaseConfig):
@@ -99,7 +99,7 @@ class EvaluateConfig(BaseConfig):
     data: EvalSources = ()
     """Datasets in any format that `data.train` accepts, for the loss on their answers. Default without tasks:
     `data.eval` of the run, if the model is a run directory."""
-    sample_answers: int = Field(10, ge=0)
+    sample_completions: int = Field(10, ge=0)
     """Number of rows of each dataset to which the model also writes a short answer, for the report."""
     rewards: Rewards = ()
     """Reward functions, as `file.py:name`, or reward models. The model then answers the rows of `data`, and the metric

@@ -213,7 +213,7 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
         check_first_rows(files, config.role_map, ObjectiveConfig(), on_bad_row="error")
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files) for row in read_raw(files, config.limit)]
-        samples = min(config.sample_answers, len(rows))
+        samples = min(config.sample_completions, len(rows))
         for place in (number * len(rows) // samples for number in range(samples)):
             rows[place] = replace(rows[place], is_answered=True)
         num_files += len(files)
@@ -279,7 +279,7 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
         "max_seq_len",
         "precision",
         "system",
-        "sample_answers",
+        "sample_completions",
     }
     # Without defaults, so that results stay valid if a later version has more settings.
     identity["settings"] |= config.model_dump(mode="json", include=used, exclude_defaults=True)

@@ -47,7 +47,7 @@ METRICS = {
     "nll": Metric(value="nats", size="tokens"),
     "perplexity": Metric(value="nats", size="tokens", exp=True),
     "nll_per_byte": Metric(value="nats", size="bytes"),
-    "nll_per_answer": Metric(value="nats"),
+    "nll_per_completion": Metric(value="nats"),
     "reward": Metric(value="reward"),
 }
 

@@ -30,7 +30,7 @@ def build_step_batches(
     is_pairs = config.objective.name == "online_dpo"
     prompts, answers, log_probs, steps = (
         [np.asarray(value.values) for value in rows[name]]
-        for name in ("prompt_ids", "answer_ids", "log_probs", "weights_steps")
+        for name in ("prompt_ids", "completion_ids", "log_probs", "weights_steps")
     )
     masks = [one >= 0 for one in steps]  # True for tokens that the model has sampled
     token_ids = [np.concatenate(parts) for parts in zip(prompts, answers, strict=True)]

@@ -56,7 +56,7 @@ ROUND_SCHEMA = pa.schema(
         ("sample", pa.int32()),
         ("place", pa.string()),
         ("prompt_ids", pa.list_(pa.int32())),
-        ("answer_ids", pa.list_(pa.int32())),
+        ("completion_ids", pa.list_(pa.int32())),
         ("log_probs", pa.list_(pa.float32())),
         ("weights_steps", pa.list_(pa.int32())),
         ("prompt", pa.large_string()),
@@ -325,7 +325,7 @@ def _describe(prompt: Prompt, answer: Rollout) -> list[dict[str, Any]]:
         {
             "place": prompt.place,
             "prompt_ids": tokens.prompt_ids,
-            "answer_ids": tokens.token_ids,
+            "completion_ids": tokens.token_ids,
             "log_probs": tokens.log_probs,
             "weights_steps": tokens.weights_steps,
             "prompt": prompt.row,
@@ -374,7 +374,7 @@ def _convert(table: pa.Table, samples: int) -> pa.Table:
     """Converts a round of an earlier version. Columns that it cannot know are null."""
     rows = table.to_pylist()
     for place, row in enumerate(rows):
-        is_sampled = row.get("is_sampled") or [True] * len(row["answer_ids"])
+        is_sampled = row.get("is_sampled") or [True] * len(row["completion_ids"])
         step = row.get("weights_step") or 0
         row.setdefault("sample", place % samples)
         row.setdefault("weights_steps", [step if mask else -1 for mask in is_sampled])

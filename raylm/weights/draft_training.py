@@ -49,7 +49,7 @@ class DistillResult:
     """The draft, and measurements on rows that it was not trained on.
 
     layers: numbers of the target's blocks in the draft. rows: number of training rows. speed_up: tokens per second with
-    the draft divided by those without it, for one request at a time. same_answers: fraction of rows with the same
+    the draft divided by those without it, for one request at a time. same_completions: fraction of rows with the same
     answer in both cases.
     """
 
@@ -60,7 +60,7 @@ class DistillResult:
     rows: int
     acceptance: dict[str, Any]
     speed_up: float
-    same_answers: float
+    same_completions: float
     serve: str
     """Command that serves the target model with the draft."""
 
@@ -100,7 +100,7 @@ def run_distillation(config: DistillConfig) -> DistillResult:
         rows=len(train),
         acceptance=accepted,
         speed_up=round(seconds_alone / seconds, 3),
-        same_answers=round(sum(a == b for a, b in zip(alone, paired, strict=True)) / len(alone), 4),
+        same_completions=round(sum(a == b for a, b in zip(alone, paired, strict=True)) / len(alone), 4),
         serve=f"raylm serve {config.model} speculation.method=draft_model speculation.model={output} "
         f"speculation.num_speculative_tokens={config.num_speculative_tokens}",
     )

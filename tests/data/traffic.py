@@ -12,7 +12,7 @@ from raylm.data.sources import resolve
 from raylm.data.sources.readers import read_rows
 from raylm.data.tokenization.pipeline import TokenizerSource
 
-_ANSWER_KEYS = ("index", "answer", "is_cut", "answer_ids", "reasoning", "tool_calls")
+_ANSWER_KEYS = ("index", "answer", "is_cut", "completion_ids", "reasoning", "tool_calls")
 
 
 class Traffic:
@@ -28,7 +28,7 @@ class Traffic:
         line = {"id": f"a{number}", "index": 0, "key": "k", "model": "m", "request": request, "answer": text}
         line |= {"is_cut": False, **more}
         if ids:
-            line |= {"prompt_ids": [5, 6], "answer_ids": ids}
+            line |= {"prompt_ids": [5, 6], "completion_ids": ids}
         if not self._is_earlier_format:
             line["answers"] = [{key: line.pop(key) for key in _ANSWER_KEYS if key in line}]
         self._append(number % 2, line)

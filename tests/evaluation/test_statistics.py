@@ -58,7 +58,7 @@ def test_intervals_of_losses_are_those_of_a_paired_test() -> None:
 def test_a_loss_counts_each_token_once() -> None:
     lines = [{"nats": 2.0, "tokens": 1}, {"nats": 1.0, "tokens": 2}]
     assert estimate(NLL, lines).value == 1.0
-    assert estimate(METRICS["nll_per_answer"], lines).value == 1.5
+    assert estimate(METRICS["nll_per_completion"], lines).value == 1.5
 
 
 def test_an_interval_of_an_accuracy_is_wilsons() -> None:

@@ -315,10 +315,10 @@ def test_kills_in_the_middle_of_a_round_lose_no_answer(settings: dict[str, Any],
     subprocess.run(command, check=True, env=environment)
     assert digests.items() <= {path: sha256_of(path) for path in run.glob("rounds/round-*")}.items()
     rows = [row for path in run.glob("rounds/round-*") for row in feather.read_table(path).to_pylist()]
-    recorded = [row["answer_ids"] for row in rows]
+    recorded = [row["completion_ids"] for row in rows]
     for line in answered:
         for sequences, *_ in json.loads(line)[1]:
-            assert all(answer_ids in recorded for _, answer_ids, *_ in sequences)
+            assert all(completion_ids in recorded for _, completion_ids, *_ in sequences)
     in_driver.train(settings, changed | {"rollout.replay": str(run), "run.dir": str(tmp_path / "again")})
     final, again = (read_checkpoint(folder / "checkpoints/step-00000006") for folder in (run, tmp_path / "again"))
     assert all(torch.equal(again[name], tensor) for name, tensor in final.items())

@@ -141,7 +141,7 @@ def make_round(rewards: list[list[float]], *, truncated: tuple[int, int] = (-1, 
             "group": prompt,
             "sample": answer,
             "prompt_ids": list(range(10, 12 + prompt)),
-            "answer_ids": [100 + prompt] * (answer + 1),
+            "completion_ids": [100 + prompt] * (answer + 1),
             "log_probs": [-1.0 - answer] * (answer + 1),
             "weights_steps": [0] * (answer + 1),
             "is_truncated": (prompt, answer) == truncated,
@@ -254,7 +254,7 @@ def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
 ) -> None:
     """Prompts of 10 tokens, answers of 1 to 3, and rows of 16."""
     rows = [
-        row | {"prompt_ids": [token] * 10, "answer_ids": [100 + row["sample"]] * len(row["answer_ids"])}
+        row | {"prompt_ids": [token] * 10, "completion_ids": [100 + row["sample"]] * len(row["completion_ids"])}
         for row, token in zip(make_round([[1, 0, 0]]).to_pylist(), first_tokens, strict=True)
     ]
     config = config_of(name, *["objective.teacher=t"] * (name == "online_distill"))

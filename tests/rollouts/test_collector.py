@@ -239,7 +239,7 @@ def test_a_round_has_the_answers_and_their_rewards(tiny_model_dir: Path, functio
     table = maker.make(0, PolicyWeights(0, tmp_path))
     maker.close()
     assert table["reward"].to_pylist() == [1, 0, 1, 0]
-    assert table["answer_ids"].to_pylist() == [[5, 6, 7]] * 4
+    assert table["completion_ids"].to_pylist() == [[5, 6, 7]] * 4
 
 
 def test_answers_are_kept_if_the_rewards_fail(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:

@@ -163,7 +163,7 @@ def test_a_distilled_draft_is_accepted_more_often_and_changes_no_answer(
     assert result.layers == (0,)
     print(result)
     assert result.acceptance["acceptance_rate"] > 0.15  # 0.0 without training
-    assert result.same_answers == 1.0
+    assert result.same_completions == 1.0
     assert json.loads((tmp_path / "draft" / "distill.json").read_text())["acceptance"] == result.acceptance
     draft = tmp_path / "draft"
     assert result.serve.startswith(f"raylm serve {target} speculation.method=draft_model speculation.model={draft} ")

@@ -237,7 +237,7 @@ def make_rows(record: ChatRecord, answer: RecordedCompletion, opinion: MergedFee
 
 def can_use_tokens(record: ChatRecord, answer: RecordedCompletion) -> bool:
     """Returns whether an answer can be trained with its token ids, which do not contain images."""
-    has_ids = bool(record.prompt_ids and answer.answer_ids)
+    has_ids = bool(record.prompt_ids and answer.completion_ids)
     return has_ids and record.problem != "custom_prompt" and not _has_media(record.request["messages"])
 
 
@@ -272,8 +272,8 @@ def _build_rows(
             raise UnusedRow("unchanged_correction", "has a correction that equals the answer.")
         better = None
     if form == "tokens" and is_good and not better and can_use_tokens(record, answer):
-        labels = [*[IGNORE_INDEX] * len(record.prompt_ids), *answer.answer_ids]
-        ids = [*record.prompt_ids, *answer.answer_ids]
+        labels = [*[IGNORE_INDEX] * len(record.prompt_ids), *answer.completion_ids]
+        ids = [*record.prompt_ids, *answer.completion_ids]
         return [({"input_ids": ids, "labels": labels, "trained_text": answer.generated or answer.answer}, form)]
     prompt = _read_prompt(record.request)
     if record.problem:  # the stored request can lack the cause

@@ -35,7 +35,7 @@ class RecordedCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
     """One completion of a request, as the client got it.
 
     answer: its content. tool_calls: in OpenAI's format. is_cut: whether it ended before the model ended it.
-    answer_ids: the generated tokens. generated: their text, if it is not the content.
+    completion_ids: the generated tokens. generated: their text, if it is not the content.
     """
 
     index: int
@@ -43,7 +43,7 @@ class RecordedCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
     reasoning: str = ""
     tool_calls: tuple[dict[str, Any], ...] = ()
     is_cut: bool = False
-    answer_ids: tuple[int, ...] = ()
+    completion_ids: tuple[int, ...] = ()
     generated: str = ""
 
 

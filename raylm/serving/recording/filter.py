@@ -78,7 +78,7 @@ class RecordFilter:
         return replace(
             record,
             request=requests[0],
-            answers=tuple(replace(answer, answer_ids=(), generated="") for answer in answers),
+            answers=tuple(replace(answer, completion_ids=(), generated="") for answer in answers),
             prompt_ids=(),
             num_dropped=len(record.answers) - len(answers),
             dropped=reason,
@@ -127,7 +127,7 @@ class RecordFilter:
         texts = [
             (answer, text)
             for answer in record.answers
-            for text in (decoded[answer.answer_ids], answer.generated)
+            for text in (decoded[answer.completion_ids], answer.generated)
             if text
         ]
         try:

@@ -200,7 +200,7 @@ class Recorded:
         record = _with_tokens(record, engine_states())
         decoded = {}
         if recorder.filter is not None and record.prompt_ids:
-            sequences = (record.prompt_ids, *(answer.answer_ids for answer in record.answers))
+            sequences = (record.prompt_ids, *(answer.completion_ids for answer in record.answers))
             decoded = {ids: self._tokenizer.decode(list(ids), skip_special_tokens=False) for ids in sequences}
         await recorder.run(lambda: recorder.write_chat(answer_id, record, decoded))
 
@@ -228,7 +228,7 @@ def _with_tokens(record: ChatRecord, states: Sequence[Any]) -> ChatRecord:
         generated = "" if text == answer.answer else text
         # In a response that is not streamed, the reason `tool_calls` hides `length`.
         is_call_cut = bool(answer.tool_calls) and len(ids) == state.max_tokens_param
-        return replace(answer, answer_ids=ids, generated=generated, is_cut=answer.is_cut or is_call_cut)
+        return replace(answer, completion_ids=ids, generated=generated, is_cut=answer.is_cut or is_call_cut)
 
     answers = tuple(map(add_tokens, record.answers))
     return replace(record, answers=answers, prompt_ids=tuple(by_index[0].prompt_token_ids))

@@ -61,8 +61,8 @@ def read_rollout_rows(folder: Path) -> list[list[int]]:
 
     rows: list[list[int]] = []
     for file in sorted(folder.glob("round-*.feather"), reverse=True):
-        table = feather.read_table(file, columns=["prompt_ids", "answer_ids"])
-        rows += [row["prompt_ids"] + row["answer_ids"] for row in table.to_pylist()]
+        table = feather.read_table(file, columns=["prompt_ids", "completion_ids"])
+        rows += [row["prompt_ids"] + row["completion_ids"] for row in table.to_pylist()]
         if _count_tokens(rows) >= CALIBRATION_TOKENS:
             break
     return _spread([row for row in rows if row], CALIBRATION_TOKENS)

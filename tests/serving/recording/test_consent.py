@@ -67,7 +67,7 @@ def test_records_and_training_rows_have_the_served_tokens(server: Running, kind:
         texts[choice["index"]] = texts.get(choice["index"], "") + (message.get("content") or "")
     [record] = [line for line in lines_of(server) if line.get("id") == events[0]["id"]]
     answers = record["answers"]
-    assert {answer["index"]: answer["answer_ids"] for answer in answers} == served
+    assert {answer["index"]: answer["completion_ids"] for answer in answers} == served
     assert {answer["index"]: answer["answer"] for answer in answers} == texts
     if "tool call" in kind:
         assert answers[0]["tool_calls"][0]["function"] == {"name": "add", "arguments": "{}"}

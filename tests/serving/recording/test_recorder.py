@@ -70,7 +70,7 @@ def test_a_record_that_the_filter_does_not_change_keeps_its_tokens(tokenizer: An
     replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, ONLY_MESSAGES_AND_ANSWER))
     replica.chat(answers=["yes", "no"])
     [line] = replica.lines()
-    assert [tokenizer.decode(answer["answer_ids"]) for answer in line["answers"]] == ["yes", "no"]
+    assert [tokenizer.decode(answer["completion_ids"]) for answer in line["answers"]] == ["yes", "no"]
 
 
 @pytest.mark.parametrize(

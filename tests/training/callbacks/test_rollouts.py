@@ -53,7 +53,7 @@ def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
                     "group": group,
                     "sample": sample,
                     "prompt_ids": prompt,
-                    "answer_ids": answer,
+                    "completion_ids": answer,
                     "log_probs": log_probs,
                     "weights_steps": [0] * len(answer),
                     "is_truncated": False,

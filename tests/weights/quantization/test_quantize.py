@@ -189,7 +189,7 @@ def test_weights_that_no_loader_reads_are_not_copied(tmp_path: Path) -> None:
 
 
 def _evaluate(folder: Path, data: str, limit: int | None = None) -> float:
-    settings = {"model": str(folder), "data": data, "metrics": "nll", "sample_answers": 1, "limit": limit}
+    settings = {"model": str(folder), "data": data, "metrics": "nll", "sample_completions": 1, "limit": limit}
     lines = Path(raylm.evaluate({**settings, "output": str(folder.with_name("evals"))}).folders[folder.name])
     rows = [json.loads(line) for file in lines.glob("*.jsonl") for line in file.read_text().splitlines()]
     return sum(row["nats"] for row in rows) / sum(row["tokens"] for row in rows)
@@ -266,7 +266,7 @@ def test_rows_with_images_calibrate_and_have_a_loss(tmp_path: Path) -> None:
 def test_recorded_rounds_calibrate_without_the_dataset(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run = _run_directory(tmp_path / "run")
     (run / "rounds").mkdir()
-    table = pa.table({"prompt_ids": [[5] * 10] * 50, "answer_ids": [list(range(10, 100))] * 50})
+    table = pa.table({"prompt_ids": [[5] * 10] * 50, "completion_ids": [list(range(10, 100))] * 50})
     feather.write_feather(table, run / "rounds/round-000000.feather")
     with caplog.at_level(logging.INFO, "raylm"):
         raylm.quantize(run, tmp_path / "int4")
