@@ -68,7 +68,7 @@ def describe(
         name = shown(file.path)
         while name in inputs:  # splits of one hub dataset
             name += "+"
-        inputs[name] = _digest({**file.row_settings(), "path": ""})
+        inputs[name] = _digest({**file.get_row_settings(), "path": ""})
         version = identify(file)
         if version == UNKNOWN:
             unknown.append(name)

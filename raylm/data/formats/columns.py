@@ -23,6 +23,7 @@ from raylm.data.formats.content import (
     TOOLS,
     PromptUse,
     UsedTexts,
+    flatten_texts,
     has_value,
     is_boolean,
     is_content,
@@ -31,7 +32,6 @@ from raylm.data.formats.content import (
     is_media,
     is_messages,
     is_repeated,
-    iterate_texts,
     parse_container,
     read_name,
 )
@@ -153,8 +153,8 @@ def _repeats_others(name: str, others: Sequence[str], rows: Rows, values: Mappin
         return False
     chats = [other for other in others if is_messages(values[other])]
     for row in rows:
-        said = list(iterate_texts([parse_container(row.get(chat)) for chat in chats]))
-        texts = list(iterate_texts([row.get(other) for other in others]))
+        said = list(flatten_texts([parse_container(row.get(chat)) for chat in chats]))
+        texts = list(flatten_texts([row.get(other) for other in others]))
         is_copy = bool(said) and is_repeated(name, row[name], UsedTexts(said, said))
         is_made_of_others = part == OTHER and len(texts) > 1 and all(text.strip() in str(row[name]) for text in texts)
         if not is_copy and not is_made_of_others:
@@ -167,7 +167,7 @@ def _is_label(name: str, rows: Rows, answer_columns: Sequence[str]) -> bool:
     labels = _values_of(name, rows)
     if any("completion" in row or "messages" in row for row in rows) and labels and labels[0] in (0, 1, "0", "1"):
         return True
-    answers = list(iterate_texts([_values_of(column, rows) for column in answer_columns]))
+    answers = list(flatten_texts([_values_of(column, rows) for column in answer_columns]))
     return bool(labels) and all(is_label(name, label, answers) for label in labels)
 
 

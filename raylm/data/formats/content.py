@@ -211,7 +211,7 @@ def is_media(name: str, value: Any) -> bool:
     value = parse_container(value)
     files = value if isinstance(value, list) else [value]
     has_data = any(isinstance(file, dict) and (file.get("bytes") or file.get("array")) for file in files)
-    return has_data or any(map(_MEDIA_FILE.search, iterate_texts(files)))
+    return has_data or any(map(_MEDIA_FILE.search, flatten_texts(files)))
 
 
 def is_label(name: str, value: Any, answers: Iterable[str]) -> bool:
@@ -240,7 +240,7 @@ def is_repeated(name: str, value: Any, used: UsedTexts) -> bool:
     elif part in COMPLETION_PARTS:
         used_texts = list(used.answers)
     joined = "\n".join(used_texts)
-    return str(value).strip() in joined or all(text.strip() in joined for text in iterate_texts(parse_container(value)))
+    return str(value).strip() in joined or all(text.strip() in joined for text in flatten_texts(parse_container(value)))
 
 
 def is_frequent(num_with_content: int, num_with_value: int) -> bool:
@@ -271,14 +271,14 @@ def parse_container(value: Any) -> Any:
     return parse_if_json(value) if isinstance(value, str) and value[:1] in ("[", "{") else value
 
 
-def iterate_texts(value: Any) -> Iterator[str]:
+def flatten_texts(value: Any) -> Iterator[str]:
     """Yields the texts and numbers in a JSON value as text. Of messages, it yields only the content."""
     if isinstance(value, Mapping):
         keys = ("content", "value") if _is_message(value) else value.keys() - {"type"}
-        yield from iterate_texts([value.get(key) for key in keys])
+        yield from flatten_texts([value.get(key) for key in keys])
     elif isinstance(value, list | tuple):
         for inner in value:
-            yield from iterate_texts(inner)
+            yield from flatten_texts(inner)
     elif has_value(value):
         yield str(value)
 

@@ -13,12 +13,12 @@ from typing import Any
 from raylm.data.formats.content import (
     LABEL_COLUMNS,
     UsedTexts,
+    flatten_texts,
     has_value,
     is_content,
     is_label,
     is_media,
     is_repeated,
-    iterate_texts,
     read_name,
 )
 from raylm.data.formats.images import place_images
@@ -197,7 +197,7 @@ def _used_texts(row: ParsedRow) -> UsedTexts:
     if row.kind == "text2text":
         return UsedTexts(row.value[:1], row.value[1:])
     if row.kind in ("ranked", "scored"):
-        return UsedTexts([row.value["input"]], list(iterate_texts(row.value["outputs"])))
+        return UsedTexts([row.value["input"]], list(flatten_texts(row.value["outputs"])))
     messages = [message for key in MESSAGE_LISTS for message in row.value.get(key, ())]
     prompt = [message["content"] for message in messages if message["role"] != "assistant"]
     answers = [message["content"] for message in messages if message["role"] == "assistant"]

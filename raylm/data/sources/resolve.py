@@ -53,7 +53,7 @@ class SourceFile:
         """Returns whether the format of the rows is a guess: neither the user nor the file itself names it."""
         return self.format == "auto" and not declared_format and self.columns.keys() <= NEUTRAL_KEYS
 
-    def row_settings(self) -> dict[str, Any]:
+    def get_row_settings(self) -> dict[str, Any]:
         """Returns the values that determine the rows of the file, for digests."""
         settings = asdict(replace(self, weight=1.0))
         del settings["dataset"]

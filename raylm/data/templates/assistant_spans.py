@@ -75,7 +75,7 @@ class AssistantTurnRenderer:
         for position, message in enumerate(messages):
             if message["role"] != "assistant":
                 continue
-            prompt = self._render(messages[:position], tools, options, answer_follows=True)
+            prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
             answer, rest = self._answer(messages[: position + 1], tools, options, prompt)
             if not sequences or not prompt.startswith(sequences[-1].text):
                 sequences.append(AssistantSpans(""))
@@ -119,7 +119,7 @@ class AssistantTurnRenderer:
         question: Message = {"role": "user", "content": _MARK}
         answer: Message = {"role": "assistant", "content": _MARK}
         try:
-            prompt = self._render([question], answer_follows=True).rpartition(_MARK)[2]
+            prompt = self._render([question], add_generation_prompt=True).rpartition(_MARK)[2]
             _, before, after, _ = self._render([question, answer, question]).split(_MARK)
         except (RowProblem, ValueError):
             return None

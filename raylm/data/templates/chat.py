@@ -131,7 +131,7 @@ class ChatTemplate:
     def prompt(self, conversation: Mapping[str, Any]) -> str:
         """Returns the prompt for the next answer. Raises RowProblem."""
         options = self._options | conversation.get("chat_template_kwargs", {})
-        return self._render(conversation["messages"], conversation.get("tools"), options, answer_follows=True)
+        return self._render(conversation["messages"], conversation.get("tools"), options, add_generation_prompt=True)
 
     def end_tokens(self) -> list[str]:
         """Returns the control tokens that end answers."""

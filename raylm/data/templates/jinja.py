@@ -32,9 +32,9 @@ class JinjaRenderer:
         tools: Sequence[Any] | None = None,
         options: Mapping[str, Any] | None = None,
         *,
-        answer_follows: bool = False,
+        add_generation_prompt: bool = False,
     ) -> str:
-        """Returns the text of a conversation, or the prompt for the next answer if `answer_follows` is true.
+        """Returns the text of a conversation, or the prompt for the next answer if `add_generation_prompt` is true.
 
         options: variables of the template, such as `enable_thinking`, and the date that its function `strftime_now`
         shows, such as 2026-12-24 (default: today). Raises RowProblem if the template rejects the conversation, fails,
@@ -53,7 +53,7 @@ class JinjaRenderer:
                 else message
                 for message in shown
             ]
-        names = {"messages": shown, "tools": listed, "add_generation_prompt": answer_follows, **(options or {})}
+        names = {"messages": shown, "tools": listed, "add_generation_prompt": add_generation_prompt, **(options or {})}
         if "strftime_now" in names:
             names["strftime_now"] = date.fromisoformat(names["strftime_now"]).strftime
         return self._fill(source, names)

@@ -97,7 +97,7 @@ class _Probe:
         """Returns the markers of a template that drops thinking, but opens a tag for it in the prompt (DeepSeek R1), or
         asks for them in its system prompt (Apriel 1.5)."""
         question: list[Any] = [{"role": "user", "content": _QUESTION}]
-        if APRIEL_MARKERS.closing in self.render(question, None, self.options, answer_follows=True):
+        if APRIEL_MARKERS.closing in self.render(question, None, self.options, add_generation_prompt=True):
             return APRIEL_MARKERS
         tag = re.search(r"<(\w[\w:|]*)>\s*\Z", self._after_question([], None))
         if tag is None:
@@ -110,7 +110,7 @@ class _Probe:
     def _after_question(self, answers: Sequence[Any], tools: Any) -> str:
         """Returns the rendering after the text of the question. Without answers, it is the end of the prompt."""
         messages: list[Any] = [{"role": "user", "content": _QUESTION}, *answers]
-        return self.render(messages, tools, self.options, answer_follows=not answers).rpartition(_QUESTION)[2]
+        return self.render(messages, tools, self.options, add_generation_prompt=not answers).rpartition(_QUESTION)[2]
 
     def _before_plain_answer(self, tools: Any) -> str:
         return self._after_question([{"role": "assistant", "content": _ANSWER}], tools).partition(_ANSWER)[0]

@@ -155,7 +155,7 @@ def find_cache(
     options |= {"date"} if any("strftime_now" in template for template in templates) else set()
     parts = [
         STAGE_VERSION,
-        [file.row_settings() for file in files],
+        [file.get_row_settings() for file in files],
         versions,
         templates,
         tokenizer.backend_tokenizer.to_str(),

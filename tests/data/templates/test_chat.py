@@ -391,7 +391,7 @@ def test_templates_run_in_a_sandbox(tokenizer: Any, jinja: str) -> None:
         _template(tokenizer, jinja + tokenizer.chat_template).render({"messages": CHAT})
 
 
-@pytest.mark.parametrize("answer_follows", [False, True])
+@pytest.mark.parametrize("add_generation_prompt", [False, True])
 @pytest.mark.parametrize("tools", [None, [{"type": "function", "function": {"name": "add", "parameters": {}}}]])
 @pytest.mark.parametrize(
     "jinja",
@@ -405,12 +405,14 @@ def test_templates_run_in_a_sandbox(tokenizer: Any, jinja: str) -> None:
         {"default": "d{{ messages[0].content }}", "tool_use": "t{{ messages[0].content }}{{ tools[0].type }}"},
     ],
 )
-def test_rendering_is_that_of_apply_chat_template(tokenizer: Any, jinja: Any, tools: Any, answer_follows: bool) -> None:
+def test_rendering_is_that_of_apply_chat_template(
+    tokenizer: Any, jinja: Any, tools: Any, add_generation_prompt: bool
+) -> None:
     other = _with(tokenizer, jinja)
     render = JinjaRenderer(lambda listed: other.get_chat_template(None, listed), other.special_tokens_map, "m")
     for _ in range(2):  # nothing is kept from one conversation to the next
-        assert render(CHAT, tools, answer_follows=answer_follows) == other.apply_chat_template(
-            CHAT, tools=tools, tokenize=False, add_generation_prompt=answer_follows
+        assert render(CHAT, tools, add_generation_prompt=add_generation_prompt) == other.apply_chat_template(
+            CHAT, tools=tools, tokenize=False, add_generation_prompt=add_generation_prompt
         )
 
 
