@@ -160,10 +160,10 @@ def _runs(options: Any) -> None:
     from raylm.runs.reports.listing import (
         SORT_KEYS,
         compare_runs,
-        difference_lines,
         find_origin,
+        format_differences,
+        format_runs_table,
         summarize_runs,
-        table_lines,
     )
 
     folder = Path(options.folder).expanduser()
@@ -178,15 +178,15 @@ def _runs(options: Any) -> None:
     if options.json:
         print(json.dumps({"runs": [dataclasses.asdict(run) for run in summaries], "differences": differences}))
         return
-    print(*table_lines(summaries), sep="\n")
+    print(*format_runs_table(summaries), sep="\n")
     if options.settings:
         names = [summary.run for summary in summaries]
-        lines = difference_lines(names, differences)
+        lines = format_differences(names, differences)
         print(*(["", "Settings that differ:", *lines] if lines else ["", "All settings are the same."]), sep="\n")
 
 
 def _report(options: Any) -> None:
-    from raylm.runs.reports.run_report import write_report
+    from raylm.runs.reports.run_report import write_run_report
 
-    page = str(write_report(Path(options.run_dir).expanduser()))
+    page = str(write_run_report(Path(options.run_dir).expanduser()))
     print(json.dumps({"html": page}) if options.json else page)

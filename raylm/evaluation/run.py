@@ -59,7 +59,7 @@ from raylm.models.folder import (
     read_config_json,
     resolve_model_folder,
 )
-from raylm.runs.fingerprint import digest_rewards, identify_templates
+from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.utils.cluster import is_local, ray_session, uses_local_ray
 from raylm.utils.filesystem import scheme_of
@@ -283,7 +283,7 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
     }
     # Without defaults, so that results stay valid if a later version has more settings.
     identity["settings"] |= config.model_dump(mode="json", include=used, exclude_defaults=True)
-    if templates := identify_templates([config.template]):
+    if templates := fingerprint_templates([config.template]):
         identity["settings"]["file of template"] = templates
     del identity["unknown"]
     # All rows have been read, so they can stand for files whose version may be unknown.

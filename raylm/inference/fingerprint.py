@@ -11,7 +11,7 @@ from typing import Any
 
 from raylm.config.base import BaseConfig
 from raylm.data.sources.resolve import SourceFile
-from raylm.runs.fingerprint import UNKNOWN, Model, identify, identify_engine_files, identify_templates
+from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_templates
 from raylm.utils.filesystem import shown
 from raylm.utils.urls import hide_secrets
 
@@ -54,12 +54,12 @@ def describe(
     if "engine" in settings:
         settings["engine"] = {key: value for key, value in settings["engine"].items() if key not in _ENGINE_MAY_CHANGE}
     engine = settings.get("engine", {})
-    versions = {path: identify(Model(path, engine.get("revision"))) for path in models}
+    versions = {path: fingerprint_content(Model(path, engine.get("revision"))) for path in models}
     unknown = [path for path in models if versions[path] == UNKNOWN]
     settings["files of the model"] = [versions[path] or path for path in models]
-    if engine_files := identify_engine_files(engine):
+    if engine_files := fingerprint_engine_files(engine):
         settings["files of the engine"] = engine_files
-    if templates := identify_templates([settings.get("template"), *(file.template for file in files)]):
+    if templates := fingerprint_templates([settings.get("template"), *(file.template for file in files)]):
         settings["files of the templates"] = templates
     settings |= {key: Path(settings[key]).name for key in ("model", "adapter") if settings.get(key)}  # it may move
     inputs: dict[str, str] = {"prompts": _digest(prompts)} if prompts else {}
@@ -69,7 +69,7 @@ def describe(
         while name in inputs:  # splits of one hub dataset
             name += "+"
         inputs[name] = _digest({**file.get_row_settings(), "path": ""})
-        version = identify(file)
+        version = fingerprint_content(file)
         if version == UNKNOWN:
             unknown.append(name)
         else:

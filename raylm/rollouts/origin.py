@@ -14,7 +14,7 @@ from raylm.config.base import flatten
 from raylm.config.trainer import ScheduleConfig
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
-from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, check_identity
+from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, check_fingerprint
 from raylm.runs.run_dir import RunDir
 from raylm.utils.files import write_whole
 from raylm.utils.formatting import counted
@@ -35,7 +35,7 @@ def check_replayed_run(run_dir: str, identity: Mapping[str, Any]) -> None:
         remedy = "Restore it, or remove rollout.replay to generate new rounds."
         keys = flatten(attempts[-1].identity) | flatten(identity)
         others = [key for key in keys if not key.startswith(_OF_ROUNDS)]
-        check_identity(Path(run_dir), attempts[-1], identity, remedy=remedy, ignored=others)
+        check_fingerprint(Path(run_dir), attempts[-1], identity, remedy=remedy, ignored=others)
 
 
 def set_stale_rounds_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 from raylm.config.base import flatten
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.runs.metrics import Tail
+from raylm.runs.metrics import JsonlTail
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
@@ -81,7 +81,7 @@ class Attempt:
 
 def read_attempts(run_dir: Path) -> list[Attempt]:
     """Returns the attempts of a run, the first one first."""
-    return [Attempt.from_json(line) for line in Tail(run_dir / ATTEMPTS_FILE, from_start=True).read()]
+    return [Attempt.from_json(line) for line in JsonlTail(run_dir / ATTEMPTS_FILE, from_start=True).read()]
 
 
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:

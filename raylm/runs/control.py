@@ -17,7 +17,7 @@ from raylm.utils.files import write_whole
 logger = logging.getLogger(__name__)
 
 STOP_FILE = "stop"
-HOLD_FILE = "hold"
+PAUSE_FILE = "hold"
 
 TIME_LIMIT = "training.max_time_s is over"
 REQUESTED = "it was asked to stop"
@@ -25,27 +25,27 @@ REQUESTED = "it was asked to stop"
 NO_IMPROVEMENT = "the evaluation no longer improves"
 
 
-def reason_to_stop(run_dir: Path, deadline: float | None) -> str | None:
+def find_stop_reason(run_dir: Path, deadline: float | None) -> str | None:
     """Returns why a run should stop now, or None. deadline: Unix time."""
     if (run_dir / STOP_FILE).exists():
         return REQUESTED
     return TIME_LIMIT if deadline is not None and time.time() >= deadline else None
 
 
-def is_held(run_dir: Path, step: int) -> bool:
+def is_paused(run_dir: Path, step: int) -> bool:
     """Returns whether a run has to wait after `step` steps. A run that was asked to stop does not wait."""
     try:
-        return step >= int((run_dir / HOLD_FILE).read_text()) and not (run_dir / STOP_FILE).exists()
+        return step >= int((run_dir / PAUSE_FILE).read_text()) and not (run_dir / STOP_FILE).exists()
     except FileNotFoundError:
         return False
 
 
-def hold(run_dir: Path, step: int | None) -> None:
+def pause_at_step(run_dir: Path, step: int | None) -> None:
     """Makes a run wait after `step` steps. None: lets it continue."""
     if step is None:
-        (run_dir / HOLD_FILE).unlink(missing_ok=True)
+        (run_dir / PAUSE_FILE).unlink(missing_ok=True)
     else:
-        write_whole(run_dir / HOLD_FILE, str(step))
+        write_whole(run_dir / PAUSE_FILE, str(step))
 
 
 @contextmanager

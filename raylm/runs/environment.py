@@ -19,7 +19,7 @@ def write_host(run_dir: Path) -> None:
     """Writes a description of this machine to `run_dir`/hosts/NAME.json."""
     target = run_dir / FOLDER / f"{re.sub(r'[^A-Za-z0-9.-]', '_', platform.node())}.json"
     target.parent.mkdir(exist_ok=True)
-    write_whole(target, json.dumps(this_host(), indent=1))
+    write_whole(target, json.dumps(describe_host(), indent=1))
 
 
 def read_hosts(run_dir: Path) -> list[dict[str, Any]]:
@@ -27,7 +27,7 @@ def read_hosts(run_dir: Path) -> list[dict[str, Any]]:
     return [json.loads(path.read_text()) for path in sorted((run_dir / FOLDER).glob("*.json"))]
 
 
-def this_host() -> dict[str, Any]:
+def describe_host() -> dict[str, Any]:
     """Returns the name, processor, memory, GPUs and software versions of this machine."""
     import psutil
     import torch

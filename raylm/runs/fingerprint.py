@@ -1,7 +1,8 @@
 """The identity of what a setting names: a model, the user's code, a file or a file of a dataset.
 
 A name is not its content. Runs, stored results, versions of replicas and model cards therefore compare the result of
-`identify`, never a path or an address. tests/runs/test_fingerprint.py has a row for each setting that names content.
+`fingerprint_content`, never a path or an address. tests/runs/test_fingerprint.py has a row for each setting that names
+content.
 """
 
 import hashlib
@@ -64,7 +65,7 @@ class File:
     path: str
 
 
-def identify(content: Model | Code | File | SourceFile) -> str:
+def fingerprint_content(content: Model | Code | File | SourceFile) -> str:
     """Returns a text that changes with the content, and not with its folder. Runs none of the user's code.
 
     Returns UNKNOWN for a server, a web file without an ETag or a date, and a hub dataset without a known commit. The
@@ -80,13 +81,13 @@ def identify(content: Model | Code | File | SourceFile) -> str:
     return fingerprint_rows(content)
 
 
-def identify_templates(settings: Sequence[str | None]) -> list[str]:
+def fingerprint_templates(settings: Sequence[str | None]) -> list[str]:
     """Returns the identities of the templates that are YAML files. settings: values of `template`."""
     paths = [os.path.expanduser(name) for name in settings if name and name.endswith((".yaml", ".yml"))]
-    return [identify(File(path)) for path in paths if os.path.isfile(path)]
+    return [fingerprint_content(File(path)) for path in paths if os.path.isfile(path)]
 
 
-def identify_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
+def fingerprint_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
     """Returns the identity of each argument of vLLM that names code, a local file, or a folder with files of a model.
 
     vLLM has hundreds of arguments, so files and folders are recognized by the value and not by the key.
@@ -97,9 +98,11 @@ def identify_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
         for position, text in enumerate(texts):
             if _ENGINE_CODE.fullmatch(key):
                 is_dotted = ":" not in text and not text.endswith(".py")
-                identities[f"{key}.{position}"] = identify(Code([":".join(text.rsplit(".", 1)) if is_dotted else text]))
+                identities[f"{key}.{position}"] = fingerprint_content(
+                    Code([":".join(text.rsplit(".", 1)) if is_dotted else text])
+                )
             elif os.path.isfile(text):
-                identities[f"{key}.{position}"] = identify(File(text))
+                identities[f"{key}.{position}"] = fingerprint_content(File(text))
             elif os.path.isdir(text):
                 identities[f"{key}.{position}"] = _digest_model_files(Path(text))
     return identities
@@ -142,6 +145,10 @@ def _identify_code(names: Sequence[str]) -> str:
 def digest_rewards(sources: Sequence[RewardConfig], weights: Literal["all", "sample"] = "sample") -> str:
     """Returns a digest of the code of reward functions and the content of reward models. weights: see `Model`."""
     functions = [source.path for source in sources if source.is_function]
-    code = identify(Code(functions)) if functions else ""
-    models = [identify(Model(source.path, source.revision, weights)) for source in sources if not source.is_function]
-    return identify(Code([code, *models])) if models else code
+    code = fingerprint_content(Code(functions)) if functions else ""
+    models = [
+        fingerprint_content(Model(source.path, source.revision, weights))
+        for source in sources
+        if not source.is_function
+    ]
+    return fingerprint_content(Code([code, *models])) if models else code

@@ -56,7 +56,7 @@ METRIC_NAMES = (
 With several evaluation sets, there is also `eval/NAME/loss` for each."""
 
 
-def metrics_of(config: TrainConfig) -> list[str]:
+def list_run_metrics(config: TrainConfig) -> list[str]:
     """Returns the metrics that a run reports, without those of evaluation tasks."""
     rollout = config.rollout
     is_online = config.objective.is_online
@@ -110,7 +110,7 @@ class EventsWriter:
             file.write(json.dumps({**details, "time": round(time.time(), 3)}) + "\n")
 
 
-class Tail:
+class JsonlTail:
     """Reads the new complete lines of a JSONL file. If the file was replaced, reads it from the start."""
 
     def __init__(self, path: Path, *, from_start: bool) -> None:
@@ -145,24 +145,24 @@ class Tail:
 
 def read_metrics(run_dir: Path) -> list[dict[str, Any]]:
     """Returns the lines of metrics.jsonl."""
-    return Tail(run_dir / METRICS_FILE, from_start=True).read()
+    return JsonlTail(run_dir / METRICS_FILE, from_start=True).read()
 
 
 def read_events(run_dir: Path) -> list[dict[str, Any]]:
     """Returns the lines of events.jsonl. A message gets the phase in which it was written."""
-    events = Tail(run_dir / EVENTS_FILE, from_start=True).read()
+    events = JsonlTail(run_dir / EVENTS_FILE, from_start=True).read()
     phase = "starting"
     for event in events:
         phase = event.setdefault("phase", phase)
     return events
 
 
-def dataset_losses(lines: Iterable[Mapping[str, Any]]) -> list[str]:
+def list_dataset_losses(lines: Iterable[Mapping[str, Any]]) -> list[str]:
     """Returns the metrics `eval/NAME/loss` that occur in lines of metrics.jsonl."""
     return list(dict.fromkeys(key for line in lines for key in line if re.fullmatch(r"eval/[^/]+/loss", key)))
 
 
-def latest_metrics(run_dir: Path) -> dict[str, Any]:
+def read_latest_metrics(run_dir: Path) -> dict[str, Any]:
     """Returns the newest value of each metric."""
     newest = {key: value for line in read_metrics(run_dir) for key, value in line.items()}
     newest.pop("time", None)

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
-from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, Tail
+from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
 from raylm.utils.formatting import clock
@@ -80,8 +80,10 @@ class _RunProgress:
     """Reads the progress of a run from its files."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._events, self._metrics = (Tail(run_dir / name, from_start=False) for name in (EVENTS_FILE, METRICS_FILE))
-        self._start = Tail(RunDir(run_dir).start / EVENTS_FILE, from_start=True)
+        self._events, self._metrics = (
+            JsonlTail(run_dir / name, from_start=False) for name in (EVENTS_FILE, METRICS_FILE)
+        )
+        self._start = JsonlTail(RunDir(run_dir).start / EVENTS_FILE, from_start=True)
         self._worker_log = WorkerLog()
         self._started = time.monotonic()
         self._ended: float | None = None

@@ -25,7 +25,7 @@ _BEFORE, _MIN_JUMP = 10, 1.5
 """Number of steps with which a step is compared, and the ratio from which on its value is conspicuous."""
 
 
-class LoudRow(NamedTuple):
+class OutlierRow(NamedTuple):
     """A row that has raised the loss. record: the first one, or the first one whose loss was not finite. copies: number
     of rows with the same tokens. excess: the losses above the mean of their steps, summed over all copies and epochs;
     infinite if a loss was not finite."""
@@ -59,8 +59,8 @@ def list_stages(run: RunDir) -> list[Stage]:
     return stages[::-1]
 
 
-def trained_rows(run: RunDir) -> np.ndarray:
-    """Returns the rows of all steps, (rows,) TRAINED, sorted by step. Their files are those of `row_files`."""
+def read_trained_rows(run: RunDir) -> np.ndarray:
+    """Returns the rows of all steps, (rows,) TRAINED, sorted by step. Their files are those of `list_row_files`."""
     stages = list_stages(run)
     _, numbers = _number_files(stages)
     parts = [np.zeros(0, TRAINED)]
@@ -77,13 +77,13 @@ def trained_rows(run: RunDir) -> np.ndarray:
     return records[np.argsort(records["step"], kind="stable")]
 
 
-def row_files(run: RunDir) -> list[str]:
+def list_row_files(run: RunDir) -> list[str]:
     """Returns the training files of all attempts. A file that has moved to another folder has its newest path."""
     return _number_files(list_stages(run))[0]
 
 
 def _number_files(stages: Sequence[Stage]) -> tuple[list[str], dict[int, list[int]]]:
-    """Returns `row_files`, and for each attempt the positions of its own files in them."""
+    """Returns `list_row_files`, and for each attempt the positions of its own files in them."""
     positions: dict[str, int] = {}
     by_names: dict[tuple[str, ...], list[int]] = {}
     numbers = {}
@@ -101,7 +101,7 @@ def sort_by_loss(records: np.ndarray) -> np.ndarray:
     return records[np.argsort(-np.nan_to_num(records["loss"], nan=np.inf, posinf=np.inf), kind="stable")]
 
 
-def loudest_rows(records: np.ndarray, count: int = 10) -> list[LoudRow]:
+def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
     """Returns the rows that have raised the loss most. Copies of a row count together, because a wrong row that occurs
     often is soon learned, and then has a low loss. records: see trained_rows."""
     if not len(records):
@@ -118,25 +118,25 @@ def loudest_rows(records: np.ndarray, count: int = 10) -> list[LoudRow]:
         copies = len(np.unique(records["row"][content == number]))
         diverged = np.flatnonzero((content == number) & ~is_finite)
         record = records[diverged[0] if len(diverged) else first[number]]
-        found.append(LoudRow(record, copies, float(sums[number])))
+        found.append(OutlierRow(record, copies, float(sums[number])))
     return found
 
 
-def row_names(run: RunDir, rows: np.ndarray) -> list[str]:
+def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:
     """Returns file and number of rows, such as `data.jsonl:57`. A file has its folder in its name only if another one
     has the same name. rows: ROW."""
-    paths = row_files(run)
+    paths = list_row_files(run)
     names = [path.rpartition("/")[2] for path in paths]
     names = [name if names.count(name) == 1 else path for name, path in zip(names, paths, strict=True)]
-    return [f"{names[file]}:{number}" for file, number in zip(rows["file"], row_numbers(rows), strict=True)]
+    return [f"{names[file]}:{number}" for file, number in zip(rows["file"], get_row_numbers(rows), strict=True)]
 
 
-def row_numbers(rows: np.ndarray) -> np.ndarray:
+def get_row_numbers(rows: np.ndarray) -> np.ndarray:
     """Returns the lines of rows, or their numbers from 1 if the file has no lines or is a single one. rows: ROW."""
     return np.maximum(rows["line"], rows["index"] + 1)
 
 
-def sudden_steps(metrics: Sequence[Mapping[str, Any]], count: int = 3) -> list[dict[str, Any]]:
+def find_spikes(metrics: Sequence[Mapping[str, Any]], count: int = 3) -> list[dict[str, Any]]:
     """Returns the steps whose loss or gradient norm was far above the median of the steps before, the largest first."""
     found = []
     for key, name in (("train/loss", "loss"), ("train/grad_norm", "gradient norm")):

@@ -23,9 +23,9 @@ from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.models.folder import get_user_cache, list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE
-from raylm.runs.checkpoints.layout import checkpoint_folders
+from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.checkpoints.mirror import check_unused, check_writable, is_stored
-from raylm.runs.control import HOLD_FILE, STOP_FILE
+from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.utils.cluster import inside_ray_job
 from raylm.utils.files import write_whole
@@ -143,7 +143,7 @@ def delete_run(path: Path, *, keep: Iterable[str] = ()) -> None:
     for name in (name for name in _NAMES if name not in keep):
         inner = path / name
         if name in _CHECKPOINT_FOLDERS:
-            folders = checkpoint_folders(inner)
+            folders = list_checkpoint_folders(inner)
             # A name of `Session.save` would otherwise mean a checkpoint of the next run.
             links = [link for link in inner.glob("*") if link.is_symlink() and inner / link.readlink() in folders]
             _delete([*links, *folders, *inner.glob(".step-*")])
@@ -192,7 +192,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
     return Path.cwd() / path
 
 
-def storage_address(config: TrainConfig) -> str | None:
+def resolve_storage_uri(config: TrainConfig) -> str | None:
     """Returns the address of the results in object storage, or None if `run.storage_path` is no address. Raises
     RunDirError if `run.dir` is not relative to it."""
     storage = config.run.storage_path
@@ -262,7 +262,7 @@ def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
                 )
 
 
-def find_lasting_result(run: RunDir) -> str | None:
+def describe_existing_result(run: RunDir) -> str | None:
     """Describes a result that shows that a run has had a checkpoint, such as its exported model. None if it has
     none."""
     results = {"export/config.json": "an exported model", "adapter/adapter_config.json": "an exported adapter"}
@@ -281,7 +281,7 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
     wait_s: seconds to wait for another process that holds the lock. Raises RunDirError if the directory cannot be
     written, is in use, or fails `check_run_dir`.
     """
-    run = RunDir(check_run_dir(config).path, secrets.token_hex(8), storage_address(config))
+    run = RunDir(check_run_dir(config).path, secrets.token_hex(8), resolve_storage_uri(config))
     with lock_file(run.path / MARKER, wait_s=wait_s):
         check_run_dir(config)  # again, because another process may have used it before the lock
         if (run.path / _DELETING).exists():
@@ -290,7 +290,7 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
             check_writable(config.checkpoint.mirror)
             if not config.training.resume:
                 check_unused(config.checkpoint.mirror)
-        if run.address and not (config.training.resume or config.run.overwrite) and find_lasting_result(run):
+        if run.address and not (config.training.resume or config.run.overwrite) and describe_existing_result(run):
             remedy = "Choose another run.dir, or replace it with run.overwrite=true."
             raise RunDirError(shown(run.address), "contains another run.", remedy)
         _delete([run.start, *run.ranks.glob("session-*")])
@@ -305,16 +305,16 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
     all checks."""
     if not config.training.resume:
         delete_run(run.path, keep=("ranks", run.start.name))
-    for file in (run.failure, run.stopped, run.stuck, run.path / STOP_FILE, run.path / HOLD_FILE):
+    for file in (run.failure, run.stopped, run.stuck, run.path / STOP_FILE, run.path / PAUSE_FILE):
         file.unlink(missing_ok=True)
     for file in run.start.iterdir():
         with (run.path / file.name).open("ab" if file.name == EVENTS_FILE else "wb") as target:
             target.write(file.read_bytes())
     _delete([run.start])
-    write_whole(run.path / CONFIG_FILE, to_yaml(lasting_settings(config)))
+    write_whole(run.path / CONFIG_FILE, to_yaml(dump_stored_settings(config)))
 
 
-def lasting_settings(config: TrainConfig) -> dict[str, Any]:
+def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
     """Returns the settings that a run stores: without secrets, and without the switches of a single command. With
     these, training with the run's config.yaml would replace its results."""
     settings: dict[str, Any] = hide_secrets(config.model_dump(mode="json"))

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from raylm.config.load import Overrides, parse_overrides
 from raylm.config.serving import ServeConfig
 from raylm.errors import ClusterError, ServingError
-from raylm.runs.fingerprint import File, identify
+from raylm.runs.fingerprint import File, fingerprint_content
 from raylm.runs.progress import show_phases
 from raylm.serving import revisions
 from raylm.serving.application import GATEWAY, build_application
@@ -199,7 +199,7 @@ def _check_code_on_nodes(plan: ServePlan) -> None:
 
 
 def _identify_files(paths: Sequence[str]) -> dict[str, str]:
-    return {path: identify(File(path)) for path in paths if os.path.isfile(path)}
+    return {path: fingerprint_content(File(path)) for path in paths if os.path.isfile(path)}
 
 
 def _describe() -> Deployment:

@@ -27,7 +27,7 @@ from raylm.engines.tool_parsers import tokenizer_folder
 from raylm.engines.vllm_engine import cpu_dtype
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
-from raylm.runs.fingerprint import Code, Model, identify, identify_engine_files
+from raylm.runs.fingerprint import Code, Model, fingerprint_content, fingerprint_engine_files
 from raylm.serving.checks import check_cluster, check_fewer_bits, check_model, check_tls, warn_about_model
 from raylm.serving.engine_args import RESERVED, command_line, is_pooling, model_name
 from raylm.serving.lora.checks import resolve_adapters
@@ -214,9 +214,9 @@ def version_of(args: ModelArgs, guard: GuardSettings | None = None) -> str:
         contents.append(Model(args.speculation.model))
     if args.record_filter:
         contents.append(Code([args.record_filter]))
-    identities = [identify(content) for content in contents]
+    identities = [fingerprint_content(content) for content in contents]
     settings = args.model_dump_json(exclude=_DEPLOYMENT_KEYS)
-    return fingerprint(settings, identities, identify_engine_files(args.engine), guard)
+    return fingerprint(settings, identities, fingerprint_engine_files(args.engine), guard)
 
 
 def _plan_model(entry: ModelArgs, guard: GuardSettings | None, has_gpus: bool, *, is_alone: bool) -> PlannedModel:

@@ -5,7 +5,7 @@ import shlex
 from pathlib import Path
 
 from raylm.config.train import TrainConfig
-from raylm.runs.fingerprint import Code, digest_rewards, identify
+from raylm.runs.fingerprint import Code, digest_rewards, fingerprint_content
 from raylm.utils.code_files import find_code_files
 from raylm.utils.urls import hide_arguments
 
@@ -13,7 +13,7 @@ from raylm.utils.urls import hide_arguments
 def digest_code(config: TrainConfig) -> dict[str, str]:
     """Returns a digest for each setting that names code or a reward model. It does not depend on the folder of the
     files, so they may move."""
-    digests = {setting: identify(Code(names)) for setting, names in _names_by_setting(config).items()}
+    digests = {setting: fingerprint_content(Code(names)) for setting, names in _names_by_setting(config).items()}
     if config.rollout and config.rollout.rewards:
         digests["rollout.rewards"] = digest_rewards(config.rollout.rewards)
     return digests

@@ -21,7 +21,7 @@ from raylm.data.tokenization.cache import Cache, resolve_cache_root
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import SourceWeights
 from raylm.errors import DataError
-from raylm.runs.fingerprint import Model, identify
+from raylm.runs.fingerprint import Model, fingerprint_content
 from raylm.runs.run_dir import RunDir
 from raylm.training.fingerprint import reference_adapter
 from raylm.training.resolve import ResolvedRun
@@ -192,7 +192,7 @@ def reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
 
     model = config.model
     settings = [model.model_dump(mode="json", exclude={"path"}), reference_adapter(config), config.method.quantized]
-    parts = [identify(Model(model.path, model.revision, "sample")), *settings]
+    parts = [fingerprint_content(Model(model.path, model.revision, "sample")), *settings]
     key = "reference-" + hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:40]
     root = resolve_cache_root(config.data.cache, num_nodes=sum(node["Alive"] for node in ray.nodes()))
     return Cache(str(run.reference), key), *([Cache(root, key)] if root else [])

@@ -34,10 +34,10 @@ from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, newest_checkpoint, open_state, read_meta
-from raylm.runs.checkpoints.state import State, check_weights, restore_weights
+from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, find_newest_checkpoint, open_state, read_meta
+from raylm.runs.checkpoints.state import State, check_weight_shapes, restore_weights
 from raylm.runs.metrics import read_events
-from raylm.runs.reports.model_card import write_card
+from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.training.callbacks.ema import read_trained_weight, restore_averages, use_averaged_weights
 from raylm.training.fingerprint import check_checkpoint
@@ -99,7 +99,7 @@ def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None =
 def export_at_end(job: WorkerJob, strategy: Strategy) -> ExportResult:
     """Exports the checkpoint that `export.which` selects. Called on rank 0. Uses the weights in memory if they are the
     same and not sharded."""
-    newest = newest_checkpoint(job.run.checkpoints) or job.start_from
+    newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
     assert newest is not None, "a run ends with a checkpoint"
     checkpoint = _best_if_asked(job.config, job.run, newest)
     if checkpoint != newest or not strategy.has_full_weights or job.config.method.merges:
@@ -139,7 +139,7 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: Path) -> Exp
     model = prepare_model(base, config)
     trainable = LossModule(model).trainable()
     if not config.method.merges:
-        check_weights({name: parameter.shape for name, parameter in trainable}, state)
+        check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
         return export(config, run, model, meta, state=state)
     for _, parameter in trainable:
         parameter.data = parameter.data.float()  # modules_to_save has the data type of the base
@@ -183,7 +183,7 @@ def export(
             end_tokens=find_end_tokens,
         )
         write_whole(run.exported_step, str(meta.step))
-    write_card(config, run, run.export, meta)
+    write_model_card(config, run, run.export, meta)
     adapter_dir = str(run.adapter) if config.method.adapter else None
     return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_share)
 
@@ -205,7 +205,7 @@ def _export_adapter(
     with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
         export_adapter(model, tokenizer, scratch)
         share = read_back_adapter(probe, base, scratch, str(run.adapter))
-    write_card(config, run, run.adapter, meta)
+    write_model_card(config, run, run.adapter, meta)
     return share
 
 

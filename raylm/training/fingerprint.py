@@ -1,6 +1,6 @@
 """The identity of a run: the settings and the data that determine its steps.
 
-Each attempt and each checkpoint contains it, so that a run resumes only with the same one (`check_identity` in
+Each attempt and each checkpoint contains it, so that a run resumes only with the same one (`check_fingerprint` in
 runs/checkpoints/layout.py).
 """
 
@@ -15,8 +15,8 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.feedback import is_recorded
 from raylm.data.sources.records import format_timestamp
 from raylm.data.tokenization.table import TokenTable
-from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, check_identity, read_meta
-from raylm.runs.fingerprint import File, Model, identify, identify_templates
+from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, check_fingerprint, read_meta
+from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_templates
 from raylm.utils.urls import hide_secrets
 
 _DATE = "data.date (in templates)"
@@ -61,17 +61,20 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
     return {
         **hide_secrets(config.model_dump(mode="json", include=_SETTINGS)),
-        CONTENT: identify(Model(config.model.path, config.model.revision, "sample" if needs_base else "none")),
+        CONTENT: fingerprint_content(
+            Model(config.model.path, config.model.revision, "sample" if needs_base else "none")
+        ),
         **({} if config.data.train else {SESSION: True}),
         _DATE: config.data.date.isoformat(),
         **({_UNTIL: max(until)} if until else {}),
-        "data.template (its content)": identify_templates(templates),
+        "data.template (its content)": fingerprint_templates(templates),
         "data.train (weights)": [source.weight for source in config.data.train],
         "training.freeze": list(config.training.freeze) or None,
         "objective": objective if config.objective.name != "sft" else None,
         **({} if config.objective.is_online else {"rollout": None}),  # which then only measures
         "objective.function": config.objective.function,
-        "objective.teacher": teacher and identify(Model(teacher, config.objective.teacher_revision, "sample")),
+        "objective.teacher": teacher
+        and fingerprint_content(Model(teacher, config.objective.teacher_revision, "sample")),
         "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
         "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
     }
@@ -82,7 +85,7 @@ def reference_adapter(config: TrainConfig) -> str | None:
     adapter = config.lora_or_default.adapter if config.method.adapter else None
     if not adapter or not config.objective.spec.needs_reference:
         return None
-    return identify(File(f"{adapter}/adapter_model.safetensors"))[:16]
+    return fingerprint_content(File(f"{adapter}/adapter_model.safetensors"))[:16]
 
 
 def keep_time(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -> TrainConfig:
@@ -104,4 +107,4 @@ def keep_time(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -
 
 def check_checkpoint(checkpoint: Path, config: TrainConfig) -> None:
     """Raises CheckpointError if a checkpoint was made with other settings or another base model."""
-    check_identity(checkpoint, read_meta(checkpoint), settings_identity(config))
+    check_fingerprint(checkpoint, read_meta(checkpoint), settings_identity(config))

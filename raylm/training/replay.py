@@ -18,7 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
-from raylm.runs.environment import read_hosts, this_host
+from raylm.runs.environment import describe_host, read_hosts
 from raylm.runs.fingerprint import UNKNOWN
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import Stage, list_stages
@@ -155,7 +155,7 @@ def _overridden(before: TrainConfig, now: TrainConfig) -> list[str]:
 
 def _changes(run: RunDir, original: Attempt, repeated: Attempt) -> list[str]:
     """Returns the processors, versions, files and code that have changed since an attempt."""
-    now = this_host()
+    now = describe_host()
     changes = []
     for host in read_hosts(run.path)[:1]:
         names = [name for name in {**host, **now} if name not in ("name", "memory_gib", "platform")]

@@ -25,9 +25,9 @@ from raylm.errors import ConfigError, nearest
 from raylm.models.folder import find_exported_model, locate_model, resolve_commit, resolve_model_folder
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.optim.checks import check_optimizer_use
-from raylm.runs.metrics import metrics_of
-from raylm.runs.run_dir import RunDir, locate_run_dir, storage_address
-from raylm.runs.trackers.uploader import check_sinks
+from raylm.runs.metrics import list_run_metrics
+from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
+from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
 from raylm.training.fingerprint import keep_time
@@ -67,7 +67,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     deadline = None if max_time_s is None else time.time() + max_time_s
     config = with_absolute_paths(config)
     _check_settings(config)
-    run = RunDir(Path(config.run.dir), address=storage_address(config))
+    run = RunDir(Path(config.run.dir), address=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
     config = keep_time(config, read_earlier_identity(config, run), now=now or datetime.now(UTC))
@@ -89,7 +89,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
 def with_absolute_paths(config: TrainConfig) -> TrainConfig:
     """Returns the configuration for workers on any node: `with_absolute_inputs`, and the locations of the run directory
     and of its checkpoints. Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
-    address = storage_address(config)
+    address = resolve_storage_uri(config)
     mirror = join_address(address, "checkpoints") if address else _absolute_location(config.checkpoint.mirror)
     sections = {
         "run": config.run.model_copy(update={"dir": str(locate_run_dir(config))}),
@@ -188,9 +188,9 @@ def _absolute_location(location: str | None) -> str | None:
 
 def _check_settings(config: TrainConfig) -> None:
     """Checks the trackers, the metric of checkpoints, and the callbacks and the loss of the user."""
-    check_sinks(config.metrics)
+    check_trackers(config.metrics)
     metric = config.checkpoint.metric
-    known = metrics_of(config)
+    known = list_run_metrics(config)
     is_default = metric == CheckpointConfig().metric
     if not is_default and metric not in known and not (config.evaluation and re.fullmatch("eval/.+/accuracy", metric)):
         raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", nearest(metric, known))

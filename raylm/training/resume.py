@@ -14,10 +14,10 @@ from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
-from raylm.runs.checkpoints.layout import check_identity, checkpoint_folders, newest_checkpoint, read_meta
-from raylm.runs.checkpoints.mirror import check_unused, fetch, newest_in_mirror, read_mirrored_meta
+from raylm.runs.checkpoints.layout import check_fingerprint, find_newest_checkpoint, list_checkpoint_folders, read_meta
+from raylm.runs.checkpoints.mirror import check_unused, fetch_checkpoint, find_newest_in_mirror, read_mirrored_meta
 from raylm.runs.metrics import read_metrics
-from raylm.runs.run_dir import RunDir, find_lasting_result
+from raylm.runs.run_dir import RunDir, describe_existing_result
 from raylm.utils.filesystem import scheme_of, shown
 from raylm.utils.urls import hide_secrets
 
@@ -45,13 +45,13 @@ class ResumePoint:
         """Raises CheckpointError if a run with this identity would not continue the earlier one. Digests that
         `identity` does not have yet are not compared."""
         if self.unsaved:
-            check_identity(run.path, self.unsaved, identity, remedy=f"Restore it. Or: {_START_AGAIN}")
+            check_fingerprint(run.path, self.unsaved, identity, remedy=f"Restore it. Or: {_START_AGAIN}")
         if not self.checkpoint:
             return
-        check_identity(self.checkpoint, read_meta(self.checkpoint), identity)
+        check_fingerprint(self.checkpoint, read_meta(self.checkpoint), identity)
         trainings = [attempt for attempt in self.history if not attempt.is_session]
         if trainings:  # the checkpoint of a later session does not describe the data
-            check_identity(self.checkpoint, trainings[-1], identity)
+            check_fingerprint(self.checkpoint, trainings[-1], identity)
 
 
 def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
@@ -59,9 +59,9 @@ def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
     resume = config.training.resume
     if resume != "auto":
         return resume
-    if not run.address and (newest := newest_checkpoint(run.checkpoints)):  # else a node can have an old copy
+    if not run.address and (newest := find_newest_checkpoint(run.checkpoints)):  # else a node can have an old copy
         return str(newest)
-    return newest_in_mirror(config.checkpoint.mirror) if config.checkpoint.mirror else None
+    return find_newest_in_mirror(config.checkpoint.mirror) if config.checkpoint.mirror else None
 
 
 def find_origin(config: TrainConfig, run: RunDir) -> str | None:
@@ -93,7 +93,7 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
     location = locate_checkpoint(config, run)
     if config.training.resume == "auto" and location:
         return _at_checkpoint(_fetch_own(location, run))
-    newest = newest_checkpoint(run.checkpoints) if location else None
+    newest = find_newest_checkpoint(run.checkpoints) if location else None
     if newest and location and newest.resolve() == Path(location).resolve():
         return _at_checkpoint(newest)
     if newest:
@@ -109,7 +109,7 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
         return ResumePoint(unsaved=unsaved)
     if config.checkpoint.mirror:
         check_unused(config.checkpoint.mirror)
-    checkpoint = fetch(location, run.fetched) if scheme_of(location) else Path(location)
+    checkpoint = fetch_checkpoint(location, run.fetched) if scheme_of(location) else Path(location)
     return _at_checkpoint(checkpoint, origin=origin, unsaved=unsaved)
 
 
@@ -117,7 +117,7 @@ def _fetch_own(location: str, run: RunDir) -> Path:
     if Path(location).parent == run.checkpoints:
         return Path(location)
     logger.info("%s has no checkpoint: downloading %s", run.path, shown(location))
-    return fetch(location, run.checkpoints)
+    return fetch_checkpoint(location, run.checkpoints)
 
 
 def _at_checkpoint(checkpoint: Path, *, origin: str | None = None, unsaved: Attempt | None = None) -> ResumePoint:
@@ -127,9 +127,9 @@ def _at_checkpoint(checkpoint: Path, *, origin: str | None = None, unsaved: Atte
 
 def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None:
     """Checks that a run without a checkpoint may start again from `origin`. Returns `ResumePoint.unsaved`."""
-    if not run.address and checkpoint_folders(run.checkpoints):
+    if not run.address and list_checkpoint_folders(run.checkpoints):
         raise CheckpointError(str(run.checkpoints), "contains no complete checkpoint.", _START_AGAIN)
-    if result := find_lasting_result(run):
+    if result := describe_existing_result(run):
         problem = f"has {result}, but no checkpoint to continue from. Starting again would replace its results."
         raise RunDirError(shown(run.address or str(run.path)), problem, f"Restore the checkpoint. Or: {_START_AGAIN}")
     unsaved = _find_unsaved(run)

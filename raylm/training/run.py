@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.models.export.probe import read_probe
-from raylm.runs.checkpoints.layout import newest_checkpoint, read_meta
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.control import stop_on_signals
-from raylm.runs.metrics import METRICS_FILE, EventsWriter, latest_metrics, read_events, read_metrics
-from raylm.runs.reports.run_report import phase_seconds, write_report
+from raylm.runs.metrics import METRICS_FILE, EventsWriter, read_events, read_latest_metrics, read_metrics
+from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.training.callbacks.load import pickle_callbacks
@@ -82,7 +82,7 @@ def run_training(
         adapter_dir = _place(run, run.adapter) if has_adapter else None
         probe = read_probe(run.export if exported else run.adapter) if exported or has_adapter else None
         write_end(run, outcome, model=export_dir or adapter_dir)
-        report = write_report(run.path)
+        report = write_run_report(run.path)
         if run.address:
             copy_results(run.path, run.address, only_files=True)
         return TrainResult(
@@ -91,9 +91,9 @@ def run_training(
             adapter_dir=adapter_dir,
             steps=outcome.steps,
             stopped=outcome.stopped,
-            metrics=latest_metrics(run.path),
+            metrics=read_latest_metrics(run.path),
             data=summary,
-            seconds=phase_seconds(read_events(run.path), read_metrics(run.path)),
+            seconds=sum_phase_seconds(read_events(run.path), read_metrics(run.path)),
             report=str(report),
             exported_step=outcome.exported_step,
             kept_share=probe.kept_share if probe else None,
@@ -145,12 +145,12 @@ def check_results(job: WorkerJob, outcome: WorkerResult) -> None:
 def _missing_result(job: WorkerJob, outcome: WorkerResult) -> str | None:
     """Returns the first result that this machine does not see, or None. The storage of `run.address` is checked by the
     workers, which raise an error if they cannot write there."""
-    newest = newest_checkpoint(job.run.checkpoints) or job.start_from
+    newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
     saves = job.replay is None or job.replay.saves
     if saves and not job.run.address and (newest is None or read_meta(newest).step < outcome.steps):
         return f"the checkpoint of step {outcome.steps}"
     has_new_steps = outcome.steps > (job.attempts[-1].first_step if job.attempts else 0)
-    if has_new_steps and not outcome.stopped and latest_metrics(job.run.path).get("step", 0) < outcome.steps:
+    if has_new_steps and not outcome.stopped and read_latest_metrics(job.run.path).get("step", 0) < outcome.steps:
         return f"the last line of {METRICS_FILE}"
     if outcome.exported_step is not None and not (job.run.address or job.run.export.is_dir()):
         return "the exported model"

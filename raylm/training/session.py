@@ -36,7 +36,7 @@ from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ConfigError, DataError, TrainingError
 from raylm.optim.registry import get_optimizer_spec
-from raylm.runs.checkpoints.layout import checkpoint_name, newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, format_checkpoint_name
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END
 from raylm.runs.trackers.uploader import send_metrics
@@ -255,7 +255,7 @@ class Session:
 
         `raylm export RUN` exports it, and `training.resume` continues from it, in a session or with `raylm train`.
         """
-        path = self._run.checkpoints / checkpoint_name(self._call("save")[0])
+        path = self._run.checkpoints / format_checkpoint_name(self._call("save")[0])
         if name in (None, path.name):
             return path
         link = path.with_name(str(name))
@@ -303,7 +303,7 @@ class Session:
                 self._gradients = None
                 self._channel.call.remote("discard", {})  # after the interrupted call
                 raise
-        saved = newest_checkpoint(self._run.checkpoints) or self._start_from
+        saved = find_newest_checkpoint(self._run.checkpoints) or self._start_from
         remedy = f"Continue with training.resume={saved}." if saved else "Nothing was saved."
         reason = self._workers.exception()
         raise TrainingError(

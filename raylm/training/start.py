@@ -28,10 +28,10 @@ from raylm.runs.attempts import (
     describe_changes,
     read_attempts,
 )
-from raylm.runs.fingerprint import UNKNOWN, identify
+from raylm.runs.fingerprint import UNKNOWN, fingerprint_content
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END, watch_run
-from raylm.runs.run_dir import RunDir, begin_run, lasting_settings, open_run_dir
+from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings, open_run_dir
 from raylm.training.checks import check_device
 from raylm.training.datasets import (
     PreparedData,
@@ -148,7 +148,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         number=number,
         first_step=point.step,
         num_steps=None,
-        settings=lasting_settings(config),
+        settings=dump_stored_settings(config),
         identity=settings_identity(config),
         code=resolved.code,
         origin=point.origin,
@@ -156,7 +156,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
     )
     if data is None:
         return attempt
-    versions = [identify(file) for file in resolved.train_files]
+    versions = [fingerprint_content(file) for file in resolved.train_files]
     return replace(
         attempt,
         num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,

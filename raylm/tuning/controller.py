@@ -10,9 +10,9 @@ from typing import Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError
-from raylm.runs.checkpoints.layout import list_checkpoints, newest_checkpoint, remove_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, remove_checkpoint
 from raylm.runs.run_dir import RunDir
-from raylm.runs.trackers.uploader import Follower, follow_run, wait_for
+from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
 from raylm.training.launch.nodes import Resources
 from raylm.training.resolve import ResolvedRun
 from raylm.tuning.journal import Journal, Report, SweepState, end_session
@@ -65,9 +65,9 @@ class Session:
         ]
         self._former_seconds = self.state.seconds
         self._started = time.monotonic()
-        self._followers: dict[int, list[Follower]] = {}
+        self._followers: dict[int, list[Uploader]] = {}
         """Running trial -> its trackers. Each trial is a separate run in them."""
-        self._closing: list[Follower] = []
+        self._closing: list[Uploader] = []
         self._failures = 0
         self.interrupted = False
         journal.write("session", folder=self.state.folder or os.getcwd(), until=candidates.until)
@@ -128,7 +128,7 @@ class Session:
                 continue
             config = resolved.config
             self.journal.write("start", number=number)
-            self._followers[number] = follow_run(config, self.trial_dir(number))
+            self._followers[number] = start_uploaders(config, self.trial_dir(number))
             logger.info("trial %d starts: %s", number, describe(trial.settings))
             return TrialPlan(
                 number,
@@ -188,11 +188,11 @@ class Session:
         self._prune_checkpoints()  # a stopped trial writes one after its end is recorded
         for number in list(self._followers):
             self._close_trackers(number, "stopped")
-        wait_for(self._closing)
+        join_uploaders(self._closing)
 
 
 def _continue_or_replace(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with which a trial continues from its checkpoint, or starts again if it has none."""
-    if newest_checkpoint(RunDir(Path(config.run.dir)).checkpoints):
+    if find_newest_checkpoint(RunDir(Path(config.run.dir)).checkpoints):
         return config.model_copy(update={"training": config.training.model_copy(update={"resume": "auto"})})
     return config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})})

@@ -6,7 +6,7 @@ The step of a running trial is read from its run directory, because a trial repo
 import time
 from typing import TYPE_CHECKING, Any
 
-from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, Tail, read_events
+from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, JsonlTail, read_events
 from raylm.runs.worker_log import WorkerLog
 from raylm.tuning.journal import SweepState, Trial
 from raylm.tuning.space import describe
@@ -23,9 +23,9 @@ class SweepProgress:
 
     def __init__(self, session: "Session") -> None:
         self._session = session
-        self._metrics: dict[int, tuple[Tail, dict[str, Any]]] = {}
+        self._metrics: dict[int, tuple[JsonlTail, dict[str, Any]]] = {}
         """Trial -> its metrics.jsonl, and the newest value of each metric."""
-        self._warnings: dict[int, tuple[Tail, WorkerLog]] = {}
+        self._warnings: dict[int, tuple[JsonlTail, WorkerLog]] = {}
         """Trial that has run in this session -> its events.jsonl, and the log of its warnings."""
         self._began = time.time()
 
@@ -42,7 +42,7 @@ class SweepProgress:
     def _log_warnings(self, state: SweepState) -> None:
         for number, trial in state.trials.items():
             if trial.state == "running" and number not in self._warnings:
-                events = Tail(self._session.trial_dir(number) / EVENTS_FILE, from_start=True)
+                events = JsonlTail(self._session.trial_dir(number) / EVENTS_FILE, from_start=True)
                 self._warnings[number] = (events, WorkerLog(f"trial {number}: "))
         for events, log in self._warnings.values():
             for event in events.read():
@@ -56,7 +56,9 @@ class SweepProgress:
         left = ""
         if state == "running":
             run_dir = self._session.trial_dir(trial.number)
-            tail, newest = self._metrics.setdefault(trial.number, (Tail(run_dir / METRICS_FILE, from_start=True), {}))
+            tail, newest = self._metrics.setdefault(
+                trial.number, (JsonlTail(run_dir / METRICS_FILE, from_start=True), {})
+            )
             for line in tail.read():
                 newest.update(line)
             step = max(step, newest.get("step", 0))

@@ -1,7 +1,8 @@
 """A trial as a Ray Tune trainable: an ordinary training on Ray Train. A report is a checkpoint with its metric.
 
-The training waits after each step that is reported (`hold`), and continues when Ray Tune asks for the next report. So
-the scheduler always decides about the current step, even if steps are very short. docs/architecture.md has a drawing.
+The training waits after each step that is reported (`pause_at_step`), and continues when Ray Tune asks for the next
+report. So the scheduler always decides about the current step, even if steps are very short. docs/architecture.md has a
+drawing.
 
 The trainable is a class, because Tune gives a function no time to stop its workers. Their GPUs would still be in use
 when the next trial starts.
@@ -21,8 +22,8 @@ from ray.tune import Trainable
 
 from raylm.data.batching.sampler import BatchOrder
 from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
-from raylm.runs.checkpoints.layout import checkpoint_name, find_checkpoint, read_meta
-from raylm.runs.control import STOP_FILE, hold
+from raylm.runs.checkpoints.layout import find_checkpoint, format_checkpoint_name, read_meta
+from raylm.runs.control import STOP_FILE, pause_at_step
 from raylm.training.run import run_workers, write_end
 from raylm.training.start import start_run
 from raylm.tuning.controller import TrialPlan
@@ -65,8 +66,8 @@ class RunningTrial:
         next_step = 0
         if interval:
             next_step = (self._reported // interval + 1) * interval
-            hold(self._run.path, next_step)
-        checkpoint = self._run.checkpoints / checkpoint_name(next_step)
+            pause_at_step(self._run.path, next_step)
+        checkpoint = self._run.checkpoints / format_checkpoint_name(next_step)
         while self._thread.is_alive():
             # The report of the last step comes after the end, so that no scheduler stops a finished trial.
             if next_step < self._num_steps and checkpoint.is_dir():

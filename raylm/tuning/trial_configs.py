@@ -247,9 +247,9 @@ _IGNORED_SETTINGS: Any = {
 
 def _check_metric(metric: str, config: TrainConfig) -> None:
     """Raises ConfigError for a metric that the trials do not report."""
-    from raylm.runs.metrics import METRIC_NAMES, metrics_of
+    from raylm.runs.metrics import METRIC_NAMES, list_run_metrics
 
-    known = metrics_of(config)
+    known = list_run_metrics(config)
     if config.evaluation:
         from raylm.evaluation.tasks import load_tasks
 

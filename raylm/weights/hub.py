@@ -5,7 +5,7 @@ from pathlib import Path
 
 from raylm.errors import ModelError, first_line
 from raylm.models.folder import find_exported_model, is_adapter, list_code_files, list_model_files, locate_model
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.run_dir import RunDir
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ def resolve_source_folder(model: str) -> Path:
     """
     run = RunDir(Path(model).expanduser().resolve())
     exported = run.export / "config.json"
-    newest = newest_checkpoint(run.checkpoints)
+    newest = find_newest_checkpoint(run.checkpoints)
     if newest and (not exported.is_file() or exported.stat().st_mtime < newest.stat().st_mtime):
         from raylm.training.export import export_run
 

@@ -69,7 +69,7 @@ def main(settings: dict[str, Any]) -> None:
     import ray
 
     import raylm
-    from raylm.runs.checkpoints.layout import newest_checkpoint
+    from raylm.runs.checkpoints.layout import find_newest_checkpoint
 
     run_dir = Path(settings["run.dir"])
     head = ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
@@ -80,7 +80,7 @@ def main(settings: dict[str, Any]) -> None:
     def disturb() -> None:
         wait_until(lambda: _steps(run_dir) >= 5, "step 5 has ended")
         _give_notice(head.address_info["gcs_address"], other)
-        noticed.append(wait_until(lambda: newest_checkpoint(run_dir / "checkpoints"), "a checkpoint exists").name)
+        noticed.append(wait_until(lambda: find_newest_checkpoint(run_dir / "checkpoints"), "a checkpoint exists").name)
         os.killpg(nodes[0].pid, signal.SIGKILL)
         wait_until(lambda: _sizes(run_dir)[-1] == 2 and _steps(run_dir) > 50, "two workers have taken steps")
         with _held_up(run_dir):

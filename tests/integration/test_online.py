@@ -20,7 +20,7 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest, start_engines
-from raylm.runs.checkpoints.layout import sha256_of
+from raylm.runs.checkpoints.layout import compute_sha256
 from raylm.runs.metrics import read_events, read_metrics
 from tests import in_driver
 from tests.tiny import build_tiny_model
@@ -309,11 +309,11 @@ def test_kills_in_the_middle_of_a_round_lose_no_answer(settings: dict[str, Any],
                 member.kill()
         process.wait()
         answered |= complete_lines()
-        found = {path: sha256_of(path) for path in run.glob("rounds/round-*")}
+        found = {path: compute_sha256(path) for path in run.glob("rounds/round-*")}
         assert digests.items() <= found.items()
         digests = found
     subprocess.run(command, check=True, env=environment)
-    assert digests.items() <= {path: sha256_of(path) for path in run.glob("rounds/round-*")}.items()
+    assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rounds/round-*")}.items()
     rows = [row for path in run.glob("rounds/round-*") for row in feather.read_table(path).to_pylist()]
     recorded = [row["completion_ids"] for row in rows]
     for line in answered:

@@ -14,7 +14,7 @@ import psutil
 import pytest
 import yaml
 
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.metrics import read_metrics
 from tests.conftest import PAIRS, command_line
 from tests.integration.sweep_support import ROOT, write_sweep
@@ -87,7 +87,7 @@ def test_a_run_below_timeout_stops_with_a_checkpoint(training: subprocess.Popen[
     said, _ = training.communicate(timeout=120)
     assert "it was asked to stop. Continue with training.resume=auto." in said
     assert training.returncode == 0, said
-    assert newest_checkpoint(tmp_path / "run" / "checkpoints")
+    assert find_newest_checkpoint(tmp_path / "run" / "checkpoints")
 
 
 def test_sigterm_that_reaches_ray_too_ends_a_run_soon(
@@ -102,7 +102,7 @@ def test_sigterm_that_reaches_ray_too_ends_a_run_soon(
     said, _ = training.communicate(timeout=50)
     if training.returncode == 0:
         assert "it was asked to stop." in said
-        assert newest_checkpoint(tmp_path / "run" / "checkpoints")
+        assert find_newest_checkpoint(tmp_path / "run" / "checkpoints")
         return
     if training.returncode == 1:
         (log,) = ray_dir.glob("ray/session_latest/logs/python-core-driver-*.log")

@@ -11,7 +11,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.errors import ConfigError
 from raylm.models.structure import OutputLayer
 from raylm.objectives.distillation import compute_kl_divergence
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from tests.tiny import build_tokenizer
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
@@ -55,7 +55,7 @@ def test_a_model_learns_the_distribution_of_its_teacher(tiny_model_dir: Path, tm
     lines = run_in_process(make_config(tmp_path / "student", tmp_path / "run", *settings), Rows())
     losses = [line["train/loss"] for line in lines if "train/loss" in line]
     assert sum(losses[-3:]) < 2 / 3 * sum(losses[:3])
-    newest = newest_checkpoint(tmp_path / "run/checkpoints")
+    newest = find_newest_checkpoint(tmp_path / "run/checkpoints")
     assert newest is not None
     names = {name for name in read_checkpoint(newest) if name.startswith("model/")}
     assert names == {f"model/{name}" for name, _ in model.named_parameters()}

@@ -32,8 +32,8 @@ from raylm.rollouts.engine import (
     start_engines,
 )
 from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
-from raylm.runs.checkpoints.layout import newest_checkpoint, read_meta
-from raylm.runs.metrics import metrics_of, read_metrics
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
+from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_actor_to_events
 from raylm.training.datasets import plan_order
@@ -293,7 +293,7 @@ def train(config: TrainConfig, maker: RolloutCollector) -> list[dict[str, Any]]:
     """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(exist_ok=True)
-    job = WorkerJob(config, run, 2, (4,), {"setting": 1}, newest_checkpoint(run.checkpoints))
+    job = WorkerJob(config, run, 2, (4,), {"setting": 1}, find_newest_checkpoint(run.checkpoints))
     assert run_worker(job, WorkerData(rollouts=lambda: maker), CPU, rank=0, world_size=1).steps == 2
     return read_metrics(run.path)
 
@@ -354,7 +354,7 @@ def test_without_a_limit_a_run_ends_although_no_answer_has_a_reward(
     assert values_of(lines, f"eval/unscored_{status}") == [1]
     logged = {name for line in lines for name in line} - {"step", "time"}
     assert logged.isdisjoint({"train/reward", "eval/reward", "eval/loss"})
-    assert logged <= set(metrics_of(config))
+    assert logged <= set(list_run_metrics(config))
     assert feather.read_table(tmp_path / "run/rounds/round-000001.feather")["status"].to_pylist() == [status] * 4
 
 

@@ -24,7 +24,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.errors import RunDirError
 from raylm.inference.fingerprint import describe
 from raylm.inference.result_log import ResultLog
-from raylm.runs.fingerprint import File, Model, identify
+from raylm.runs.fingerprint import File, Model, fingerprint_content
 from raylm.serving.lora.checks import open_adapters
 from raylm.serving.plan import plan_server
 from tests.serving.lora.support import build_adapter
@@ -187,7 +187,7 @@ def identity_of_training(settings: dict[str, Any]) -> Any:
     from raylm.training.resolve import resolve
 
     run = resolve(load_config(TrainConfig, settings))
-    files = [identify(file) for file in (*run.train_files, *run.eval_files)]
+    files = [fingerprint_content(file) for file in (*run.train_files, *run.eval_files)]
     return settings_identity(run.config), run.code, files, run.config.deepspeed
 
 
@@ -310,11 +310,11 @@ def test_files_of_other_formats_belong_to_a_model(name: str, tiny_model_dir: Pat
     folder = shutil.copytree(tiny_model_dir, tmp_path / "model")
     (folder / name).parent.mkdir(exist_ok=True)
     (folder / name).write_text("1")
-    before = identify(Model(str(folder)))
+    before = fingerprint_content(Model(str(folder)))
     (folder / "notes.json").write_text("1")
-    assert identify(Model(str(folder))) == before
+    assert fingerprint_content(Model(str(folder))) == before
     (folder / name).write_text("2")
-    assert identify(Model(str(folder))) != before
+    assert fingerprint_content(Model(str(folder))) != before
 
 
 def test_a_large_file_is_read_again_if_a_copy_has_kept_its_time(
@@ -324,12 +324,12 @@ def test_a_large_file_is_read_again_if_a_copy_has_kept_its_time(
     file = tmp_path / "large"
     with file.open("wb") as stream:
         stream.truncate(40 * 2**20)
-    before = identify(File(str(file)))
+    before = fingerprint_content(File(str(file)))
     status = file.stat()
     with file.open("r+b") as stream:
         stream.write(b"1")
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
-    assert identify(File(str(file))) != before
+    assert fingerprint_content(File(str(file))) != before
 
 
 def settings_that_name_content(section: type[BaseModel], prefix: str = "") -> Iterator[str]:
@@ -353,5 +353,5 @@ def test_each_setting_that_names_content_has_a_row(command: str) -> None:
     known |= {setting for settings in WITHOUT_ROW.values() for setting in settings.split()}
     missing = set(settings_that_name_content(TREES[command])) - known
     assert not missing, (
-        "Pass them to raylm.runs.fingerprint.identify, and add them to ROWS. Or add them to WITHOUT_ROW."
+        "Pass them to raylm.runs.fingerprint.fingerprint_content, and add them to ROWS. Or add them to WITHOUT_ROW."
     )

@@ -7,7 +7,7 @@ import pytest
 from raylm.config.load import dump_yaml
 from raylm.errors import RunDirError
 from raylm.runs.metrics import EventsWriter
-from raylm.runs.reports.listing import compare_runs, difference_lines, summarize_runs, table_lines
+from raylm.runs.reports.listing import compare_runs, format_differences, format_runs_table, summarize_runs
 from tests.training.support import Rows, make_config, run_in_process
 
 
@@ -52,7 +52,7 @@ def test_a_run_is_one_line_with_its_main_result_and_the_place_of_its_model(tmp_p
     (tmp_path / "bb" / "adapter").mkdir()
     (tmp_path / "bb" / "adapter" / "adapter_config.json").touch()
     date = time.strftime("%Y-%m-%d", time.localtime(1798070400))
-    assert table_lines(summarize_runs(tmp_path)) == [
+    assert format_runs_table(summarize_runs(tmp_path)) == [
         "date        objective  data              base model             result           model",
         f"{date}  sft        tickets.csv +1    Llama-3.1-8B-Instruct  eval loss 1.168  {tmp_path}/a/export",
         f"{date}  dpo        preferen…airs-v2  Llama-3.1-8B-Instruct  accuracy 0.75    {tmp_path}/bb/adapter",
@@ -70,7 +70,7 @@ def test_differences_are_listed_with_the_runs_that_have_each_value(tmp_path: Pat
         (tmp_path / name).mkdir()
         (tmp_path / name / "config.yaml").write_text(settings)
     differences = compare_runs([tmp_path / name for name in "abc"])
-    assert difference_lines("abc", differences) == [
+    assert format_differences("abc", differences) == [
         "data.train.0.path",
         "  x.json  a, b",
         "  y.json  c",

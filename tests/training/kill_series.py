@@ -18,8 +18,8 @@ from pathlib import Path
 
 import torch
 
-from raylm.runs.checkpoints.layout import checkpoint_folders, newest_checkpoint, open_state, read_meta
-from raylm.runs.checkpoints.mirror import fetch, newest_in_mirror
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoint_folders, open_state, read_meta
+from raylm.runs.checkpoints.mirror import fetch_checkpoint, find_newest_in_mirror
 from raylm.runs.metrics import read_metrics
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -40,7 +40,7 @@ def main(model: str, run_dir: str, kills: int, seed: int, mirror: str | None = N
     killed_at = []
     unfinished = 0
     while True:
-        newest = newest_checkpoint(run / "checkpoints")
+        newest = find_newest_checkpoint(run / "checkpoints")
         start = read_meta(newest).step if newest else 0
         child = os.fork()
         if child == 0:
@@ -48,7 +48,7 @@ def main(model: str, run_dir: str, kills: int, seed: int, mirror: str | None = N
             try:
                 run_in_process(config, Rows(), start_from=newest, start=start)
             finally:
-                os._exit(0 if newest_checkpoint(run / "checkpoints") else 1)
+                os._exit(0 if find_newest_checkpoint(run / "checkpoints") else 1)
         if len(killed_at) == kills:
             assert os.waitpid(child, 0)[1] == 0
             break
@@ -68,12 +68,12 @@ def main(model: str, run_dir: str, kills: int, seed: int, mirror: str | None = N
 
 def _check(run: Path, mirror: str | None) -> None:
     if (run / "checkpoints").is_dir():
-        for path in checkpoint_folders(run / "checkpoints"):
+        for path in list_checkpoint_folders(run / "checkpoints"):
             open_state(path, read_meta(path))  # raises an error if a file is damaged
-    address = newest_in_mirror(mirror) if mirror else None
+    address = find_newest_in_mirror(mirror) if mirror else None
     if address:
         with tempfile.TemporaryDirectory() as folder:
-            fetch(address, Path(folder))
+            fetch_checkpoint(address, Path(folder))
 
 
 if __name__ == "__main__":

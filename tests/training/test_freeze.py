@@ -12,7 +12,7 @@ from raylm.errors import ConfigError, ModelError
 from raylm.models.load import build_meta_model, load_model
 from raylm.models.prepare import freeze
 from raylm.optim.build import build_optimizer
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
@@ -20,7 +20,7 @@ ROWS = Rows()
 
 
 def _state(run_dir: Path) -> dict[str, torch.Tensor]:
-    newest = newest_checkpoint(run_dir / "checkpoints")
+    newest = find_newest_checkpoint(run_dir / "checkpoints")
     assert newest is not None
     return read_checkpoint(newest)
 

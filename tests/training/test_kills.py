@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.metrics import read_metrics
 from tests.training.kill_series import STEPS
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
@@ -42,7 +42,7 @@ def test_killed_runs_end_bit_for_bit_like_one_that_was_not(
     assert curves[0] == curves[1]
     states = []
     for name in ("killed", "whole"):
-        newest = newest_checkpoint(tmp_path / name / "checkpoints")
+        newest = find_newest_checkpoint(tmp_path / name / "checkpoints")
         assert newest is not None
         states.append(read_checkpoint(newest))
     assert states[0].keys() == states[1].keys()

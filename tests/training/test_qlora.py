@@ -19,7 +19,7 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.nf4 import quantize_weights, replace_with_nf4_linears
 from raylm.models.structure import get_decoder_blocks
 from raylm.models.tokenizer import load_tokenizer
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.checks import check_before_start
 from raylm.training.resolve import resolve
 from raylm.weights.merge import run_merge
@@ -57,7 +57,7 @@ def test_the_run_is_that_of_lora_over_dequantised_weights(tiny_model_dir: Path, 
 def test_adapter_and_export_are_on_the_base_as_it_is_stored(tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = ["training.method=qlora", "lora.rank=4", "lora.alpha=8", "export.enabled=true", "export.dtype=fp32"]
     run_in_process(make_config(tiny_model_dir, tmp_path, *settings), ROWS)
-    newest = newest_checkpoint(tmp_path / "checkpoints")
+    newest = find_newest_checkpoint(tmp_path / "checkpoints")
     assert newest is not None
     state = read_checkpoint(newest)
     exported = load_file(tmp_path / "export" / "model.safetensors")

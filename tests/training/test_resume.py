@@ -12,7 +12,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from raylm.errors import CheckpointError
-from raylm.runs.checkpoints.layout import CheckpointMeta, check_identity, list_checkpoints, newest_checkpoint
+from raylm.runs.checkpoints.layout import CheckpointMeta, check_fingerprint, find_newest_checkpoint, list_checkpoints
 from raylm.training.fingerprint import compute_run_fingerprint
 from raylm.training.resume import describe_resume
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
@@ -53,7 +53,7 @@ def test_rates_decay_clipping_and_schedule_may_change_when_a_run_resumes(tiny_mo
     changes += ["optimizer.learning_rates={norm: 0.003}", "schedule.name=linear"]
     now = _identity(tiny_model_dir, tmp_path, *changes)
     assert now != before.identity
-    check_identity(tmp_path, before, now)
+    check_fingerprint(tmp_path, before, now)
 
 
 def test_another_template_in_the_same_file_is_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -62,13 +62,13 @@ def test_another_template_in_the_same_file_is_refused(tiny_model_dir: Path, tmp_
     before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path, f"data.template={file}"))
     file.write_text("{base: chatml, default_system: You are Bob.}")
     with pytest.raises(CheckpointError, match=r"was made with data.template \(its content\)"):
-        check_identity(tmp_path, before, _identity(tiny_model_dir, tmp_path, f"data.template={file}"))
+        check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, f"data.template={file}"))
 
 
 def test_other_answers_of_the_same_length_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
     before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path))
     with pytest.raises(CheckpointError, match="was made with data"):
-        check_identity(tmp_path, before, _identity(tiny_model_dir, tmp_path, digests=(2, 1)))
+        check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, digests=(2, 1)))
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_every_other_setting_is_named_with_both_values(
 ) -> None:
     before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path))
     with pytest.raises(CheckpointError, match=message):
-        check_identity(tmp_path, before, _identity(tiny_model_dir, tmp_path, override, "optimizer.learning_rate=1"))
+        check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, override, "optimizer.learning_rate=1"))
 
 
 @pytest.mark.parametrize("overrides", [(), ("objective.name=dpo", "training.method=lora")])
@@ -105,10 +105,10 @@ def test_a_setting_of_only_one_version_does_not_prevent_a_resume(
         if before[section]:
             del before[section][key]
     before["loss"]["removed"] = 3
-    check_identity(tmp_path, CheckpointMeta(4, before), now)
+    check_fingerprint(tmp_path, CheckpointMeta(4, before), now)
     changed = _identity(tiny_model_dir, tmp_path, *overrides, "optimizer.decay_embeddings=false")
     with pytest.raises(CheckpointError, match=r"decay_embeddings=true, the configuration says false"):
-        check_identity(tmp_path, CheckpointMeta(4, before), changed)
+        check_fingerprint(tmp_path, CheckpointMeta(4, before), changed)
 
 
 def test_the_base_model_may_move_but_not_change(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -120,14 +120,14 @@ def test_the_base_model_may_move_but_not_change(tiny_model_dir: Path, tmp_path: 
     shutil.copytree(tiny_model_dir, moved, ignore=shutil.ignore_patterns("*.safetensors"))
     model.save_pretrained(moved, max_shard_size="40KB")
     assert len(list(moved.glob("*.safetensors"))) > 1
-    check_identity(tmp_path, before, _identity(moved, tmp_path, lora))
+    check_fingerprint(tmp_path, before, _identity(moved, tmp_path, lora))
     before, full = (CheckpointMeta(4, _identity(moved, tmp_path, *method)) for method in ([lora], []))
     with torch.no_grad():
         model.model.layers[0].mlp.up_proj.weight.mul_(1.01)
     model.save_pretrained(moved, max_shard_size="40KB")
-    check_identity(tmp_path, full, _identity(moved, tmp_path))
+    check_fingerprint(tmp_path, full, _identity(moved, tmp_path))
     with pytest.raises(CheckpointError, match="was made with model"):
-        check_identity(tmp_path, before, _identity(moved, tmp_path, lora))
+        check_fingerprint(tmp_path, before, _identity(moved, tmp_path, lora))
 
 
 def test_a_new_commit_of_a_hub_model_is_refused_with_the_revision_to_set(
@@ -142,9 +142,9 @@ def test_a_new_commit_of_a_hub_model_is_refused_with_the_revision_to_set(
         (folder / "refs" / "main").write_text(commit)
         identities.append(_identity(Path("me/tiny"), tmp_path, "training.method=lora"))
     with pytest.raises(CheckpointError, match=f"model.revision={'a' * 40}"):
-        check_identity(tmp_path, CheckpointMeta(4, identities[0]), identities[1])
+        check_fingerprint(tmp_path, CheckpointMeta(4, identities[0]), identities[1])
     pinned = _identity(Path("me/tiny"), tmp_path, "training.method=lora", f"model.revision={'a' * 40}")
-    check_identity(tmp_path, CheckpointMeta(4, identities[0]), pinned)
+    check_fingerprint(tmp_path, CheckpointMeta(4, identities[0]), pinned)
 
 
 def test_a_resumed_run_takes_its_steps_with_the_new_rate(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -152,7 +152,7 @@ def test_a_resumed_run_takes_its_steps_with_the_new_rate(tiny_model_dir: Path, t
     tests/training/strategies/test_strategies.py tests other strategies."""
     rows = Rows()
     run_in_process(make_config(tiny_model_dir, tmp_path / "run", "training.max_steps=2"), rows)
-    start = newest_checkpoint(tmp_path / "run" / "checkpoints")
+    start = find_newest_checkpoint(tmp_path / "run" / "checkpoints")
     assert start is not None
     before = read_checkpoint(start)
     rates = ("schedule.name=constant", "optimizer.learning_rate=1e-12", "optimizer.weight_decay=0.5")

@@ -14,7 +14,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
-from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune
+from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune_checkpoints
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
@@ -135,7 +135,7 @@ def test_a_checkpoint_that_has_a_name_is_kept(start: Start) -> None:
     job = start()
     first, *_, last = (save(job, step) for step in (1, 2, 3))
     first.with_name("before-rl").symlink_to(first.name)  # as `Session.save` does
-    prune(job.run.checkpoints, keep_last=1, keep_best=False)
+    prune_checkpoints(job.run.checkpoints, keep_last=1, keep_best=False)
     assert list_checkpoints(job.run.checkpoints) == [first, last]
 
 

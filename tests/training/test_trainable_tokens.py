@@ -19,7 +19,7 @@ from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.run import run_training
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
@@ -79,7 +79,7 @@ def test_only_the_new_rows_change_also_under_weight_decay(tmp_path: Path, tied: 
         assert torch.equal(after[name][:first], tensor[:first])
         assert (after[name][first:] != tensor[first:]).any(1).all()
     assert first + number == len(before[EMBEDDING])
-    checkpoint = newest_checkpoint(run / "checkpoints")
+    checkpoint = find_newest_checkpoint(run / "checkpoints")
     assert checkpoint is not None
     trained = [t for n, t in read_checkpoint(checkpoint).items() if n.startswith("model/")]
     assert [t.shape[0] for t in trained] == [number] * (1 if tied else 2)
@@ -159,7 +159,7 @@ def test_resuming_equals_the_uninterrupted_run_bit_for_bit(tmp_path: Path, metho
     run_in_process(_config(model, tmp_path / "whole", method, interval), rows)
     config = _config(model, tmp_path / "cut", method, interval)
     run_in_process(config, rows, stop_after=3)
-    newest = newest_checkpoint(tmp_path / "cut" / "checkpoints")
+    newest = find_newest_checkpoint(tmp_path / "cut" / "checkpoints")
     assert newest is not None
     run_in_process(config, rows, start_from=newest, start=2)
     whole = _weights(tmp_path / "whole" / "export")

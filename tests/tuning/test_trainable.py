@@ -16,8 +16,8 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import plan_run
 from raylm.errors import TrainingError
-from raylm.runs.checkpoints.layout import CheckpointMeta, checkpoint_name
-from raylm.runs.control import HOLD_FILE
+from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
+from raylm.runs.control import PAUSE_FILE
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerResult
 from raylm.training.launch.nodes import Resources
@@ -48,7 +48,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Runn
 
 def save(run: Path, step: int, score: float | None) -> None:
     hidden = run / "new"
-    folder = run / "checkpoints" / checkpoint_name(step)
+    folder = run / "checkpoints" / format_checkpoint_name(step)
     hidden.mkdir()
     (hidden / "checkpoint.json").write_text(json.dumps(asdict(CheckpointMeta(step, {}, score=score))))
     folder.parent.mkdir(exist_ok=True)
@@ -66,10 +66,10 @@ def test_a_training_waits_after_each_report(start: Any, tmp_path: Path) -> None:
 
     trial = start(train)
     assert trial.next_report() == (Report(3, 2.0, 9, 30), False)
-    assert (tmp_path / "run" / HOLD_FILE).read_text() == "3"
+    assert (tmp_path / "run" / PAUSE_FILE).read_text() == "3"
     goes_on.set()
     assert trial.next_report() == (Report(9, 1.0, 9, 90), True)
-    assert (tmp_path / "run" / HOLD_FILE).read_text() in ("6", "9")
+    assert (tmp_path / "run" / PAUSE_FILE).read_text() in ("6", "9")
 
 
 def test_a_trial_without_intervals_has_one_report(start: Any, tmp_path: Path) -> None:

@@ -53,12 +53,12 @@ _DATA_ORDER = (
 """Keys of an identity that describe the order of the data. A session has none, so they may differ before and after."""
 
 
-def state_file(rank: int, world_size: int) -> str:
+def format_state_file_name(rank: int, world_size: int) -> str:
     """Returns the file name of one rank's pieces."""
     return f"state-{rank:05d}-of-{world_size:05d}.safetensors"
 
 
-def checkpoint_name(step: int) -> str:
+def format_checkpoint_name(step: int) -> str:
     """Returns the folder name of a checkpoint."""
     return f"step-{step:08d}"
 
@@ -85,7 +85,7 @@ class CheckpointMeta:
     attempts: Sequence[Attempt] = ()
 
 
-def checkpoint_folders(root: Path) -> list[Path]:
+def list_checkpoint_folders(root: Path) -> list[Path]:
     """Returns the folders of a run's checkpoints, oldest first, also incomplete ones. Links, and copies under other
     names such as `step-00000020-backup`, belong to the user."""
     return [path for path in sorted(root.glob("step-*")) if path.name[5:].isdecimal() and not path.is_symlink()]
@@ -93,15 +93,15 @@ def checkpoint_folders(root: Path) -> list[Path]:
 
 def list_checkpoints(root: Path) -> list[Path]:
     """Returns the complete checkpoints of a run, oldest first. Checks file sizes, not digests."""
-    return [path for path in checkpoint_folders(root) if _is_complete(path)]
+    return [path for path in list_checkpoint_folders(root) if _is_complete(path)]
 
 
-def newest_checkpoint(root: Path) -> Path | None:
+def find_newest_checkpoint(root: Path) -> Path | None:
     """Returns the newest complete checkpoint, or None."""
     return next(iter(reversed(list_checkpoints(root))), None)
 
 
-def best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointMeta | None:
+def select_best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointMeta | None:
     """Returns the earliest checkpoint with the lowest finite score, or None. Scores of another metric than that of the
     newest one do not count: the setting may have changed when the run resumed."""
     scored = [meta for meta in checkpoints if meta.score is not None and math.isfinite(meta.score)]
@@ -114,14 +114,14 @@ def find_checkpoint(root: Path, step: int | str) -> Path:
     """Returns the checkpoint of a step, or the `last` or `best` one. Raises CheckpointError if there is none."""
     checkpoints = [read_meta(path) for path in list_checkpoints(root)]
     if step == "best":
-        chosen = best_checkpoint(checkpoints)
+        chosen = select_best_checkpoint(checkpoints)
     else:
         chosen = next((meta for meta in reversed(checkpoints) if step in ("last", meta.step)), None)
     if chosen is None:
         wanted = " with a finite checkpoint.metric" if step == "best" else "" if step == "last" else f" of step {step}"
         steps = ", ".join(str(meta.step) for meta in checkpoints) or "none"
         raise CheckpointError(str(root), f"has no checkpoint{wanted}.", f"Steps with a checkpoint: {steps}.")
-    return root / checkpoint_name(chosen.step)
+    return root / format_checkpoint_name(chosen.step)
 
 
 def read_meta(path: Path) -> CheckpointMeta:
@@ -208,7 +208,7 @@ class SavedState(Mapping[str, "Tensor"]):
 
 def _check_digests(path: Path, meta: CheckpointMeta, names: list[str]) -> None:
     for name in names:
-        if sha256_of(path / name) != meta.files[name]["sha256"]:
+        if compute_sha256(path / name) != meta.files[name]["sha256"]:
             raise CheckpointError(
                 str(path),
                 f"{name} is damaged: its SHA-256 differs.",
@@ -216,14 +216,14 @@ def _check_digests(path: Path, meta: CheckpointMeta, names: list[str]) -> None:
             )
 
 
-def prune(root: Path, *, keep_last: int, keep_best: bool) -> None:
+def prune_checkpoints(root: Path, *, keep_last: int, keep_best: bool) -> None:
     """Keeps the newest `keep_last` checkpoints, those that a link in `root` names, and with keep_best the best one.
     Deletes all others."""
     checkpoints = list_checkpoints(root)
     named = {link.resolve() for link in root.glob("*") if link.is_symlink()}
     keep = {*checkpoints[-keep_last:], *(path for path in checkpoints if path.resolve() in named)}
-    if keep_best and (best := best_checkpoint(map(read_meta, checkpoints))) is not None:
-        keep.add(root / checkpoint_name(best.step))
+    if keep_best and (best := select_best_checkpoint(map(read_meta, checkpoints))) is not None:
+        keep.add(root / format_checkpoint_name(best.step))
     for path in checkpoints:
         if path not in keep:
             remove_checkpoint(path)
@@ -238,7 +238,7 @@ def remove_checkpoint(path: Path) -> None:
     shutil.rmtree(hidden, ignore_errors=True)
 
 
-def check_identity(
+def check_fingerprint(
     path: Path,
     earlier: CheckpointMeta | Attempt,
     identity: Mapping[str, Any],
@@ -284,7 +284,7 @@ def _is_complete(path: Path) -> bool:
         return False
 
 
-def sha256_of(path: Path) -> str:
+def compute_sha256(path: Path) -> str:
     """Returns the SHA-256 of a file as a hexadecimal string."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

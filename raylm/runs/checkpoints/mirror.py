@@ -35,7 +35,7 @@ _CHECK_ACCESS = "Check the address and the credentials."
 
 def check_unused(address: str) -> None:
     """Raises CheckpointError if a mirror already has checkpoints, because a new run would mix with them."""
-    if (newest := newest_in_mirror(address)) is not None:
+    if (newest := find_newest_in_mirror(address)) is not None:
         raise CheckpointError(
             shown(address),
             f"contains checkpoints of another run, the newest {Path(newest).name.partition('?')[0]}.",
@@ -112,7 +112,7 @@ class Mirror:
                 time.sleep(2**attempt)
 
 
-def newest_in_mirror(address: str) -> str | None:
+def find_newest_in_mirror(address: str) -> str | None:
     """Returns the address of the newest complete checkpoint in a mirror, or None. Raises CheckpointError."""
     try:
         system, base = _resolve(address)
@@ -156,7 +156,7 @@ def is_stored(address: str) -> bool:
         raise CheckpointError(shown(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
 
 
-def fetch(address: str, root: Path) -> Path:
+def fetch_checkpoint(address: str, root: Path) -> Path:
     """Copies a checkpoint from a mirror to `root` and verifies it. Raises CheckpointError."""
     from pyarrow import fs
 

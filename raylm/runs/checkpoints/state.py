@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import SavedState
 
-Named = Sequence[tuple[str, nn.Parameter]]
+NamedParameters = Sequence[tuple[str, nn.Parameter]]
 
 EMA = "ema"
 """Name of the moving average of a parameter in its optimizer state."""
@@ -32,7 +32,7 @@ class Piece:
     shape: tuple[int, ...]
 
 
-def share_of(state: Mapping[str, Tensor], *, rank: int, world_size: int) -> dict[str, Piece]:
+def select_rank_pieces(state: Mapping[str, Tensor], *, rank: int, world_size: int) -> dict[str, Piece]:
     """Selects the tensors that a rank writes if all ranks hold full tensors. Ranks write about the same number of
     bytes."""
     by_size = sorted(state, key=lambda name: (-state[name].nbytes, name))
@@ -54,7 +54,7 @@ def assign_owners(sizes: Mapping[str, int], world_size: int) -> dict[str, int]:
     return owners
 
 
-def collect_state(trainable: Named, optimizer: Any) -> dict[str, Tensor]:
+def collect_state(trainable: NamedParameters, optimizer: Any) -> dict[str, Tensor]:
     """Returns the state without copying tensors. The caller must copy or write them before the next step."""
     state: dict[str, Tensor] = {}
     for name, parameter in trainable:
@@ -67,11 +67,11 @@ def collect_state(trainable: Named, optimizer: Any) -> dict[str, Tensor]:
 State = Mapping[str, Tensor]
 """Full tensors by name. A SavedState reads them from a checkpoint on access."""
 
-Read = Callable[[State, str, nn.Parameter], Tensor]
+ReadTensor = Callable[[State, str, nn.Parameter], Tensor]
 """Function that returns a tensor of a state on the device of a parameter, and sharded like it."""
 
 
-def shape_of(state: State, name: str) -> tuple[int, ...]:
+def get_shape(state: State, name: str) -> tuple[int, ...]:
     """Returns the shape of a tensor without reading it."""
     return state.shape(name) if isinstance(state, SavedState) else tuple(state[name].shape)
 
@@ -89,21 +89,21 @@ def _read_full(state: State, name: str, parameter: nn.Parameter) -> Tensor:
 
 @torch.no_grad()
 def restore_state(
-    trainable: Named, optimizer: Any, state: State, *, read: Read = _read_full, only: str | None = None
+    trainable: NamedParameters, optimizer: Any, state: State, *, read: ReadTensor = _read_full, only: str | None = None
 ) -> None:
     """Restores weights and optimizer state. only: restores only optimizer tensors with this key.
 
     Raises CheckpointError if the state belongs to another model.
     """
     restore_weights(trainable, state, read=read)
-    slots = optimizer_slots(state)
+    slots = list_optimizer_slots(state)
     fused = any(group.get("fused") for group in optimizer.param_groups)
     counts_on_device = getattr(optimizer, "counts_on_device", fused)
 
     def read_slot(key: str, parameter: nn.Parameter) -> Tensor:
         """Reads a tensor to the device where the optimizer expects it. Counts are on the CPU, except for fused
         kernels."""
-        if shape_of(state, key):
+        if get_shape(state, key):
             return read(state, key, parameter).clone()
         return state[key].to(parameter.device if counts_on_device else "cpu", copy=True)
 
@@ -114,7 +114,7 @@ def restore_state(
             }
 
 
-def optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str]]:
+def list_optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str]]:
     """Returns the names of optimizer tensors: name of the parameter -> key in the optimizer -> name in the state."""
     slots: dict[str, dict[str, str]] = {}
     for key in state:
@@ -126,14 +126,14 @@ def optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str]]:
 
 
 @torch.no_grad()
-def restore_weights(trainable: Named, state: State, *, read: Read = _read_full) -> None:
+def restore_weights(trainable: NamedParameters, state: State, *, read: ReadTensor = _read_full) -> None:
     """Restores the weights of a state, but not the optimizer state. Raises CheckpointError."""
-    check_weights({name: parameter.shape for name, parameter in trainable}, state)
+    check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
     for name, parameter in trainable:
         parameter.copy_(read(state, f"model/{name}", parameter))
 
 
-def check_weights(shapes: Mapping[str, torch.Size], state: State) -> None:
+def check_weight_shapes(shapes: Mapping[str, torch.Size], state: State) -> None:
     """Raises CheckpointError if the weights in a state have other names or shapes."""
     expected = {f"model/{name}" for name in shapes}
     actual = {name for name in state if name.startswith("model/")}
@@ -141,6 +141,6 @@ def check_weights(shapes: Mapping[str, torch.Size], state: State) -> None:
         name = sorted(expected ^ actual)[0].removeprefix("model/")
         raise CheckpointError("the checkpoint", f"is of another model: {name} is only in one of them.")
     for name, shape in shapes.items():
-        actual_shape = shape_of(state, f"model/{name}")
+        actual_shape = get_shape(state, f"model/{name}")
         if actual_shape != tuple(shape):
             raise CheckpointError("the checkpoint", f"has {name} of shape {actual_shape}, the model {tuple(shape)}.")

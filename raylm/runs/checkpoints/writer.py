@@ -24,11 +24,11 @@ from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import (
     META_FILE,
     CheckpointMeta,
-    checkpoint_name,
-    prune,
+    compute_sha256,
+    format_checkpoint_name,
+    format_state_file_name,
+    prune_checkpoints,
     remove_checkpoint,
-    sha256_of,
-    state_file,
 )
 from raylm.runs.checkpoints.mirror import Mirror
 from raylm.utils.files import write_whole
@@ -113,7 +113,7 @@ class CheckpointWriter:
             self._mirror.close()
 
     def _write(self, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]], meta: CheckpointMeta) -> None:
-        target = self._root / checkpoint_name(meta.step)
+        target = self._root / format_checkpoint_name(meta.step)
         scratch = self._root / f".{target.name}.{self._token}"
         try:
             self._write_own(scratch, tensors, shapes)
@@ -122,7 +122,7 @@ class CheckpointWriter:
                 if self._step_file is not None:
                     write_whole(self._step_file, str(meta.step))
                 if self._keep_last is not None:
-                    prune(self._root, keep_last=self._keep_last, keep_best=self._keep_best)
+                    prune_checkpoints(self._root, keep_last=self._keep_last, keep_best=self._keep_best)
                 if self._mirror is not None:
                     self._mirror.update(target)
         except Exception as error:
@@ -140,13 +140,13 @@ class CheckpointWriter:
         from safetensors.torch import save_file
 
         scratch.mkdir(parents=True, exist_ok=True)
-        name = state_file(self._rank, self._world_size)
+        name = format_state_file_name(self._rank, self._world_size)
         try:
             save_file(tensors, scratch / name)
             entry: dict[str, Any] = {"bytes": (scratch / name).stat().st_size}
             if self._durable:
                 _flush(scratch / name)
-                entry["sha256"] = sha256_of(scratch / name)
+                entry["sha256"] = compute_sha256(scratch / name)
             note: dict[str, Any] = {"files": {name: entry}, "shapes": shapes}
         except Exception as error:
             note = {"error": str(error)}
@@ -161,7 +161,7 @@ class CheckpointWriter:
     def _complete(self, scratch: Path, target: Path, meta: CheckpointMeta) -> None:
         until = time.monotonic() + MAX_WAIT_S
         for rank in range(self._world_size):
-            path = scratch / f"{state_file(rank, self._world_size)}.json"
+            path = scratch / f"{format_state_file_name(rank, self._world_size)}.json"
             while not path.exists():
                 if time.monotonic() > until:
                     raise OSError(f"rank {rank} has not written its file")

@@ -26,7 +26,15 @@ from raylm.errors import DataError, RunDirError
 from raylm.models.folder import resolve_model_folder
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
-from raylm.runs.row_log import list_stages, loudest_rows, row_files, row_names, row_numbers, sort_by_loss, trained_rows
+from raylm.runs.row_log import (
+    find_outlier_rows,
+    format_row_names,
+    get_row_numbers,
+    list_row_files,
+    list_stages,
+    read_trained_rows,
+    sort_by_loss,
+)
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 
 _ROW = re.compile(r": (?:(?:instance|row) (\d+))?(?: ?\(?line (\d+)\)?)?$")
@@ -57,7 +65,7 @@ def explain(run_dir: Path, *, step: int | None = None, row: str | None = None, c
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
     run = RunDir(run_dir)
     stages = [stage for stage in list_stages(run) if not stage.attempt.is_session]
-    records = trained_rows(run)
+    records = read_trained_rows(run)
     has_session = any(attempt.is_session for attempt in read_attempts(run_dir))
     if has_session and (not stages or (step is not None and step not in records["step"])):
         problem = "has no record of these rows, because the rows of a session come from your program."
@@ -87,21 +95,21 @@ def explain(run_dir: Path, *, step: int | None = None, row: str | None = None, c
 def _explain_rows(
     run: RunDir, config: TrainConfig, records: np.ndarray, step: int | None, row: str | None, count: int
 ) -> list[ExplainedRow]:
-    paths = row_files(run)
+    paths = list_row_files(run)
     places = records["row"]
     copies = [1] * len(records)
     if row is not None:
         name, _, number = row.rpartition(":")
         files = [place for place, path in enumerate(paths) if _names_file(name, path)]
         if not files or not number.isdecimal():
-            (example,) = row_names(run, places[:1])
+            (example,) = format_row_names(run, places[:1])
             raise DataError(row, "is not a row of this run.", f"Write FILE:LINE, such as {example}.")
-        chosen = records[np.isin(places["file"], files) & (row_numbers(places) == int(number))]
+        chosen = records[np.isin(places["file"], files) & (get_row_numbers(places) == int(number))]
     elif step is not None:
         chosen = records[records["step"] == step]
         chosen = sort_by_loss(chosen)[:count]
     else:
-        loudest = loudest_rows(records, count)
+        loudest = find_outlier_rows(records, count)
         chosen = np.array([one.record for one in loudest])
         copies = [one.copies for one in loudest]
     texts = _read_texts(config, paths, chosen["row"])
@@ -113,7 +121,7 @@ def _explain_rows(
             text=texts.get(one["row"].tobytes(), "(the file has changed: this row had other tokens)"),
             copies=number,
         )
-        for one, name, number in zip(chosen, row_names(run, chosen["row"]), copies, strict=False)
+        for one, name, number in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False)
     ]
 
 
@@ -168,7 +176,7 @@ class _Answer:
 
 
 def _read_answers(rounds: Path, records: np.ndarray) -> list[_Answer]:
-    """Returns the answers of all recorded rounds. records: see `trained_rows`."""
+    """Returns the answers of all recorded rounds. records: see `read_trained_rows`."""
     places = zip(records["row"]["file"].tolist(), records["row"]["index"].tolist(), strict=True)
     losses = dict(zip(places, records["loss"].tolist(), strict=True))
     answers = []
@@ -221,7 +229,7 @@ def _round_lines(rounds: Path) -> Iterator[dict[str, Any]]:
 
 
 def _number(place: re.Match[str]) -> str:
-    """See `row_numbers`."""
+    """See `get_row_numbers`."""
     return f":{max(int(place[2] or 0), int(place[1] or -1) + 1)}"
 
 

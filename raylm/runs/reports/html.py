@@ -36,12 +36,12 @@ def write_page(folder: Path, template: Path, pictures: Mapping[str, Any], **fact
         lstrip_blocks=True,
         undefined=ChainableUndefined,  # an unfinished run has no values for some variables
     )
-    environment.filters["text"] = as_text
+    environment.filters["text"] = format_cell
     write_whole(folder / "report.html", environment.get_template(template.name).render(pictures=encoded, **facts))
     return folder / "report.html"
 
 
-def as_text(value: Any) -> str:
+def format_cell(value: Any) -> str:
     """Formats a value for a table: floats with four digits, integers as `1,156`, None as an empty string."""
     if isinstance(value, float):
         return f"{value:.4g}"
@@ -52,7 +52,7 @@ def as_text(value: Any) -> str:
     return "" if value is None else str(value)
 
 
-def new_figure(width: float, height: float, rows: int = 1, columns: int = 1) -> tuple[Any, Any]:
+def create_figure(width: float, height: float, rows: int = 1, columns: int = 1) -> tuple[Any, Any]:
     """Returns a matplotlib figure and its axes."""
     from matplotlib.figure import Figure
 

@@ -10,7 +10,7 @@ from raylm.config.base import flatten
 from raylm.errors import ModelError, RunDirError
 from raylm.models.export.probe import read_probe
 from raylm.models.folder import derive_model_name
-from raylm.runs.metrics import EVENTS_FILE, latest_metrics, read_events
+from raylm.runs.metrics import EVENTS_FILE, read_events, read_latest_metrics
 from raylm.runs.reports.run_report import LAST_PHASES
 from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
 from raylm.utils.formatting import align_columns, format_value, join_names
@@ -92,7 +92,7 @@ def compare_runs(runs: Sequence[Path]) -> dict[str, list[Any]]:
     return {key: values for key, values in table.items() if any(value != values[0] for value in values)}
 
 
-def table_lines(summaries: Sequence[RunSummary]) -> list[str]:
+def format_runs_table(summaries: Sequence[RunSummary]) -> list[str]:
     """Returns the table as aligned lines of text, with a header."""
     rows = [
         [
@@ -121,7 +121,7 @@ def _shorten(text: str, width: int) -> str:
     return text if len(text) <= width else f"{text[:left]}…{text[left + 1 - width :]}"
 
 
-def difference_lines(runs: Sequence[str], differences: Mapping[str, Sequence[Any]]) -> list[str]:
+def format_differences(runs: Sequence[str], differences: Mapping[str, Sequence[Any]]) -> list[str]:
     """Returns the settings in which runs differ as lines of text: the setting, then each value with its runs."""
     lines = []
     for key, values in differences.items():
@@ -134,7 +134,7 @@ def difference_lines(runs: Sequence[str], differences: Mapping[str, Sequence[Any
 
 
 def _summary(run: Path, folder: Path) -> RunSummary:
-    metrics = latest_metrics(run)
+    metrics = read_latest_metrics(run)
     events = read_events(run)
     config = _config(run)
     names = [PurePath(source["path"]).name for source in config["data"]["train"]]

@@ -19,7 +19,7 @@ from raylm.config.train import TrainConfig
 from raylm.models.folder import locate_model, sign_card
 from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
 from raylm.runs.checkpoints.layout import CheckpointMeta
-from raylm.runs.environment import this_host
+from raylm.runs.environment import describe_host
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.utils.files import write_whole
@@ -30,7 +30,7 @@ _PACKAGES = ("raylm", "torch", "transformers", "peft")
 _RESULTS = ("train/loss", "train/accuracy", "train/reward")
 
 
-def write_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointMeta) -> None:
+def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointMeta) -> None:
     """Writes README.md into the folder of an exported model or adapter, unless the user has written one. meta: of the
     checkpoint with its weights."""
     if (folder / "README.md").exists():
@@ -47,7 +47,7 @@ def write_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointM
     metrics = {key: value for line in lines for key, value in line.items()}
     results = {key: value for key, value in metrics.items() if key.startswith("eval/") or key in _RESULTS}
     datasets = [dataset for attempt in meta.attempts for dataset in attempt.datasets]
-    host = this_host()
+    host = describe_host()
     sections = {
         "Data": list(dict.fromkeys(map(_describe_dataset, datasets))),
         "Results": [f"- `{key}`: {format_value(value)}" for key, value in results.items()],

@@ -18,11 +18,11 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
-from raylm.runs.checkpoints.layout import best_checkpoint, list_checkpoints, read_meta
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
-from raylm.runs.metrics import dataset_losses, read_events, read_metrics
-from raylm.runs.reports.html import TEMPLATES, new_figure, write_page
-from raylm.runs.row_log import loudest_rows, row_names, sort_by_loss, sudden_steps, trained_rows
+from raylm.runs.metrics import list_dataset_losses, read_events, read_metrics
+from raylm.runs.reports.html import TEMPLATES, create_figure, write_page
+from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
 from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
 from raylm.utils.formatting import clock
 
@@ -30,7 +30,7 @@ FIRST_PHASE = "starting Ray"
 LAST_PHASES = ("done", "stopped")
 
 
-def write_report(run_dir: Path) -> Path:
+def write_run_report(run_dir: Path) -> Path:
     """Writes report.html and curves.png into a run directory. The run may have failed or still be running.
 
     Returns the path of the page. Raises RunDirError if the folder is not a run directory.
@@ -62,7 +62,7 @@ def write_report(run_dir: Path) -> Path:
         if config
         else {},
         state=_state(run, events),
-        summary=summarize(metrics),
+        summary=summarize_metrics(metrics),
         started=times[0] if times else None,
         ended=times[-1] if times else None,
         latest={key: value for line in [*events, *metrics] for key, value in line.items()},
@@ -72,14 +72,14 @@ def write_report(run_dir: Path) -> Path:
         answers=_sample_answers(run),
         **(_conspicuous(run, metrics) if config and not config.objective.is_online else {}),
         data=data,
-        phases={phase: clock(seconds) for phase, seconds in phase_seconds(events, metrics).items()},
+        phases={phase: clock(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
         checkpoints=_checkpoints(run),
         hosts=read_hosts(run_dir),
         exported_step=run.exported_step.read_text() if run.exported_step.is_file() else None,
     )
 
 
-def phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[str, Any]]) -> dict[str, float]:
+def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[str, Any]]) -> dict[str, float]:
     """Returns the wall time of each phase, summed over all sessions. The time between two sessions is not counted."""
     lines = sorted((line for line in [*events, *metrics] if "time" in line), key=lambda line: line["time"])
     seconds: dict[str, float] = {}
@@ -100,7 +100,7 @@ def _state(run: RunDir, events: Sequence[dict[str, Any]]) -> str:
     return phase if phase in LAST_PHASES else f"not finished; its last phase: {phase}"
 
 
-def summarize(metrics: Sequence[dict[str, Any]]) -> str:
+def summarize_metrics(metrics: Sequence[dict[str, Any]]) -> str:
     """Returns how the reward or the loss of a run has changed, in one or two sentences. Empty with fewer than two
     values."""
     names = {"train/reward": "mean reward", "eval/loss": "evaluation loss", "train/loss": "training loss"}
@@ -122,7 +122,7 @@ def _checkpoints(run: RunDir) -> list[dict[str, Any]]:
     for path in list_checkpoints(run.checkpoints):
         with suppress(CheckpointError):  # the run has just deleted it
             metas.append(read_meta(path))
-    best = best_checkpoint(metas)
+    best = select_best_checkpoint(metas)
     return [
         {
             "step": meta.step,
@@ -136,15 +136,15 @@ def _checkpoints(run: RunDir) -> list[dict[str, Any]]:
 
 def _conspicuous(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Returns the rows that have raised the loss most, and the steps that stand out with their worst rows."""
-    records = trained_rows(run)
+    records = read_trained_rows(run)
     if not len(records):
         return {}
-    loudest = loudest_rows(records, 5)
-    steps = sudden_steps(metrics)
+    loudest = find_outlier_rows(records, 5)
+    steps = find_spikes(metrics)
     for step in steps:
         rows = records[records["step"] == step["step"]]
-        step["rows"] = ", ".join(row_names(run, sort_by_loss(rows)[:3]["row"]))
-    names = row_names(run, np.array([one.record["row"] for one in loudest], ROW_ORIGIN))
+        step["rows"] = ", ".join(format_row_names(run, sort_by_loss(rows)[:3]["row"]))
+    names = format_row_names(run, np.array([one.record["row"] for one in loudest], ROW_ORIGIN))
     rows = [
         {
             "row": name,
@@ -206,7 +206,7 @@ def _draw_curves(metrics: Sequence[dict[str, Any]]) -> Any:
             "train/frac_reward_zero_std",
         ],
         "accuracy": ["train/accuracy", "eval/accuracy"],
-        "loss": ["train/loss", "eval/loss", *dataset_losses(metrics)],
+        "loss": ["train/loss", "eval/loss", *list_dataset_losses(metrics)],
         "rewards": ["train/rewards/chosen", "train/rewards/rejected", "eval/rewards/chosen", "eval/rewards/rejected"],
         "learning rate": ["train/learning_rate"],
         "gradient norm (before clipping)": ["train/grad_norm"],
@@ -217,7 +217,7 @@ def _draw_curves(metrics: Sequence[dict[str, Any]]) -> Any:
     if not panels:
         return None
     rows = -(-len(panels) // 2)
-    figure, grid = new_figure(10, 3 * rows, rows=rows, columns=2)
+    figure, grid = create_figure(10, 3 * rows, rows=rows, columns=2)
     for axes, (title, keys) in zip(grid.flat, panels.items(), strict=False):
         for key in keys:
             points = [(line["step"], line[key]) for line in metrics if key in line]

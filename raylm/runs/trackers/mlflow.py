@@ -18,7 +18,7 @@ MAX_METRICS, MAX_PARAMETERS, MAX_LENGTH = 1000, 100, 6000
 _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 
 
-def tracking_uri(section: MetricsConfig) -> str | None:
+def resolve_tracking_uri(section: MetricsConfig) -> str | None:
     """Returns the address of the MLflow server. None: a database in the run directory."""
     return section.mlflow_or_default.tracking_uri or os.environ.get("MLFLOW_TRACKING_URI") or None
 
@@ -36,7 +36,7 @@ class Tracker:
 
         for noisy in ("mlflow", "alembic", "urllib3.connectionpool"):  # after the import, which sets their levels
             logging.getLogger(noisy).setLevel(logging.ERROR)
-        uri = tracking_uri(config.metrics)
+        uri = resolve_tracking_uri(config.metrics)
         address = uri or f"sqlite:///{run_dir / 'mlflow.db'}"
         self._client = MlflowClient(tracking_uri=address, registry_uri=address)
         self.run_id = run_id or ""

@@ -8,7 +8,7 @@ _MIN_LENGTH = 6
 """Minimum length of a secret. Shorter values could occur in a message by chance."""
 
 
-def without_secrets(text: str) -> str:
+def redact_secrets(text: str) -> str:
     """Removes user names and passwords from addresses, and replaces the values of secret environment variables."""
     text = re.sub(r"([\w+.-]+://)[^/\s'\"]*@", r"\1", text)
     secrets = [value for name, value in os.environ.items() if _NAMES.search(name) and len(value) >= _MIN_LENGTH]

@@ -21,10 +21,10 @@ from typing import Any, Protocol
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, first_line
-from raylm.runs.metrics import METRICS_FILE, Tail
+from raylm.runs.metrics import METRICS_FILE, JsonlTail
 from raylm.runs.run_dir import RunDir
-from raylm.runs.trackers.mlflow import tracking_uri
-from raylm.runs.trackers.secrets import without_secrets
+from raylm.runs.trackers.mlflow import resolve_tracking_uri
+from raylm.runs.trackers.secrets import redact_secrets
 from raylm.utils.files import write_whole
 
 logger = logging.getLogger(__name__)
@@ -57,10 +57,10 @@ def tracker_class(name: str) -> type[Tracker]:
     return importlib.import_module(f"raylm.runs.trackers.{name}").Tracker
 
 
-def check_sinks(section: MetricsConfig) -> None:
+def check_trackers(section: MetricsConfig) -> None:
     """Raises ConfigError if the package of a tracker is not installed, or if W&B has no API key."""
     packages: list[str] = [*section.report_to]
-    if "mlflow" in packages and not re.match(r"https?://|databricks", tracking_uri(section) or ""):
+    if "mlflow" in packages and not re.match(r"https?://|databricks", resolve_tracking_uri(section) or ""):
         packages += ["sqlalchemy", "alembic"]  # MLflow's client needs them to write a database
     for name in packages:
         if find_spec(name) is None:
@@ -85,7 +85,7 @@ def check_sinks(section: MetricsConfig) -> None:
 @contextmanager
 def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
     """Sends metrics to the trackers in `metrics.report_to` while the block runs."""
-    followers = follow_run(config, run_dir)
+    followers = start_uploaders(config, run_dir)
     status = "failed"
     try:
         yield
@@ -93,15 +93,15 @@ def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
     finally:
         for follower in followers:
             follower.end(status)
-        wait_for(followers)
+        join_uploaders(followers)
 
 
-def follow_run(config: TrainConfig, run_dir: Path) -> list["Follower"]:
+def start_uploaders(config: TrainConfig, run_dir: Path) -> list["Uploader"]:
     """Starts one thread per tracker in `metrics.report_to`. Each sends metrics until `Follower.end` is called."""
-    return [Follower(name, config, run_dir) for name in config.metrics.report_to]
+    return [Uploader(name, config, run_dir) for name in config.metrics.report_to]
 
 
-def wait_for(followers: Sequence["Follower"]) -> None:
+def join_uploaders(followers: Sequence["Uploader"]) -> None:
     """Waits up to CLOSING_S until the trackers have all metrics. Warns of those that lack some."""
     deadline = time.monotonic() + CLOSING_S
     for follower in followers:
@@ -111,7 +111,7 @@ def wait_for(followers: Sequence["Follower"]) -> None:
             logger.warning("metrics.report_to: %s lacks metrics of %s. %s", follower.sink, follower.run_dir, effect)
 
 
-class Follower(threading.Thread):
+class Uploader(threading.Thread):
     """A thread that sends one run to one tracker.
 
     A file in `run.dir`/tracking has the tracker's id of the run and the last step sent for each metric. So a resumed
@@ -145,7 +145,7 @@ class Follower(threading.Thread):
 
     def run(self) -> None:
         """Sends new lines until `end` is called. Lines that could not be sent are retried with the next ones."""
-        tail = Tail(self.run_dir / METRICS_FILE, from_start=True)
+        tail = JsonlTail(self.run_dir / METRICS_FILE, from_start=True)
         lines = list[dict[str, Any]]()
         pause = POLL_S
         ending = False
@@ -161,7 +161,7 @@ class Follower(threading.Thread):
                 self.problem = ""
             except Exception as error:  # whatever a tracker's client raises
                 if not self.problem:
-                    self.problem = without_secrets(f"{type(error).__name__}: {first_line(error)}")[:300]
+                    self.problem = redact_secrets(f"{type(error).__name__}: {first_line(error)}")[:300]
                     effect = "Training continues; missing metrics are sent once it works again"
                     logger.warning("metrics.report_to: %s failed: %s. %s", self.sink, self.problem, effect)
                 pause = RETRY_S

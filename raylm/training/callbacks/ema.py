@@ -11,7 +11,7 @@ from torch import Tensor
 
 from raylm.config.train import TrainConfig
 from raylm.optim.build import get_averaging_beta
-from raylm.runs.checkpoints.state import EMA, Named, State
+from raylm.runs.checkpoints.state import EMA, NamedParameters, State
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.strategies.base import Strategy
 
@@ -81,7 +81,7 @@ def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[No
 
 
 @torch.no_grad()
-def restore_averages(trainable: Named, state: State, config: TrainConfig) -> None:
+def restore_averages(trainable: NamedParameters, state: State, config: TrainConfig) -> None:
     """Replaces restored weights by the averages in the checkpoint, if the run averages weights."""
     for name, parameter in trainable:
         parameter.copy_(read_trained_weight(state, name, config))

@@ -19,7 +19,7 @@ from raylm.rollouts.advantages import has_signal
 from raylm.rollouts.batches import build_step_batches, index_rollouts
 from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
 from raylm.rollouts.scores import describe_rewards
-from raylm.runs.checkpoints.layout import CheckpointMeta, checkpoint_name
+from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.utils.locks import work_folder
@@ -103,7 +103,7 @@ class RolloutEvaluation(Callback):
             }
             torch.cuda.empty_cache()  # for engines that share the GPU
             self._writer.save(pieces, CheckpointMeta(self._num_published, {}))
-            self._weights = PolicyWeights(run.step, self._folder / checkpoint_name(self._num_published))
+            self._weights = PolicyWeights(run.step, self._folder / format_checkpoint_name(self._num_published))
             self._num_published += 1
         return self._weights
 

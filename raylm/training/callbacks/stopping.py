@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 
 from raylm.errors import ConfigError, nearest
-from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, is_held, reason_to_stop
+from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, find_stop_reason, is_paused
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
 
@@ -62,7 +62,7 @@ class StopRequests(Callback):
 
     def before_step(self, run: Run) -> None:
         """Waits as long as `runs.stopping.hold` stops the run at this step."""
-        while run.strategy.rank == 0 and is_held(run.job.run.path, run.step):
+        while run.strategy.rank == 0 and is_paused(run.job.run.path, run.step):
             run.beat(f"is held at step {run.step}")
             time.sleep(_HOLD_POLL_S)
 
@@ -70,7 +70,7 @@ class StopRequests(Callback):
         """See Callback."""
         if run.strategy.rank:
             return
-        reason = reason_to_stop(run.job.run.path, run.job.deadline)
+        reason = find_stop_reason(run.job.run.path, run.job.deadline)
         if reason:
             run.stop(reason)
         is_preempted = not self._has_saved and self._node_goes_away()

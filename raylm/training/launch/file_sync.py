@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from raylm.runs.attempts import ATTEMPTS_FILE
-from raylm.runs.control import HOLD_FILE, STOP_FILE
+from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.cluster import start_actor
 from raylm.utils.files import write_whole
 
 _INTERVAL_S = 1.0
-_REQUESTS = (HOLD_FILE, STOP_FILE)
+_REQUESTS = (PAUSE_FILE, STOP_FILE)
 _FILES_OF_DRIVER = (ATTEMPTS_FILE, CONFIG_FILE, *_REQUESTS)
 _CHUNK_BYTES = 64 * 2**20
 

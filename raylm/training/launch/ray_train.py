@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError, TrainingError, first_line
-from raylm.runs.checkpoints.layout import list_checkpoints, newest_checkpoint, remove_checkpoint
-from raylm.runs.checkpoints.mirror import fetch, is_copy, newest_in_mirror
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, remove_checkpoint
+from raylm.runs.checkpoints.mirror import fetch_checkpoint, find_newest_in_mirror, is_copy
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
@@ -227,8 +227,8 @@ def free_group(run: RunDir) -> None:
 def start_point(job: WorkerJob) -> Path | None:
     """Returns the newest checkpoint of the run, else the one that the run resumes from, else None."""
     if not job.run.address:
-        return newest_checkpoint(job.run.checkpoints) or job.start_from
-    mirrored = newest_in_mirror(job.config.checkpoint.mirror or "")
+        return find_newest_checkpoint(job.run.checkpoints) or job.start_from
+    mirrored = find_newest_in_mirror(job.config.checkpoint.mirror or "")
     return job.run.checkpoints / name_in(mirrored) if mirrored else job.start_from
 
 
@@ -244,7 +244,7 @@ def update_checkpoints(job: WorkerJob, start_from: Path | None) -> None:
             is_own = start_from.parent == job.run.checkpoints
             source = join_address(mirror, start_from.name) if is_own else job.config.training.resume or ""
             if not is_copy(start_from, source):
-                fetch(source, start_from.parent)
+                fetch_checkpoint(source, start_from.parent)
 
 
 def _backend(config: TrainConfig, resources: Resources) -> str:

@@ -12,7 +12,7 @@ from torch.distributed.tensor import DTensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.load import FrozenModel, freeze_model
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import Piece, collect_state, restore_state, share_of
+from raylm.runs.checkpoints.state import Piece, collect_state, restore_state, select_rank_pieces
 
 BuildOptimizer = Callable[[Sequence[tuple[str, nn.Parameter]]], torch.optim.Optimizer]
 """Function that creates an optimizer for named parameters. It is called after the strategy has sharded them."""
@@ -108,7 +108,7 @@ class Strategy:
         them. All ranks must call this method.
         """
         state = collect_state(self.module.named_trainable_parameters(), self.optimizer)
-        return share_of(state, rank=self.rank, world_size=self.world_size)
+        return select_rank_pieces(state, rank=self.rank, world_size=self.world_size)
 
     def get_local_weights(self) -> list[Tensor]:
         """Returns this rank's part of each trainable weight. After writing to them, call `refresh_gathered_weights`."""

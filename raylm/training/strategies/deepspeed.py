@@ -30,7 +30,7 @@ from raylm.models.precision import select_weights_kept_as_stored
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.vision import get_vision_modules
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import Piece, check_weights, read_range, restore_weights, share_of
+from raylm.runs.checkpoints.state import Piece, check_weight_shapes, read_range, restore_weights, select_rank_pieces
 from raylm.training.strategies.base import BuildOptimizer, Strategy
 from raylm.training.strategies.sharded_optimizer import ParameterShard, RangeOptimizer, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
@@ -172,7 +172,7 @@ class DeepspeedStrategy(Strategy):
         trainable: list[tuple[str, Any]] = self.module.named_trainable_parameters()
         if self._stage < 3:
             weights = {f"model/{name}": parameter.detach() for name, parameter in trainable}
-            return self._sharded.pieces() | share_of(weights, rank=self.rank, world_size=self.world_size)
+            return self._sharded.pieces() | select_rank_pieces(weights, rank=self.rank, world_size=self.world_size)
         return self._sharded.pieces() | {
             f"model/{name}": Piece(parameter.ds_tensor.detach().flatten()[:length], start, tuple(parameter.ds_shape))
             for name, parameter in trainable
@@ -200,7 +200,7 @@ class DeepspeedStrategy(Strategy):
         """See Strategy. Must be called before the first step."""
         trainable: list[tuple[str, Any]] = self.module.named_trainable_parameters()
         if self._stage == 3:
-            check_weights({name: parameter.ds_shape for name, parameter in trainable}, state)
+            check_weight_shapes({name: parameter.ds_shape for name, parameter in trainable}, state)
             for name, parameter in trainable:
                 flat, within, (start, length) = self._locate(parameter)
                 values = read_range(state, f"model/{name}", start, length)

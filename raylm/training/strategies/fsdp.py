@@ -38,7 +38,7 @@ from raylm.models.precision import convert_weights
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, read_range, restore_state, shape_of
+from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, get_shape, read_range, restore_state
 from raylm.training.strategies.base import BuildOptimizer, Strategy
 from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
@@ -208,7 +208,7 @@ class FsdpStrategy(Strategy):
 
     def _read(self, state: State, name: str, parameter: Any) -> Tensor:
         """Reads this rank's rows of a tensor, or the full tensor if its shape is not that of the parameter."""
-        if shape_of(state, name) != tuple(parameter.shape) or parameter.placements[-1] != Shard(0):
+        if get_shape(state, name) != tuple(parameter.shape) or parameter.placements[-1] != Shard(0):
             # distribute_tensor moves the tensor to the GPU. With offloading, the parameter is in host memory.
             replicated = [Replicate()] * self._mesh.ndim
             return distribute_tensor(state[name], self._mesh, replicated, src_data_rank=None).to(parameter.device)

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from raylm.runs.checkpoints.state import EMA, Piece, State, assign_owners, optimizer_slots, read_range, shape_of
+from raylm.runs.checkpoints.state import EMA, Piece, State, assign_owners, get_shape, list_optimizer_slots, read_range
 from raylm.training.strategies.base import BuildOptimizer, select_trained
 
 BUCKET_ELEMENTS = 16_000_000
@@ -87,7 +87,7 @@ class RangeOptimizer:
 
     def load(self, state: Mapping[str, Tensor]) -> None:
         """Restores this rank's part of the optimizer state. state: full tensors. Ignores averages of the weights."""
-        for name, slots in optimizer_slots(state).items():
+        for name, slots in list_optimizer_slots(state).items():
             if self._has_state(name):
                 self._optimizer.state[self._parameters[name]] = {
                     slot: self._read(state, name, key).to(self._state_device, copy=True)
@@ -99,7 +99,7 @@ class RangeOptimizer:
         return self._ranges[name][1] > 0
 
     def _read(self, state: State, name: str, key: str) -> Tensor:
-        return read_range(state, key, *self._ranges[name]) if shape_of(state, key) else state[key]
+        return read_range(state, key, *self._ranges[name]) if get_shape(state, key) else state[key]
 
     def _piece(self, name: str, value: Tensor) -> Piece | None:
         start, _ = self._ranges[name]

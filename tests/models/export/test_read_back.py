@@ -19,7 +19,7 @@ from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.export import read_back, save
 from raylm.models.folder import resolve_model_folder
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.serving.engine_args import command_line
 from raylm.serving.plan import plan_server
 from raylm.serving.verify import find_probes
@@ -105,7 +105,7 @@ def test_the_trainers_values_come_from_memory_or_from_the_checkpoint(
     base: Path, tmp_path: Path, settings: tuple[str, ...]
 ) -> None:
     run = train_and_export(base, tmp_path, *FULL, GENTLE, "export.dtype=bf16", *settings)
-    state = read_checkpoint(newest_checkpoint(run / "checkpoints") or Path())
+    state = read_checkpoint(find_newest_checkpoint(run / "checkpoints") or Path())
     model = load(base)
     for name, weight in model.named_parameters():
         weight.data = state.get(f"optimizer/{name}/ema", state.get(f"model/{name}", weight.data))

@@ -12,19 +12,19 @@ import torch
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
-    best_checkpoint,
+    find_newest_checkpoint,
+    format_state_file_name,
     list_checkpoints,
-    newest_checkpoint,
     open_state,
-    prune,
+    prune_checkpoints,
     read_meta,
-    state_file,
+    select_best_checkpoint,
 )
-from raylm.runs.checkpoints.state import Piece, share_of
+from raylm.runs.checkpoints.state import Piece, select_rank_pieces
 from raylm.runs.checkpoints.writer import CheckpointWriter
 
 ROOT = Path(__file__).parents[3]
-STATE_FILE = state_file(0, 1)
+STATE_FILE = format_state_file_name(0, 1)
 STATE = {"model/w": torch.arange(6.0).reshape(2, 3), "optimizer/w/step": torch.tensor(3.0)}
 
 
@@ -58,7 +58,7 @@ def test_incomplete_checkpoints_are_never_the_newest(tmp_path: Path) -> None:
         else:
             (path / "checkpoint.json").write_text("")
     assert list_checkpoints(tmp_path) == [first]
-    assert newest_checkpoint(tmp_path) == first
+    assert find_newest_checkpoint(tmp_path) == first
     with pytest.raises(CheckpointError, match="is not a complete checkpoint"):
         read_meta(tmp_path / "step-00000002")
     with pytest.raises(CheckpointError, match="there is no such checkpoint"):
@@ -128,9 +128,9 @@ def test_a_process_that_died_while_saving_leaves_nothing_that_counts(tmp_path: P
 def test_pruning_keeps_the_last_and_the_best(tmp_path: Path) -> None:
     for step, loss in ((1, 0.9), (2, 0.3), (3, 0.8), (4, None), (5, 0.7)):
         _save(tmp_path, step, loss)
-    prune(tmp_path, keep_last=2, keep_best=True)
+    prune_checkpoints(tmp_path, keep_last=2, keep_best=True)
     assert [path.name[-1] for path in list_checkpoints(tmp_path)] == ["2", "4", "5"]
-    prune(tmp_path, keep_last=1, keep_best=False)
+    prune_checkpoints(tmp_path, keep_last=1, keep_best=False)
     assert [path.name[-1] for path in list_checkpoints(tmp_path)] == ["5"]
 
 
@@ -139,9 +139,9 @@ def test_copies_under_other_names_are_no_checkpoints(tmp_path: Path) -> None:
     for name in ("step-00000020-backup", "step-00000020.old"):
         shutil.copytree(_save(tmp_path, 20), tmp_path / name)
     newest = _save(tmp_path, 30)
-    assert newest_checkpoint(tmp_path) == newest
+    assert find_newest_checkpoint(tmp_path) == newest
     assert [read_meta(path).step for path in list_checkpoints(tmp_path)] == [20, 30]
-    prune(tmp_path, keep_last=1, keep_best=False)
+    prune_checkpoints(tmp_path, keep_last=1, keep_best=False)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "step-00000020-backup",
         "step-00000020.old",
@@ -153,7 +153,7 @@ def test_scores_of_another_metric_are_not_compared() -> None:
     """`checkpoint.metric` may change when a run resumes."""
     scores = [(2, 0.1, "eval/loss"), (4, 0.9, "eval/accuracy"), (6, 0.8, "eval/accuracy"), (8, 0.85, "eval/accuracy")]
     metas = [CheckpointMeta(step, {}, score=score, metric=metric) for step, score, metric in scores]
-    best = best_checkpoint(metas)
+    best = select_best_checkpoint(metas)
     assert best
     assert best.step == 6
 
@@ -162,7 +162,7 @@ def test_scores_of_another_metric_are_not_compared() -> None:
 def test_a_loss_that_is_not_finite_is_never_the_best(tmp_path: Path, losses: tuple[float, ...]) -> None:
     for step, loss in enumerate(losses, start=1):
         _save(tmp_path, step, loss)
-        prune(tmp_path, keep_last=1, keep_best=True)
+        prune_checkpoints(tmp_path, keep_last=1, keep_best=True)
     assert [path.name[-1] for path in list_checkpoints(tmp_path)] == ["2", "4"]
 
 
@@ -188,17 +188,20 @@ def test_the_pieces_of_three_ranks_are_one_checkpoint(tmp_path: Path) -> None:
     """In any order. The checkpoint exists when rank 0 has finished, and its folder contains no other files."""
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=3, token="t") for rank in range(3)]
     for rank in (0, 2, 1):
-        assert newest_checkpoint(tmp_path) is None
+        assert find_newest_checkpoint(tmp_path) is None
         writers[rank].save(_pieces_of_three(rank), CheckpointMeta(4, {}))
     for writer in writers:
         writer.close()
-    path = newest_checkpoint(tmp_path)
+    path = find_newest_checkpoint(tmp_path)
     assert path is not None
     state = open_state(path, read_meta(path))
     assert torch.equal(state["model/w"], torch.arange(10.0).reshape(5, 2))
     assert torch.equal(state["model/b"], torch.ones(3))
     assert state["optimizer/w/step"].shape == ()
-    assert sorted(file.name for file in path.iterdir()) == ["checkpoint.json", *(state_file(r, 3) for r in range(3))]
+    assert sorted(file.name for file in path.iterdir()) == [
+        "checkpoint.json",
+        *(format_state_file_name(r, 3) for r in range(3)),
+    ]
 
 
 def test_files_of_a_group_that_died_do_not_mix_in(tmp_path: Path) -> None:
@@ -211,7 +214,7 @@ def test_files_of_a_group_that_died_do_not_mix_in(tmp_path: Path) -> None:
     for rank, writer in ((1, writers[0]), (0, writers[1])):
         writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1, {}))
         writer.close()
-    path = newest_checkpoint(tmp_path)
+    path = find_newest_checkpoint(tmp_path)
     assert path is not None
     assert open_state(path, read_meta(path))["a"].tolist() == [1, 1, 1, 1]
     assert len(list(tmp_path.iterdir())) == 1
@@ -219,7 +222,7 @@ def test_files_of_a_group_that_died_do_not_mix_in(tmp_path: Path) -> None:
 
 def test_a_rank_that_cannot_write_is_named_by_both(tmp_path: Path) -> None:
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=2, token="t") for rank in (0, 1)]
-    (tmp_path / ".step-00000001.t" / state_file(1, 2)).mkdir(parents=True)
+    (tmp_path / ".step-00000001.t" / format_state_file_name(1, 2)).mkdir(parents=True)
     for rank, writer in enumerate(writers):
         writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1, {}))
     with pytest.raises(CheckpointError, match=r"cannot be written: .*directory"):
@@ -254,7 +257,7 @@ def test_pieces_that_are_missing_are_found(tmp_path: Path) -> None:
 
 def test_ranks_share_what_all_hold_evenly() -> None:
     state = {str(n): torch.zeros(n + 1) for n in range(50)}
-    shares = [share_of(state, rank=rank, world_size=4) for rank in range(4)]
+    shares = [select_rank_pieces(state, rank=rank, world_size=4) for rank in range(4)]
     assert sorted(name for share in shares for name in share) == sorted(state)
     sizes = [sum(piece.values.numel() for piece in share.values()) for share in shares]
     assert max(sizes) - min(sizes) <= 50

@@ -10,8 +10,14 @@ from moto.server import ThreadedMotoServer
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints import mirror as mirror_module
-from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta, list_checkpoints, newest_checkpoint, state_file
-from raylm.runs.checkpoints.mirror import Mirror, fetch, newest_in_mirror
+from raylm.runs.checkpoints.layout import (
+    META_FILE,
+    CheckpointMeta,
+    find_newest_checkpoint,
+    format_state_file_name,
+    list_checkpoints,
+)
+from raylm.runs.checkpoints.mirror import Mirror, fetch_checkpoint, find_newest_in_mirror
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.run_dir import RunDir, open_run_dir
@@ -45,7 +51,7 @@ def test_a_run_goes_on_from_the_mirror_when_its_folder_is_lost(
     whole = run_in_process(make_config(tiny_model_dir, tmp_path / "whole"), ROWS)
     config = _config(tiny_model_dir, tmp_path / "run", address)
     run_in_process(config, ROWS, stop_after=5)
-    assert newest_in_mirror(address) == f"{address}/step-00000004"
+    assert find_newest_in_mirror(address) == f"{address}/step-00000004"
     shutil.rmtree(tmp_path / "run")
     run = RunDir(tmp_path / "run")
     start = find_resume_point(
@@ -67,7 +73,7 @@ def test_an_address_names_the_checkpoint_of_another_run(tiny_model_dir: Path, tm
     run = RunDir(tmp_path / "second")
     config = make_config(tiny_model_dir, run.path, f"training.resume={address}/step-00000002")
     assert find_resume_point(config, run).checkpoint == run.fetched / "step-00000002"
-    assert newest_checkpoint(run.checkpoints) is None
+    assert find_newest_checkpoint(run.checkpoints) is None
     absent = make_config(tiny_model_dir, run.path, f"training.resume={address}/step-00000009")
     with pytest.raises(CheckpointError, match="step-00000009: is not a complete checkpoint"):
         find_resume_point(absent, run)
@@ -86,24 +92,24 @@ def _names(address: str) -> set[str]:
 
 def test_the_mirror_holds_what_the_run_holds(tmp_path: Path, address: str) -> None:
     """A copy without its description, for example after an interrupted upload, is ignored and replaced."""
-    assert newest_in_mirror(address) is None
+    assert find_newest_in_mirror(address) is None
     mirror = Mirror(address, tmp_path / "run")
     for step in (1, 2, 3):
         _save(tmp_path / "run", step, mirror)
     assert _names(address) == {"step-00000002", "step-00000003"}
     system, base = mirror_module._resolve(address)
     system.delete_file(f"{base}/step-00000003/checkpoint.json")
-    assert newest_in_mirror(address) == f"{address}/step-00000002"
+    assert find_newest_in_mirror(address) == f"{address}/step-00000002"
     with pytest.raises(CheckpointError, match="is not a complete checkpoint"):
-        fetch(f"{address}/step-00000003", tmp_path / "new")
+        fetch_checkpoint(f"{address}/step-00000003", tmp_path / "new")
     _save(tmp_path / "run", 4, mirror, keep_last=3)
     assert _names(address) == {"step-00000002", "step-00000003", "step-00000004"}
-    with system.open_output_stream(f"{base}/step-00000004/{state_file(0, 1)}") as file:
+    with system.open_output_stream(f"{base}/step-00000004/{format_state_file_name(0, 1)}") as file:
         file.write(b"x")
     with pytest.raises(CheckpointError, match="is not a complete checkpoint"):
-        fetch(f"{address}/step-00000004", tmp_path / "new")
+        fetch_checkpoint(f"{address}/step-00000004", tmp_path / "new")
     assert not any((tmp_path / "new").iterdir())
-    assert read_checkpoint(fetch(f"{address}/step-00000003", tmp_path / "new"))["a"].tolist() == [3] * 4
+    assert read_checkpoint(fetch_checkpoint(f"{address}/step-00000003", tmp_path / "new"))["a"].tolist() == [3] * 4
 
 
 def test_a_copy_that_is_killed_in_its_last_file_is_incomplete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,7 +125,7 @@ def test_a_copy_that_is_killed_in_its_last_file_is_incomplete(tmp_path: Path, mo
     monkeypatch.setattr(shutil, "copyfileobj", copy_or_die)
     with pytest.raises(KeyboardInterrupt):
         mirror.update(tmp_path / "run" / "step-00000001")
-    assert newest_in_mirror(str(tmp_path / "mirror")) is None
+    assert find_newest_in_mirror(str(tmp_path / "mirror")) is None
     monkeypatch.undo()
     mirror.update(tmp_path / "run" / "step-00000001")
     assert _names(str(tmp_path / "mirror")) == {"step-00000001"}
@@ -166,8 +172,8 @@ def test_a_finished_run_copies_the_checkpoint_that_its_storage_missed(
     with pytest.raises(CheckpointError, match=r"does not hold the newest checkpoint: .*is stored in .*step-00000004"):
         run_in_process(config, StoppingRows())
     monkeypatch.setenv("AWS_ENDPOINT_URL", s3_server)
-    run_in_process(config, ROWS, start_from=newest_checkpoint(tmp_path / "run" / "checkpoints"), start=4)
-    assert newest_in_mirror("s3://data/a") == "s3://data/a/step-00000004"
+    run_in_process(config, ROWS, start_from=find_newest_checkpoint(tmp_path / "run" / "checkpoints"), start=4)
+    assert find_newest_in_mirror("s3://data/a") == "s3://data/a/step-00000004"
     assert "step-00000004 is not in s3://data/a yet: " in caplog.text
 
 
@@ -175,7 +181,7 @@ def test_what_other_runs_have_below_a_mirror_is_not_its_own(tmp_path: Path, addr
     """For example the trials of a sweep, whose mirrors are in the mirror of their base."""
     _save(tmp_path / "trial", 1, Mirror(f"{address}/0003", tmp_path / "trial"))
     _save(tmp_path / "trial", 2, Mirror(f"{address}/0003", tmp_path / "trial"))
-    assert newest_in_mirror(address) is None
+    assert find_newest_in_mirror(address) is None
     mirror = Mirror(address, tmp_path / "run")
     _save(tmp_path / "run", 2, mirror)
     _save(tmp_path / "run", 3, mirror, keep_last=1)
@@ -188,7 +194,7 @@ def test_a_run_on_a_new_machine_leaves_the_older_checkpoints_of_its_mirror(tmp_p
     mirror = Mirror(address, tmp_path / "run")
     for step in (1, 2, 3):
         _save(tmp_path / "run", step, mirror, keep_last=3)
-    fetch(f"{address}/step-00000002", tmp_path / "new")
+    fetch_checkpoint(f"{address}/step-00000002", tmp_path / "new")
     mirror = Mirror(address, tmp_path / "new")
     _save(tmp_path / "new", 3, mirror, keep_last=1)
     assert _names(address) == {"step-00000001", "step-00000003"}

@@ -24,7 +24,7 @@ from raylm.config.load import dump_yaml
 from raylm.data.preview import preview_rows
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.errors import DataError, RunDirError, TrainingError
-from raylm.runs.row_log import loudest_rows, sudden_steps, trained_rows
+from raylm.runs.row_log import find_outlier_rows, find_spikes, read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback
 from tests.in_driver import replay, train
@@ -63,7 +63,7 @@ def run(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_each_row_is_trained_once_per_epoch_after_a_crash(run: Path) -> None:
-    records = trained_rows(RunDir(run))
+    records = read_trained_rows(RunDir(run))
     assert Counter(records["step"].tolist()) == dict.fromkeys(range(1, 13), 4)
     for epoch in (records[:NUM_ROWS], records[NUM_ROWS:]):
         assert sorted(epoch["row"]["line"].tolist()) == list(range(1, NUM_ROWS + 1))
@@ -178,8 +178,8 @@ def test_a_changed_row_with_a_label_is_not_shown_as_trained(tiny_model_dir: Path
 
 def test_steps_that_stand_out() -> None:
     lines = [{"step": step, "train/loss": 30.0 if step == 20 else 3.0} for step in range(1, 40)]
-    assert sudden_steps(lines) == [{"step": 20, "metric": "loss", "value": 30.0, "usual": 3.0}]
-    assert loudest_rows(np.zeros(0)) == []
+    assert find_spikes(lines) == [{"step": 20, "metric": "loss", "value": 30.0, "usual": 3.0}]
+    assert find_outlier_rows(np.zeros(0)) == []
 
 
 @pytest.mark.slow
@@ -194,15 +194,15 @@ def test_a_killed_run_with_fewer_workers_trains_each_row_once_per_epoch(tiny_mod
     environment = {key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"}
     run = RunDir(tmp_path / "run")
     process = psutil.Popen([*command, "cluster.num_workers=2"], env=environment)
-    while len(trained_rows(run)) < 150:
+    while len(read_trained_rows(run)) < 150:
         assert process.poll() is None
         time.sleep(0.02)
     for member in [*process.children(recursive=True), process]:
         with suppress(psutil.NoSuchProcess):  # ended with its parent
             member.kill()
     process.wait()
-    assert len(trained_rows(run)) < 400
+    assert len(read_trained_rows(run)) < 400
     subprocess.run(command, check=True, env=environment)
-    lines = trained_rows(run)["row"]["line"].tolist()
+    lines = read_trained_rows(run)["row"]["line"].tolist()
     assert len({folder.name for folder in run.rows.iterdir()}) == 2
     assert sorted(lines[:200]) == sorted(lines[200:]) == list(range(1, 201))

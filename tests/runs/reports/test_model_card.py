@@ -16,8 +16,8 @@ from raylm.models.export.save import export_model
 from raylm.models.folder import list_model_files
 from raylm.runs.attempts import Attempt, DatasetRecord
 from raylm.runs.checkpoints.layout import CheckpointMeta
-from raylm.runs.reports.model_card import write_card
-from raylm.runs.run_dir import RunDir, lasting_settings
+from raylm.runs.reports.model_card import write_model_card
+from raylm.runs.run_dir import RunDir, dump_stored_settings
 from tests.tiny import build_tiny_model
 
 SETTINGS = {
@@ -33,7 +33,7 @@ def attempt(first_step: int, changes: dict[str, Any], *, code: str = "") -> Atte
         number=0,
         first_step=first_step,
         num_steps=config.training.max_steps if config.data.train else None,
-        settings=lasting_settings(config),
+        settings=dump_stored_settings(config),
         identity={"optimizer": config.optimizer.model_dump()},
         code={"training.callbacks": code},
         datasets=[DatasetRecord("rows.jsonl", 1200, "abc")] if config.data.train else [],
@@ -43,7 +43,7 @@ def attempt(first_step: int, changes: dict[str, Any], *, code: str = "") -> Atte
 def card_of(folder: Path, step: int, *attempts: Attempt) -> ModelCard:
     run = RunDir(folder)
     run.export.mkdir()
-    write_card(attempts[-1].load_config(), run, run.export, CheckpointMeta(step, {}, attempts=attempts))
+    write_model_card(attempts[-1].load_config(), run, run.export, CheckpointMeta(step, {}, attempts=attempts))
     return ModelCard.load(run.export / "README.md")
 
 

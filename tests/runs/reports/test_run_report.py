@@ -13,10 +13,10 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
-from raylm.runs.environment import this_host
+from raylm.runs.environment import describe_host
 from raylm.runs.metrics import EventsWriter, read_metrics
 from raylm.runs.reports.html import write_page
-from raylm.runs.reports.run_report import _draw_curves, phase_seconds, summarize, write_report
+from raylm.runs.reports.run_report import _draw_curves, sum_phase_seconds, summarize_metrics, write_run_report
 from tests.training.support import Rows, make_config, make_plan, run_in_process
 
 NASTY = "<script>alert(1)</script> | `x` & *b* [a](javascript:1) \"q' ![p](http://e/x.png) _u_"
@@ -95,7 +95,7 @@ def finished(tiny_model_dir: Path, tmp_path: Path) -> Path:
 
 
 def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
-    page = Page(write_report(finished).read_text())
+    page = Page(write_run_report(finished).read_text())
     rows = page.rows()
     lines = list(read_metrics(finished))
     last = [line for line in lines if "train/loss" in line][-1]
@@ -125,13 +125,13 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     best = min(metas.values(), key=lambda meta: meta.eval_loss or 9)
     for step, meta in metas.items():
         assert rows[str(step)][1:] == [f"{meta.eval_loss:.4g}", "best" if meta is best else ""]
-    host = this_host()
+    host = describe_host()
     assert (rows["name"], rows["cpu"], rows["torch"]) == ([host["name"]], [host["cpu"]], [host["torch"]])
     assert {"starting Ray", "loading the model", "training", "saving", "evaluating"} <= rows.keys()
 
 
 def test_the_page_needs_nothing_from_elsewhere(finished: Path) -> None:
-    text = write_report(finished).read_text()
+    text = write_run_report(finished).read_text()
     page = Page(text)
     assert not {"script", "link", "iframe", "object", "i", "b", "a"} & {tag for tag, _ in page.tags}
     (picture,) = [attributes["src"] or "" for tag, attributes in page.tags if tag == "img"]
@@ -158,22 +158,22 @@ def test_a_run_that_died_is_reported_as_far_as_it_got(tmp_path: Path) -> None:
     base = {"model": {"path": "m"}, "data": {"train": "d"}, "metrics": {"run_name": "a <name>"}}
     (tmp_path / ".raylm-run").touch()
     (tmp_path / "config.yaml").write_text(dump_yaml(load_config(TrainConfig, base)))
-    page = Page(write_report(tmp_path).read_text())
+    page = Page(write_run_report(tmp_path).read_text())
     assert page.rows()["state"] == ["not finished; its last phase: not started"]
     assert "Run a <name>" in page.text
     events = EventsWriter(tmp_path)
     events.write("tokenizing")
     (tmp_path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 2.0}\n{"step": 2, "tra')
-    page = Page(write_report(tmp_path).read_text())
+    page = Page(write_run_report(tmp_path).read_text())
     assert page.rows()["state"] == ["not finished; its last phase: tokenizing"]
     assert page.rows()["training loss"] == ["2"]
     (tmp_path / "failure.txt").write_text("step 3: is nan")
-    assert Page(write_report(tmp_path).read_text()).rows()["state"] == ["failed: step 3: is nan"]
+    assert Page(write_run_report(tmp_path).read_text()).rows()["state"] == ["failed: step 3: is nan"]
     (tmp_path / "config.yaml").write_text("model: {path: m}\nof_the_future: 1\n")
-    page = Page(write_report(tmp_path).read_text())
+    page = Page(write_run_report(tmp_path).read_text())
     assert "of_the_future: 1" in page.text
     with pytest.raises(RunDirError, match="contains no run"):
-        write_report(tmp_path / "hosts")
+        write_run_report(tmp_path / "hosts")
 
 
 def test_a_report_of_online_training_has_rewards_and_answers(tmp_path: Path) -> None:
@@ -192,7 +192,7 @@ def test_a_report_of_online_training_has_rewards_and_answers(tmp_path: Path) -> 
         for text, r in (("No.", 0.0), ("Yes.", 1.0), ("Failed.", float("nan")))
     ]
     feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rounds/round-000000.feather")
-    page = Page(write_report(tmp_path).read_text())
+    page = Page(write_run_report(tmp_path).read_text())
     assert "The mean reward went from 0.25 to 0.5." in page.text
     assert ["1", "Say yes.", "Yes.", "1"] in [row for table in page.tables for row in table]
 
@@ -201,7 +201,7 @@ def test_the_report_of_another_program_is_not_replaced(tmp_path: Path) -> None:
     for name in ("config.yaml", "report.html"):
         (tmp_path / name).write_text("by hand")
     with pytest.raises(RunDirError, match="contains no run"):
-        write_report(tmp_path)
+        write_run_report(tmp_path)
     assert (tmp_path / "report.html").read_text() == "by hand"
 
 
@@ -221,7 +221,7 @@ def test_wall_time_leaves_out_the_time_between_sessions() -> None:
         event("training", 2001),
     ]
     steps = [{"step": 1, "time": 20.0}, {"step": 2, "time": 40.0}, {"step": 3, "time": 2004.0}]
-    assert phase_seconds(events, steps) == {"starting Ray": 16.0, "training": 20 + 8 + 20 + 3, "saving": 2.0}
+    assert sum_phase_seconds(events, steps) == {"starting Ray": 16.0, "training": 20 + 8 + 20 + 3, "saving": 2.0}
 
 
 def test_settings_as_a_list(tmp_path: Path) -> None:
@@ -247,7 +247,7 @@ def test_settings_as_a_list(tmp_path: Path) -> None:
     ],
 )
 def test_the_summary_says_how_the_loss_has_changed(losses: list[float], text: str) -> None:
-    assert summarize([{"step": step, "eval/loss": loss} for step, loss in enumerate(losses)]) == text
+    assert summarize_metrics([{"step": step, "eval/loss": loss} for step, loss in enumerate(losses)]) == text
 
 
 @pytest.mark.parametrize(

@@ -18,10 +18,10 @@ from raylm.config.metrics import SinkName
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EventsWriter, read_metrics
-from raylm.runs.reports.run_report import write_report
+from raylm.runs.reports.run_report import write_run_report
 from raylm.runs.trackers import uploader
-from raylm.runs.trackers.secrets import without_secrets
-from raylm.runs.trackers.uploader import check_sinks, send_metrics, tracker_class
+from raylm.runs.trackers.secrets import redact_secrets
+from raylm.runs.trackers.uploader import check_trackers, send_metrics, tracker_class
 from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
@@ -203,7 +203,7 @@ def test_no_secret_is_written(
     with send_metrics(works, run_dir):
         take_steps(run_dir, 0, 3)
         EventsWriter(run_dir).write("done")
-    write_report(run_dir)
+    write_run_report(run_dir)
     assert len(wandb_history(run_dir)) == 3
     monkeypatch.setattr("raylm.runs.trackers.wandb.INIT_TIMEOUT_S", 2.0)
     monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
@@ -226,7 +226,7 @@ def test_no_secret_is_written(
 def test_addresses_in_messages_lose_their_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SOME_TOKEN", "abcdefgh")
     monkeypatch.setenv("SHORT_KEY", "a")
-    assert without_secrets("at http://me:p%40ss@host:5/x with abcdefgh") == "at http://host:5/x with ***"
+    assert redact_secrets("at http://me:p%40ss@host:5/x with abcdefgh") == "at http://host:5/x with ***"
 
 
 def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,16 +234,16 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
         base = {"model": {"path": "m"}, "data": {"train": "d"}}
         return load_config(TrainConfig, base, overrides).metrics
 
-    check_sinks(section("metrics.report_to=[tensorboard, wandb, mlflow]", "metrics.wandb.mode=offline"))
+    check_trackers(section("metrics.report_to=[tensorboard, wandb, mlflow]", "metrics.wandb.mode=offline"))
     with pytest.raises(ConfigError, match=r"wandb has no API key\. Set WANDB_API_KEY, call `wandb login`, or set"):
-        check_sinks(section("metrics.report_to=[wandb]"))
+        check_trackers(section("metrics.report_to=[wandb]"))
     real = importlib.util.find_spec
     monkeypatch.setattr(uploader, "find_spec", lambda name: None if name in ("wandb", "sqlalchemy") else real(name))
     with pytest.raises(ConfigError, match=r"wandb is not installed\. Install it: pip install 'raylm\[tracking\]'"):
-        check_sinks(section("metrics.report_to=[wandb]"))
+        check_trackers(section("metrics.report_to=[wandb]"))
     with pytest.raises(ConfigError, match=r"sqlalchemy is not installed\. Install it"):
-        check_sinks(section("metrics.report_to=[mlflow]"))
-    check_sinks(section("metrics.report_to=[mlflow]", "metrics.mlflow.tracking_uri=https://tracking.example"))
+        check_trackers(section("metrics.report_to=[mlflow]"))
+    check_trackers(section("metrics.report_to=[mlflow]", "metrics.mlflow.tracking_uri=https://tracking.example"))
     settings = {"model.path": "m", "data.train": "d", "run.dir": str(tmp_path / "run"), "metrics.report_to": ["wandb"]}
     with pytest.raises(ConfigError, match="wandb is not installed"):
         raylm.train(settings)

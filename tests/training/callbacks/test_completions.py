@@ -10,7 +10,7 @@ from raylm.config.load import dump_yaml
 from raylm.errors import ConfigError
 from raylm.rollouts.engine import PolicyWeights
 from raylm.runs.checkpoints.layout import read_meta
-from raylm.runs.reports.run_report import write_report
+from raylm.runs.reports.run_report import write_run_report
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
 
@@ -33,7 +33,7 @@ def test_the_report_has_answers_before_and_after_the_training(
     assert lines[0]["question"] == lines[5]["question"]
     assert lines[0]["answer"] != lines[5]["answer"]
     (tmp_path / "run/config.yaml").write_text(dump_yaml(config))
-    page = write_report(tmp_path / "run").read_text()
+    page = write_run_report(tmp_path / "run").read_text()
     assert "<th>before</th><th>after step 3</th>" in page
 
 

@@ -15,7 +15,7 @@ from raylm.config.load import load_config
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError, DataError
 from raylm.runs.checkpoints.layout import list_checkpoints
-from raylm.runs.reports.run_report import write_report
+from raylm.runs.reports.run_report import write_run_report
 from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
 from raylm.training.datasets import evaluation_plan
@@ -65,7 +65,7 @@ def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) ->
     counts = [line["eval/loss_tokens"] for line in (one, two)]
     assert both["eval/loss"] == pytest.approx(np.average([one["eval/loss"], two["eval/loss"]], weights=counts))
     (tmp_path / "both" / "config.yaml").write_text("{}")
-    assert "eval/a/loss" in write_report(tmp_path / "both").read_text()
+    assert "eval/a/loss" in write_run_report(tmp_path / "both").read_text()
 
 
 def test_the_plan_goes_through_one_set_after_the_other() -> None:

@@ -16,7 +16,7 @@ from raylm.errors import ConfigError
 from raylm.models.load import load_model, load_model_config
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.callbacks.lisa import Lisa, check_lisa
 from raylm.training.step import train_step
 from raylm.training.strategies.registry import get_strategy_class
@@ -144,7 +144,7 @@ def _curve(lines: list[dict[str, Any]]) -> list[tuple[float, float]]:
 
 
 def _state(run_dir: Path) -> dict[str, torch.Tensor]:
-    newest = newest_checkpoint(run_dir / "checkpoints")
+    newest = find_newest_checkpoint(run_dir / "checkpoints")
     assert newest is not None
     return read_checkpoint(newest)
 
@@ -169,7 +169,7 @@ def test_resuming_within_an_interval_equals_the_uninterrupted_run(
     whole = run_in_process(make_config(small_model, tmp_path / "whole", *options), ROWS)
     config = make_config(small_model, tmp_path / "cut", *options)
     run_in_process(config, ROWS, stop_after=killed_at)
-    newest = newest_checkpoint(tmp_path / "cut" / "checkpoints")
+    newest = find_newest_checkpoint(tmp_path / "cut" / "checkpoints")
     assert newest is not None
     assert newest.name == f"step-{killed_at:08d}"
     resumed = run_in_process(config, ROWS, start_from=newest, start=killed_at)

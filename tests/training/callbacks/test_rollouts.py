@@ -13,9 +13,9 @@ from pyarrow import feather
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, UnscoredError
 from raylm.rollouts.collector import ROUND_SCHEMA, RolloutCollector
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.runs.metrics import metrics_of, read_metrics
+from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import StepResult
 from raylm.training.callbacks.base import Callback, Run
@@ -132,7 +132,7 @@ def alone(tiny_model_dir: Path, recorded: Path, options: Any, tmp_path_factory: 
 
 
 def assert_same(run: Path, other: Path) -> None:
-    found, expected = (read_checkpoint(newest_checkpoint(one / "checkpoints")) for one in (run, other))  # type: ignore[arg-type]
+    found, expected = (read_checkpoint(find_newest_checkpoint(one / "checkpoints")) for one in (run, other))  # type: ignore[arg-type]
     for name, tensor in expected.items():
         torch.testing.assert_close(found[name], tensor, rtol=1e-4, atol=1e-4, msg=lambda text, name=name: name + text)
     for key in ("train/loss", "train/grad_norm"):
@@ -197,12 +197,12 @@ def test_each_metric_can_select_a_checkpoint(
     alone: Any, options: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, objective: str
 ) -> None:
     logged = {name for line in read_metrics(alone(objective)) for name in line} - {"step", "time"}
-    assert logged <= set(metrics_of(online_config(tiny_model_dir, tmp_path, recorded, *options(objective))))
+    assert logged <= set(list_run_metrics(online_config(tiny_model_dir, tmp_path, recorded, *options(objective))))
 
 
 def test_only_runs_that_generate_answers_have_their_metrics(tiny_model_dir: Path, tmp_path: Path) -> None:
     def select(*settings: str) -> list[str]:
-        known = metrics_of(make_config(tiny_model_dir, tmp_path, *settings))
+        known = list_run_metrics(make_config(tiny_model_dir, tmp_path, *settings))
         return [name for name in ("train/reward", "eval/completions/mean_length", "eval/perplexity") if name in known]
 
     agent = ("rollout.agent=a.py:solve", "rollout.max_tokens=8")

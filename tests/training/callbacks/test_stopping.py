@@ -25,9 +25,9 @@ from raylm.runs.control import (
     REQUESTED,
     STOP_FILE,
     TIME_LIMIT,
-    hold,
-    is_held,
-    reason_to_stop,
+    find_stop_reason,
+    is_paused,
+    pause_at_step,
     stop_on_signals,
 )
 from raylm.runs.metrics import read_events
@@ -57,11 +57,11 @@ def test_patience_counts_evaluations_since_the_best() -> None:
 
 
 def test_the_clock_and_the_file_ask_for_a_stop(tmp_path: Path) -> None:
-    assert reason_to_stop(tmp_path, None) is None
-    assert reason_to_stop(tmp_path, time.time() + 60) is None
-    assert reason_to_stop(tmp_path, time.time() - 1) == TIME_LIMIT
+    assert find_stop_reason(tmp_path, None) is None
+    assert find_stop_reason(tmp_path, time.time() + 60) is None
+    assert find_stop_reason(tmp_path, time.time() - 1) == TIME_LIMIT
     (tmp_path / STOP_FILE).touch()
-    assert reason_to_stop(tmp_path, time.time() - 1) == REQUESTED
+    assert find_stop_reason(tmp_path, time.time() - 1) == REQUESTED
 
 
 def test_a_held_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ def test_a_held_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: P
     settings = ["training.max_steps=4", "checkpoint.interval_steps=1", "checkpoint.keep_last=9"]
     free = run_in_process(make_config(tiny_model_dir, tmp_path / "free", *settings), ROWS)
     (tmp_path / "held").mkdir()
-    hold(tmp_path / "held", 2)
+    pause_at_step(tmp_path / "held", 2)
     seen: list[int] = []
 
     def let_on() -> None:
@@ -77,7 +77,7 @@ def test_a_held_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: P
             time.sleep(0.02)
         time.sleep(0.5)
         seen.append(len(_steps(tmp_path / "held")))
-        hold(tmp_path / "held", None)
+        pause_at_step(tmp_path / "held", None)
 
     other = threading.Thread(target=let_on)
     other.start()
@@ -88,10 +88,10 @@ def test_a_held_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: P
 
 
 def test_who_is_told_to_stop_need_not_be_let_on(tmp_path: Path) -> None:
-    hold(tmp_path, 3)
-    assert [is_held(tmp_path, step) for step in (2, 3, 4)] == [False, True, True]
+    pause_at_step(tmp_path, 3)
+    assert [is_paused(tmp_path, step) for step in (2, 3, 4)] == [False, True, True]
     (tmp_path / STOP_FILE).touch()
-    assert not is_held(tmp_path, 3)
+    assert not is_paused(tmp_path, 3)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -219,7 +219,7 @@ def _stopped_at(rank: int, world_size: int, config: TrainConfig, rows: Rows, ste
         return REQUESTED if len(seen) == step else None
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stopping, "reason_to_stop", reason)
+        patch.setattr(stopping, "find_stop_reason", reason)
         return train_rank(rank, world_size, config, rows)
 
 

@@ -10,7 +10,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM
 
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model
@@ -61,7 +61,7 @@ def test_matrices_are_gathered_in_bf16_and_steps_are_those_of_ddp(
         assert {size % 512 for dtype, size in gathered if dtype == torch.bfloat16} == {0}
         assert 0 not in {size % 512 for dtype, size in gathered if dtype == torch.float32}
     assert {dtype for dtype, _ in sent["_reduce_scatter_base_.default"]} == {torch.float32}
-    newest = newest_checkpoint(tmp_path / sharded / "checkpoints")
+    newest = find_newest_checkpoint(tmp_path / sharded / "checkpoints")
     assert newest is not None
     assert {tensor.dtype for tensor in read_checkpoint(newest).values()} == {torch.float32}
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from raylm.config.trainer import OptimizerConfig
-from raylm.runs.checkpoints.layout import newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from tests.ranks import Ranks, train_rank
 from tests.training.strategies.cells import LISA, STRATEGIES, config_of, losses, strategy_of
 from tests.training.support import Rows, make_config, num_elements, read_checkpoint, run_in_process
@@ -142,7 +142,7 @@ def _same(left: dict[str, torch.Tensor], right: dict[str, torch.Tensor]) -> None
 
 
 def _state(run_dir: Path) -> dict[str, torch.Tensor]:
-    newest = newest_checkpoint(run_dir / "checkpoints")
+    newest = find_newest_checkpoint(run_dir / "checkpoints")
     assert newest is not None
     return read_checkpoint(newest)
 
@@ -166,7 +166,7 @@ def test_a_checkpoint_goes_on_with_other_strategies_and_ranks(
         workers = f"cluster.num_workers={[1, world_size] if world_size > 1 else 1}"
         stop = [f"training.max_steps={until}"] if until else []
         config = make_config(tiny_model_dir, tmp_path / "moved", *RUN, *method, *strategy, workers, *stop)
-        newest = newest_checkpoint(tmp_path / "moved" / "checkpoints")
+        newest = find_newest_checkpoint(tmp_path / "moved" / "checkpoints")
         start = int(newest.name.removeprefix("step-")) if newest else 0
         if world_size == 1:
             lines = run_in_process(config, ROWS, start_from=newest, start=start)

@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM
 
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
-from raylm.runs.checkpoints.layout import SavedState, newest_checkpoint, read_meta
+from raylm.runs.checkpoints.layout import SavedState, find_newest_checkpoint, read_meta
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, num_elements, read_checkpoint, run_in_process
@@ -32,7 +32,7 @@ def _curve(lines: list[dict[str, Any]]) -> np.ndarray:
 
 
 def _state(run_dir: Path) -> dict[str, torch.Tensor]:
-    newest = newest_checkpoint(run_dir / "checkpoints")
+    newest = find_newest_checkpoint(run_dir / "checkpoints")
     assert newest is not None
     return read_checkpoint(newest)
 
@@ -193,7 +193,7 @@ def test_a_checkpoint_of_some_ranks_goes_on_with_others(
         settings = [*options, *stop, *strategy, f"cluster.num_workers={[1, world_size] if world_size > 1 else 1}"]
         # A shorter run would have a steeper schedule: a constant rate has none.
         config = make_config(tiny_model_dir, tmp_path, *settings, "schedule.name=constant")
-        newest = newest_checkpoint(tmp_path / "checkpoints")
+        newest = find_newest_checkpoint(tmp_path / "checkpoints")
         start = int(newest.name.removeprefix("step-")) if newest else 0
         if world_size == 1:
             lines = run_in_process(config, ROWS, start_from=newest, start=start)
@@ -213,7 +213,7 @@ def test_copies_of_a_sharded_model_take_the_steps_of_one_process(
     lines: list[dict[str, Any]] = []
     for settings, world_size, until in ((copies, 4, 3), ([*FSDP, "cluster.num_workers=2"], 2, 6), (copies, 4, 8)):
         config = make_config(tiny_model_dir, tmp_path, *options, *settings, f"training.max_steps={until}")
-        newest = newest_checkpoint(tmp_path / "checkpoints")
+        newest = find_newest_checkpoint(tmp_path / "checkpoints")
         start = int(newest.name.removeprefix("step-")) if newest else 0
         lines = pool.run(world_size, train_rank, config, ROWS, start, newest)[0]
     whole = make_config(tiny_model_dir, tmp_path / "whole", *options, "training.max_steps=8")
@@ -264,11 +264,11 @@ def test_resuming_with_another_rate_takes_steps_of_this_rate(
     config = make_config(tiny_model_dir, tmp_path, *settings, "training.max_steps=2")
     pool.run(2, train_rank, config, ROWS)
     before = _state(tmp_path)
-    start = newest_checkpoint(tmp_path / "checkpoints")
+    start = find_newest_checkpoint(tmp_path / "checkpoints")
     changes = ["training.max_steps=4", "optimizer.learning_rate=1e-12", "optimizer.weight_decay=0.5"]
     pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path, *settings, *changes), ROWS, 2, start)
     after = _state(tmp_path)
-    assert newest_checkpoint(tmp_path / "checkpoints") != start
+    assert find_newest_checkpoint(tmp_path / "checkpoints") != start
     assert all(torch.allclose(after[name], before[name], atol=1e-9) for name in before if name.startswith("model/"))
 
 

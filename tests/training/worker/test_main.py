@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 from raylm.data.batching.batch import collate
 from raylm.errors import TrainingError
 from raylm.models.load import load_model
-from raylm.runs.checkpoints.layout import list_checkpoints, newest_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
 from raylm.runs.metrics import METRIC_NAMES
 from raylm.training.worker.main import group_into_steps
 from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
@@ -26,7 +26,7 @@ def _losses(lines: list[dict[str, Any]]) -> list[tuple[float, float]]:
 
 
 def _weights(run_dir: Path) -> dict[str, torch.Tensor]:
-    newest = newest_checkpoint(run_dir / "checkpoints")
+    newest = find_newest_checkpoint(run_dir / "checkpoints")
     assert newest is not None
     return read_checkpoint(newest)
 
@@ -85,7 +85,7 @@ def test_resuming_equals_the_uninterrupted_run_bit_for_bit(
     whole = run_in_process(make_config(tiny_model_dir, tmp_path / "whole", *options), ROWS)
     config = make_config(tiny_model_dir, tmp_path / "cut", *options)
     run_in_process(config, ROWS, stop_after=killed_at)
-    newest = newest_checkpoint(tmp_path / "cut" / "checkpoints")
+    newest = find_newest_checkpoint(tmp_path / "cut" / "checkpoints")
     assert newest is not None
     step = int(newest.name.removeprefix("step-"))
     assert step == killed_at - killed_at % 2
