@@ -157,7 +157,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
         ids = [np.array(part, np.int32) for row in chosen for part in _halves(row, "input_ids")]
         masks = [np.array(part, bool) for row in chosen for part in _halves(row, "loss_mask")]
         numbers = np.arange(step * pairs, (step + 1) * pairs, dtype=np.uint64)
-        return replace(collate(ids, masks), digests=numbers, values=torch.zeros(pairs))
+        return replace(collate(ids, masks), digests=numbers, margins_or_labels=torch.zeros(pairs))
 
     model = load_model(config.model, cpu, scores=config.objective.spec.scores)
     module = LossModule(model, make_objective(config))

@@ -162,7 +162,7 @@ def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
         plan = plan_run(
             tokens.lengths, max_seq_len=1024, packing=True, shuffle=True, seed=0, num_epochs=1, global_batch_size=16
         )
-        result["padding"] = 1 - report.tokens / (plan.epochs[0].num_rows * 1024)
+        result["padding"] = 1 - report.tokens / (plan.epochs[0].num_packed_sequences * 1024)
         reader = BatchReader(ModelConfig(path=folder))
 
         def batches(start: int) -> Iterator[Any]:

@@ -52,7 +52,7 @@ class ObjectiveSpec:
     scores: trains a model that has a score head in place of the output layer.
     """
 
-    rows: str
+    row_kind: str
     settings: Mapping[str, Any] = field(default_factory=dict)
     needs_reference: bool = False
     scores: bool = False
@@ -73,23 +73,23 @@ def _policy(**settings: Any) -> ObjectiveSpec:
         "refill": False,
         "teacher": None,
     }
-    return ObjectiveSpec(rows=PROMPTS, settings=defaults | settings)
+    return ObjectiveSpec(row_kind=PROMPTS, settings=defaults | settings)
 
 
 _DPO = {"beta": 0.1, "label_smoothing": 0.0, "robust": False, "length_normalized": False, "nll_weight": 0.0}
 
 OBJECTIVES = {
-    "sft": ObjectiveSpec(rows=SUPERVISED, settings={"function": None}),
-    "dpo": ObjectiveSpec(rows=PAIRS, needs_reference=True, settings=_DPO),
-    "ipo": ObjectiveSpec(rows=PAIRS, needs_reference=True, settings={"beta": 0.1, "nll_weight": 0.0}),
-    "simpo": ObjectiveSpec(rows=PAIRS, settings={"beta": 2.5, "margin": 1.375, "nll_weight": 0.0}),
-    "orpo": ObjectiveSpec(rows=PAIRS, settings={"beta": 0.1}),
+    "sft": ObjectiveSpec(row_kind=SUPERVISED, settings={"function": None}),
+    "dpo": ObjectiveSpec(row_kind=PAIRS, needs_reference=True, settings=_DPO),
+    "ipo": ObjectiveSpec(row_kind=PAIRS, needs_reference=True, settings={"beta": 0.1, "nll_weight": 0.0}),
+    "simpo": ObjectiveSpec(row_kind=PAIRS, settings={"beta": 2.5, "margin": 1.375, "nll_weight": 0.0}),
+    "orpo": ObjectiveSpec(row_kind=PAIRS, settings={"beta": 0.1}),
     "kto": ObjectiveSpec(
-        rows=LABELED,
+        row_kind=LABELED,
         needs_reference=True,
         settings={"beta": 0.1, "desirable_weight": 1.0, "undesirable_weight": 1.0},
     ),
-    "reward": ObjectiveSpec(rows=PAIRS, settings={"centering": 0.0}, scores=True),
+    "reward": ObjectiveSpec(row_kind=PAIRS, settings={"centering": 0.0}, scores=True),
     "grpo": _policy(),
     "dr_grpo": _policy(advantages="centered", average="constant"),
     "rloo": _policy(advantages="leave_one_out", average="constant"),
@@ -97,9 +97,9 @@ OBJECTIVES = {
     "gspo": _policy(ratio="answer", clip_low=3e-4, clip_high=4e-4),
     "cispo": _policy(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True),
     "raft": _policy(advantages="best", average="tokens", ratio="none"),
-    "online_dpo": ObjectiveSpec(rows=PROMPTS, settings=_DPO),
-    "distill": ObjectiveSpec(rows=SUPERVISED, settings={"teacher": None, "divergence": "forward"}),
-    "online_distill": ObjectiveSpec(rows=PROMPTS, settings={"teacher": None, "divergence": "reverse"}),
+    "online_dpo": ObjectiveSpec(row_kind=PROMPTS, settings=_DPO),
+    "distill": ObjectiveSpec(row_kind=SUPERVISED, settings={"teacher": None, "divergence": "forward"}),
+    "online_distill": ObjectiveSpec(row_kind=PROMPTS, settings={"teacher": None, "divergence": "reverse"}),
 }
 
 
@@ -183,19 +183,19 @@ class ObjectiveConfig(BaseConfig):
     attempts. Such prompts have no gradient."""
 
     @property
-    def row(self) -> ObjectiveSpec:
+    def spec(self) -> ObjectiveSpec:
         """Properties of the objective."""
         return OBJECTIVES[self.name]
 
     @property
     def is_online(self) -> bool:
         """Whether the model generates the answers during training."""
-        return self.row.rows == PROMPTS
+        return self.spec.row_kind == PROMPTS
 
     @property
     def distills(self) -> bool:
         """Whether the loss compares the model with a teacher."""
-        return "divergence" in self.row.settings
+        return "divergence" in self.spec.settings
 
     @property
     def needs_rewards(self) -> bool:
@@ -212,16 +212,16 @@ class ObjectiveConfig(BaseConfig):
         """Settings that the objective uses, including defaults."""
         return {
             key: default if getattr(self, key) is None else getattr(self, key)
-            for key, default in self.row.settings.items()
+            for key, default in self.spec.settings.items()
         }
 
     def describe_kind_mismatch(self, kind: str) -> tuple[str, str] | None:
         """Returns the problem and the remedy if the objective cannot train on rows of this kind, else None."""
-        if kind == self.row.rows:
+        if kind == self.spec.row_kind:
             return None
-        fitting = " or ".join(name for name, row in OBJECTIVES.items() if row.rows == kind)
+        fitting = " or ".join(name for name, row in OBJECTIVES.items() if row.row_kind == kind)
         problem = f"{ROW_KINDS[kind]} cannot be used with objective.name={self.name}, which needs "
-        return f"{problem}{ROW_KINDS[self.row.rows]}.", f"Set objective.name={fitting}, or use other data."
+        return f"{problem}{ROW_KINDS[self.spec.row_kind]}.", f"Set objective.name={fitting}, or use other data."
 
     @model_validator(mode="after")
     def check_settings(self) -> Self:
@@ -229,8 +229,8 @@ class ObjectiveConfig(BaseConfig):
             if key.startswith("teacher_"):
                 if getattr(self, key) and not self.teacher:
                     raise ValueError(f"{key} needs objective.teacher. Set it, or remove {key}")
-            elif key != "name" and getattr(self, key) is not None and key not in self.row.settings:
-                used = ", ".join(self.row.settings) or "no other key"
+            elif key != "name" and getattr(self, key) is not None and key not in self.spec.settings:
+                used = ", ".join(self.spec.settings) or "no other key"
                 raise ValueError(f"{key} is not used by objective.name={self.name}, which uses {used}. Remove it")
         return self
 

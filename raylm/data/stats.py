@@ -70,7 +70,7 @@ def compute_data_stats(section: DataConfig, source: TokenizerSource, *, checks_c
     row_tokens = section.max_seq_len * (2 if {PAIRS, LABELED} & report.kinds.keys() else 1)
     packed = plan_epoch(
         table.lengths, max_seq_len=row_tokens, packing=section.packing, shuffle=section.shuffle, seed=0, epoch=0
-    ).num_rows
+    ).num_packed_sequences
     return counts | {
         "packed_rows": packed,
         "padding": round(1 - report.tokens / (packed * row_tokens), 4),

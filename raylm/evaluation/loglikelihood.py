@@ -220,7 +220,7 @@ class Scorer:
         parts = [part for group in groups for part in group]
         batch = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
         images = [image for part in parts for image in part.images]
-        pixels = self._images.pixels(images)
+        pixels = self._images.load_pixels(images)
         batch = replace(batch, group_sizes=tuple(map(len, groups)), images=pixels).to(self._device)
         with torch.no_grad(), autocast(self._precision, self._device), self._module.override_objective(_score_tokens):
             log_probs, is_best = self._run(batch)

@@ -148,7 +148,7 @@ class ScoreStage:
         began = time.monotonic()
         rows = [self._read(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
         sequences = [tokens for _, answers in rows if isinstance(answers, list) for tokens in answers]
-        scores = iter(self._model.scores(sequences))
+        scores = iter(self._model.score(sequences))
         lines = []
         failed = Counter[str]()
         for row, answers in rows:

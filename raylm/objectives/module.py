@@ -68,14 +68,14 @@ class LossModule(nn.Module):
         """Returns the sums of the objective over the batch (Objective), or the result of the function that `computing`
         has set."""
         causal = unwrap_model(self.model)
-        return self.compute_output(self._compute, causal, self.hidden(causal, batch), batch)
+        return self.compute_output(self._compute, causal, self.compute_hidden_states(causal, batch), batch)
 
     def call(self, function: Callable[[], None]) -> None:
         """Calls a function that uses the weights outside of a forward pass. FSDP gathers the weights for this call."""
         function()
 
     @contextmanager
-    def computing(self, function: Compute) -> Iterator[None]:
+    def override_objective(self, function: Compute) -> Iterator[None]:
         """Within the block, a forward pass returns the result of `function` instead of the objective."""
         self._compute = function
         try:
@@ -93,18 +93,18 @@ class LossModule(nn.Module):
         widths = torch.repeat_interleave(spread, lengths, output_size=embedded.shape[1])[None, :, None]
         return embedded + (torch.rand_like(embedded) * 2 - 1) * widths.to(embedded.dtype)
 
-    def trainable(self) -> list[tuple[str, nn.Parameter]]:
+    def named_trainable_parameters(self) -> list[tuple[str, nn.Parameter]]:
         """Returns the parameters that required gradients when this object was created, with their names in the model.
 
         Some may be frozen at the moment (training/callbacks/lisa.py).
         """
         return [(name, p) for name, p in self.model.named_parameters() if name in self._trainable]
 
-    def flops(self, *, tokens: float, loss_tokens: float) -> float:
+    def count_flops(self, *, tokens: float, loss_tokens: float) -> float:
         """Returns the floating-point operations of a step, for the parameters that currently require gradients."""
         return count_step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
 
-    def hidden(self, causal: Any, batch: PackedBatch) -> Tensor:
+    def compute_hidden_states(self, causal: Any, batch: PackedBatch) -> Tensor:
         """Returns the last hidden states, (tokens, hidden_size), multiplied by the scale of the logits."""
         if not (self.shares_prompts and batch.group_sizes and not batch.images):
             return self._run_decoder(causal, batch)

@@ -47,7 +47,7 @@ class PolicyGradientObjective:
         """See Objective."""
         settings = self._settings
         samples = batch.rollout_inputs
-        log_probs = self.log_probs(causal, hidden, batch)
+        log_probs = self.compute_log_probs(causal, hidden, batch)
         self.losses = log_probs.detach()
         if samples is None:  # a batch without labels
             return torch.cat([log_probs.sum()[None], log_probs.new_zeros(len(self.metrics))])
@@ -77,7 +77,7 @@ class PolicyGradientObjective:
         self.losses = losses.detach()
         return torch.stack([losses.sum(), *(one.detach().float().sum() for one in metrics)])
 
-    def log_probs(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
+    def compute_log_probs(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the log-probability of each label with loss, (loss_tokens,) fp32, at the temperature of the
         answers."""
         labeled = find_labeled_positions(batch.labels, batch.loss_tokens)

@@ -113,14 +113,14 @@ class KtoObjective:
         """See Objective."""
         settings = self._settings
         labels = batch.margins_or_labels
-        margins = settings["beta"] * labels * (self.log_ratios(causal, hidden, batch)[:, 0] - self.baseline)
+        margins = settings["beta"] * labels * (self.compute_log_ratios(causal, hidden, batch)[:, 0] - self.baseline)
         weights = torch.where(labels > 0, settings["desirable_weight"], settings["undesirable_weight"])
         metrics = (margins > 0, margins, torch.full_like(labels, self.baseline))
         losses = weights * torch.sigmoid(-margins)
         self.losses = losses.detach()
         return torch.stack([losses.sum(), *(metric.detach().float().sum() for metric in metrics)])
 
-    def log_ratios(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
+    def compute_log_ratios(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the log-probabilities minus those before training, (rows, sequences per row) fp32."""
         assert self.reference is not None, "the reference log-probabilities are missing"
         per_row = len(batch.seq_lengths) // max(1, len(batch.margins_or_labels))

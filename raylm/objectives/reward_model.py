@@ -47,7 +47,7 @@ class RewardModel:
         self._module = frozen.module
         self.max_seq_len = get_max_positions(self._module.model.config)
 
-    def scores(self, sequences: Sequence[TokenSequence]) -> list[float]:
+    def score(self, sequences: Sequence[TokenSequence]) -> list[float]:
         """Returns the score of each sequence. Sequences of similar length are packed into one forward pass."""
         scores = [0.0] * len(sequences)
         lengths = np.array([len(tokens.input_ids) for tokens in sequences], np.int64)

@@ -38,7 +38,7 @@ class ModelUse:
     """A model, and the rows that it will read."""
 
     role: Role
-    section: ModelConfig
+    config: ModelConfig
     max_seq_len: int | None = None
     """Length of the longest sequence in tokens. None: the caller rejects sequences beyond the model's context."""
     row_tokens: int = MAX_FORWARD_TOKENS
@@ -87,7 +87,7 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
         trust_remote_code=objective.teacher_trust_remote_code,
     )
     kept_rows = _kept_rows(config) if config.strategy == "fsdp" else None
-    return replace(make_policy_use(config), role=TEACHER, section=section, kept_rows=kept_rows)
+    return replace(make_policy_use(config), role=TEACHER, config=section, kept_rows=kept_rows)
 
 
 def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:

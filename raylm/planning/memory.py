@@ -168,7 +168,7 @@ def _memory(
     parts = _shapes(module.parameters(), shards if shards_weights else 1, by_rows=is_fsdp)
     weights = sum(math.prod(part) * p.itemsize for part, p in zip(parts, module.parameters(), strict=True))
     if config.objective.teacher:
-        weights += _teacher_bytes(make_teacher_use(config).section, precision) // (shards if is_fsdp else 1)
+        weights += _teacher_bytes(make_teacher_use(config).config, precision) // (shards if is_fsdp else 1)
     if config.method.quantized:
         saved = _saved_by_nf4(blocks)
         full -= saved

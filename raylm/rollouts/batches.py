@@ -72,14 +72,14 @@ def build_step_batches(
         places = np.array([(step, place, 0, 0) for place in (members[::2] if is_pairs else members)], ROW_ORIGIN)
         batch = replace(collate(ids, labeled), step=step, group_sizes=sequences, rows=places)
         if is_pairs:
-            batch = replace(batch, values=torch.zeros(len(packed)), digests=np.array(packed, np.uint64))
+            batch = replace(batch, margins_or_labels=torch.zeros(len(packed)), digests=np.array(packed, np.uint64))
         elif advantages is not None:
             samples = RolloutInputs(
                 log_probs=_tensor(np.concatenate([log_probs[place][masks[place]] for place in members])),
                 advantages=_tensor(np.repeat(advantages[members], counts[members])),
                 weights=_tensor(np.repeat(weights[members], counts[members])),
             )
-            batch = replace(batch, samples=samples)
+            batch = replace(batch, rollout_inputs=samples)
         batches.append(batch)
     own = batches[rank::world_size]
     return [*own, *(make_empty_batch() for _ in range(max(1, -(-len(batches) // world_size)) - len(own)))]

@@ -240,7 +240,7 @@ class ModelScorer:
             conversation = {**asked, "messages": [*asked["messages"], *_without_reasoning(turns, self._markers)]}
             rendering = self._rows.render(ParsedRow("conversation", conversation), 0)
             encoded += self._encoder.encode(rendering.sequences[-1:])
-        scores = iter(self._model.scores([one for one in encoded if isinstance(one, TokenSequence)]))
+        scores = iter(self._model.score([one for one in encoded if isinstance(one, TokenSequence)]))
         return [
             read_score(next(scores))
             if isinstance(one, TokenSequence)

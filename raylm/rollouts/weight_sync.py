@@ -83,7 +83,7 @@ class MergedWeights:
         self._config = config
         section = config.model.model_copy(update={"attention": "auto"})
         self._model = prepare_model(load_for_sharding(section, torch.device("cpu"), precision="fp32"), config)
-        self._trainable = LossModule(self._model).trainable() if config.method.merges else []
+        self._trainable = LossModule(self._model).named_trainable_parameters() if config.method.merges else []
         for _, parameter in self._trainable:
             parameter.data = parameter.data.float()  # modules_to_save has the data type of the base
 

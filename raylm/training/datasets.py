@@ -145,7 +145,7 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
     logger.info("data.train: an epoch has %s, the run has %s", about, f"{training.max_steps:,}")
     windows = WindowedData(
         files=list(resolved.train_files),
-        section=section,
+        config=section,
         objective=config.objective,
         source=source,
         sizes=np.bincount(sample.table.weights.sources, minlength=len(section.train)).tolist(),
@@ -228,7 +228,7 @@ def evaluation_plan(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
             epoch=0,
         )
         epochs.append(EpochPlan(sequences[epoch.sequences], epoch.offsets))
-    return BatchOrder(tuple(epochs), micro, sum(-(-epoch.num_rows // micro) for epoch in epochs))
+    return BatchOrder(tuple(epochs), micro, sum(-(-epoch.num_packed_sequences // micro) for epoch in epochs))
 
 
 def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights) -> BatchOrder:
@@ -309,6 +309,6 @@ def expected_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tupl
         epoch=0,
         weights=weights,
     )
-    in_epoch = -(-round(epoch.num_rows * scale) // training.global_batch_size)
+    in_epoch = -(-round(epoch.num_packed_sequences * scale) // training.global_batch_size)
     steps = min(in_epoch * training.max_epochs, training.max_steps or in_epoch * training.max_epochs)
     return (in_epoch,) * -(-steps // in_epoch), steps, round(lengths[epoch.sequences].sum() * scale / in_epoch)

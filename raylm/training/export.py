@@ -137,7 +137,7 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: Path) -> Exp
         experts_folder=run.path if needs_experts else None,
     )
     model = prepare_model(base, config)
-    trainable = LossModule(model).trainable()
+    trainable = LossModule(model).named_trainable_parameters()
     if not config.method.merges:
         check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
         return export(config, run, model, meta, state=state)

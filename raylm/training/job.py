@@ -81,8 +81,8 @@ class SessionCalls:
 class WorkerData:
     """Functions that return one worker's share of the data.
 
-    train: micro-batches from the start step on. evaluation: all evaluation batches; their `epoch` is the number of the
-    evaluation set. reference: each row of both once, except those with the given digests.
+    train: micro-batches from the start step on. evaluation: all evaluation batches; their `eval_set` is the number of
+    the evaluation set. reference: each row of both once, except those with the given digests.
     """
 
     train: Callable[[], Iterable["PackedBatch"]] = lambda: ()

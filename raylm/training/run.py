@@ -74,7 +74,7 @@ def run_training(
             outcome = run_workers(replace(started, job=job), may_use_driver=may_use_driver)
             events.write("sending metrics to trackers")
         prepared = started.data.prepared
-        summary = prepared.windows.summary() if prepared.windows else prepared.report.summarize()
+        summary = prepared.windows.summarize() if prepared.windows else prepared.report.summarize()
         started.data.write_summary(run, summary)
         exported = outcome.exported_step is not None
         export_dir = _place(run, run.export) if exported else None

@@ -371,7 +371,7 @@ class Session:
             return list(prompt)
         row = {"prompt": prompt} if isinstance(prompt, str) else prompt
         raw = _raw_table([row])
-        table = self._prompts.table(raw)
+        table = self._prompts.tokenize(raw)
         _, report = make_table([table], [_FILE], [SourceConfig(path=_FILE.path)], NO_REWARDS)
         report.check_unused_content(raw["text"].to_pylist())
         (found,) = table.to_pylist()
@@ -387,7 +387,7 @@ def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[Trai
     engines = {key.removeprefix("rollout."): value for key, value in flat.items() if key.startswith("rollout.")}
     others = {key: value for key, value in flat.items() if not key.startswith("rollout.")}
     name = others.get("objective.name")
-    if name in OBJECTIVES and OBJECTIVES[name].rows == PROMPTS:  # else the error would ask for rewards
+    if name in OBJECTIVES and OBJECTIVES[name].row_kind == PROMPTS:  # else the error would ask for rewards
         raise ConfigError(f"objective.name={name}", "cannot be used in a session.", "See docs/sessions.md.")
     config = load_config(TrainConfig, {"model.path": str(model), **_DEFAULTS}, _without_unused(others))
     objective = config.objective

@@ -152,9 +152,9 @@ def test_what_asks_nothing_has_a_reason(row: dict[str, Any], options: dict[str, 
 @pytest.mark.parametrize("prompt", ["hello ", "hello  ", "hello\n", "hello"])
 def test_a_text_to_continue_has_the_tokens_before_the_trained_answer(tokenizer: Any, prompt: str) -> None:
     """The space before an answer is a part of its first token."""
-    (row,) = rows_of(tokenizer).table(table_of([json.dumps({"prompt": prompt, "completion": "yes"})])).to_pylist()
+    (row,) = rows_of(tokenizer).tokenize(table_of([json.dumps({"prompt": prompt, "completion": "yes"})])).to_pylist()
     answer = row["loss_mask"].index(True)
-    assert PromptEncoder(tokenizer, "tiny", "none").text_ids(prompt) == row["input_ids"][:answer]
+    assert PromptEncoder(tokenizer, "tiny", "none").encode_text(prompt) == row["input_ids"][:answer]
 
 
 def test_plain_text_is_gone_on_with_as_it_stands(tokenizer: Any, tiny_model_dir: Any) -> None:
@@ -162,8 +162,8 @@ def test_plain_text_is_gone_on_with_as_it_stands(tokenizer: Any, tiny_model_dir:
     assert asked({"question": "c", "answer": "d"}, template="none").text == "c"
     loaded = load_tokenizer(str(tiny_model_dir))
     plain = PromptEncoder(loaded, "tiny", "none")
-    assert plain.text_ids("hello <|im_end|>") == loaded("hello ")["input_ids"] + plain.text_ids("<|im_end|>")
-    assert loaded.convert_tokens_to_ids("<|im_end|>") not in plain.text_ids("hello <|im_end|>")
+    assert plain.encode_text("hello <|im_end|>") == loaded("hello ")["input_ids"] + plain.encode_text("<|im_end|>")
+    assert loaded.convert_tokens_to_ids("<|im_end|>") not in plain.encode_text("hello <|im_end|>")
     assert plain.stop_token_ids == []
     assert PromptEncoder(loaded, "tiny", "chatml").stop_token_ids == [loaded.convert_tokens_to_ids("<|im_end|>")]
     messages = [turn("user", "hello"), turn("assistant", "yes"), turn("user", "who are you?")]
@@ -171,7 +171,7 @@ def test_plain_text_is_gone_on_with_as_it_stands(tokenizer: Any, tiny_model_dir:
         answered = {"messages": [*messages, turn("assistant", "X")]}
         (segments,) = load_chat_template(name, loaded, "tiny").render(answered).sequences
         whole = "".join(segment.text for segment in segments)
-        prompt = loaded.decode(PromptEncoder(loaded, "tiny", name).ids({"messages": messages}))
+        prompt = loaded.decode(PromptEncoder(loaded, "tiny", name).encode_conversation({"messages": messages}))
         assert whole.startswith(f"{prompt}X"), "as training renders it, up to the answer"
 
 

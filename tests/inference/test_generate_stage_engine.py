@@ -133,7 +133,7 @@ def test_every_row_gets_a_line_and_a_fault_its_reason(answer: Any, tokenizer: An
     assert "role 'bot'" in lines[3]["error"]
     assert all(line["answer"] is None for line in lines if "error" in line)
     for line in (lines[0], lines[4], lines[6]):
-        prompt = PromptEncoder(tokenizer, "tiny").ids({"messages": line["messages"]})
+        prompt = PromptEncoder(tokenizer, "tiny").encode_conversation({"messages": line["messages"]})
         assert line["prompt_tokens"] == len(prompt)
         assert 0 < line["tokens"] <= 6
         assert line["finish_reason"] in ("stop", "length")

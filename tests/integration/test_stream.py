@@ -132,11 +132,15 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     found: dict[int, float] = {}
     for batch in iter_planned_batches(store, plan, 2):
         pairs_of_batch = gather_sequences(store, batch.rows)
-        assert len(pairs_of_batch.input_ids) == 2 * len(pairs_of_batch.digests) == 2 * len(pairs_of_batch.values)
+        assert (
+            len(pairs_of_batch.input_ids)
+            == 2 * len(pairs_of_batch.digests)
+            == 2 * len(pairs_of_batch.margins_or_labels)
+        )
         assert sum(map(len, pairs_of_batch.input_ids)) <= 2 * config.row_tokens
-        found |= dict(zip(pairs_of_batch.digests.tolist(), pairs_of_batch.values.tolist(), strict=True))
+        found |= dict(zip(pairs_of_batch.digests.tolist(), pairs_of_batch.margins_or_labels.tolist(), strict=True))
     assert 8 <= len(found) < 40
-    assert {int(value) for value in found.values()} == {store.rows[place] for place in plan.used()}
+    assert {int(value) for value in found.values()} == {store.rows[place] for place in plan.find_used_sequences()}
     known = np.array(sorted(found)[:3], np.uint64)
     batches = iter_missing_batches(store, plan, known, row_tokens=config.row_tokens)
     assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]

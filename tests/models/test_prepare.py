@@ -49,7 +49,9 @@ def test_every_nth_block_is_computed_again(deep_model: Path, tmp_path: Path, set
         each(_batch(5, 9, 3)).backward()
     assert [number for number in range(5) if calls[number] == 2] == twice
     assert all(calls[number] == 1 for number in range(5) if number not in twice)
-    for (_, one), (_, other) in zip(module.named_trainable_parameters(), plain.trainable(), strict=True):
+    for (_, one), (_, other) in zip(
+        module.named_trainable_parameters(), plain.named_trainable_parameters(), strict=True
+    ):
         torch.testing.assert_close(one.grad, other.grad)
 
 
@@ -87,7 +89,9 @@ def test_compiled_blocks_compute_the_same_and_serve_all_lengths(deep_model: Path
         torch.testing.assert_close(losses[0], losses[1], rtol=1e-5, atol=0)
         graphs.append(counters["stats"]["unique_graphs"])
     assert graphs == [4] * len(graphs), "compiled once for five blocks and all numbers of tokens and sequences"
-    for (_, one), (_, other) in zip(module.named_trainable_parameters(), plain.trainable(), strict=True):
+    for (_, one), (_, other) in zip(
+        module.named_trainable_parameters(), plain.named_trainable_parameters(), strict=True
+    ):
         torch.testing.assert_close(one.grad, other.grad, rtol=1e-4, atol=1e-4)
 
 

@@ -63,7 +63,12 @@ def batch_of_all(samples: RolloutInputs) -> PackedBatch:
     labels = ANSWERS.flatten()
     lengths = torch.full((len(ANSWERS),), 2)
     return PackedBatch(
-        torch.zeros(1, len(labels), dtype=torch.int64), labels[None], labels, lengths, len(labels), samples=samples
+        torch.zeros(1, len(labels), dtype=torch.int64),
+        labels[None],
+        labels,
+        lengths,
+        len(labels),
+        rollout_inputs=samples,
     )
 
 
@@ -127,7 +132,7 @@ def test_ratios_are_limited_as_in_the_papers(
     samples = RolloutInputs(*(torch.tensor([value]) for value in (math.log(0.9 / ratio), advantage, 1.0)))
     labels = torch.tensor([0, IGNORE_INDEX])
     batch = PackedBatch(
-        torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, samples=samples
+        torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, rollout_inputs=samples
     )
     objective = PolicyGradientObjective(ObjectiveConfig(**settings), temperature=1.0)
     assert objective(causal, torch.ones(2, 1), batch)[0].item() == pytest.approx(expected, abs=1e-5)

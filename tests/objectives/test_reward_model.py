@@ -80,10 +80,10 @@ def test_an_exported_reward_model_has_the_scores_of_the_trained_one(
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]
     checkpoint = list_checkpoints(tmp_path / "run/checkpoints")[-1]
     model = prepare_model(load_model(config.model, CPU, scores=True), config)
-    restore_weights(LossModule(model).trainable(), open_state(checkpoint, read_meta(checkpoint)))
+    restore_weights(LossModule(model).named_trainable_parameters(), open_state(checkpoint, read_meta(checkpoint)))
     with torch.no_grad():
         expected = LossModule(model).eval()
-        with expected.computing(compute_sequence_scores):
+        with expected.override_objective(compute_sequence_scores):
             scores = expected(ROWS.batch(range(5)))
     assert scores.abs().min() > 0
     result = export_checkpoint(config, RunDir(tmp_path / "run"), checkpoint)

@@ -46,7 +46,7 @@ class Rows:
             for number in range(per_step):
                 if ((step - start) * per_step + number) % world == rank:
                     epoch, sequences = plan.get_sequences(step, number * micro, micro)
-                    yield replace(self.batch(sequences), step=step, epoch=epoch)
+                    yield replace(self.batch(sequences), step=step, eval_set=epoch)
 
     def batch(self, rows: Iterable[int]) -> PackedBatch:
         """Returns some rows as one micro-batch."""
@@ -77,7 +77,9 @@ class PairRows(Rows):
         sequences = [side for row in chosen for side in self.sides[row]]
         batch = collate([ids for ids, _ in sequences], [mask for _, mask in sequences])
         margins = torch.from_numpy(self.margins[np.array(chosen, int)])
-        return replace(batch, digests=np.array(chosen, np.uint64), values=margins, group_sizes=(2,) * len(chosen))
+        return replace(
+            batch, digests=np.array(chosen, np.uint64), margins_or_labels=margins, group_sizes=(2,) * len(chosen)
+        )
 
     def missing(self, known: np.ndarray, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
         """The rows of a rank whose digests are not known, three at a time."""

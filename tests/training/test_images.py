@@ -46,7 +46,7 @@ class PictureRows(Rows):
         """See Rows."""
         chosen = list(rows)
         images = [image for row in chosen for image in self.images[row]]
-        return replace(super().batch(chosen), images=self._reader.pixels(images))
+        return replace(super().batch(chosen), images=self._reader.load_pixels(images))
 
 
 @pytest.fixture(scope="module")
@@ -164,7 +164,7 @@ def test_with_a_blank_image_gradients_have_the_order_of_a_batch_with_images(
     module.zero_grad()
     order.clear()
     states = module.compute_hidden_states(module.model, text)
-    text = append_sequences(text, BatchReader(ModelConfig(path=str(vision_model_dir))).blank_image())
+    text = append_sequences(text, BatchReader(ModelConfig(path=str(vision_model_dir))).make_blank_image_batch())
     torch.testing.assert_close(module.compute_hidden_states(module.model, text)[: len(states)], states)
     module(text).backward()
     assert order == expected

@@ -43,19 +43,19 @@ class PackedBatch:
     """Number of labels without IGNORE_INDEX."""
     step: int = 0
     """Training: number of the step."""
-    epoch: int = 0
+    eval_set: int = 0
     """Evaluation: number of the dataset."""
     rows: np.ndarray = field(default_factory=lambda: np.zeros(0, ROW_ORIGIN))
     """Training: (rows,) where each sequence or pair comes from. Online training: step, and number of the answer."""
     digests: np.ndarray = field(default_factory=lambda: np.zeros(0, np.uint64))
     """Preferences: (pairs,) uint64, identifies each row, which consists of two sequences
     (data/formats/preference_pairs.py)."""
-    values: Tensor = field(default_factory=lambda: torch.zeros(0))
+    margins_or_labels: Tensor = field(default_factory=lambda: torch.zeros(0))
     """Preferences: (pairs,) fp32, margin or label of each row."""
     group_sizes: tuple[int, ...] = ()
     """Preferences, online training, evaluation of answers: numbers of consecutive sequences with the same prompt, which
     is computed once (objectives/shared_prefix.py). Empty if unknown."""
-    samples: RolloutInputs | None = None
+    rollout_inputs: RolloutInputs | None = None
     """Online training: see Samples."""
     images: dict[str, Tensor] = field(default_factory=dict)
     """Vision-language models: further arguments with the pixels of all images. Empty if there are none."""
@@ -72,17 +72,19 @@ class PackedBatch:
         """Copies the batch to a device, except seq_lengths."""
         return self._copy(lambda tensor: tensor.to(device, non_blocking=True))
 
-    def pinned(self) -> "PackedBatch":
+    def pin_memory(self) -> "PackedBatch":
         """Copies the batch to page-locked memory. The host does not wait for copies from there to a GPU."""
         return self._copy(Tensor.pin_memory)
 
     def _copy(self, copy: Callable[[Tensor], Tensor]) -> "PackedBatch":
-        copied = {name: copy(getattr(self, name)) for name in ("input_ids", "position_ids", "labels", "values")}
+        copied = {
+            name: copy(getattr(self, name)) for name in ("input_ids", "position_ids", "labels", "margins_or_labels")
+        }
         images = {name: copy(values) for name, values in self.images.items()}
-        samples = self.samples and RolloutInputs(
-            *(value if value is None else copy(value) for value in _values(self.samples))
+        samples = self.rollout_inputs and RolloutInputs(
+            *(value if value is None else copy(value) for value in _values(self.rollout_inputs))
         )
-        return replace(self, **copied, samples=samples, images=images)
+        return replace(self, **copied, rollout_inputs=samples, images=images)
 
 
 def _values(samples: RolloutInputs) -> list[Tensor | None]:

@@ -33,13 +33,13 @@ class EpochPlan:
     offsets: np.ndarray
 
     @property
-    def num_rows(self) -> int:
+    def num_packed_sequences(self) -> int:
         """Number of packed rows in the epoch."""
         return len(self.offsets) - 1
 
-    def rows(self, first: int, count: int) -> np.ndarray:
+    def get_sequences(self, first: int, count: int) -> np.ndarray:
         """Returns the sequences of `count` packed rows. Rows after the end of the epoch are empty."""
-        start, end = np.minimum([first, first + count], self.num_rows)
+        start, end = np.minimum([first, first + count], self.num_packed_sequences)
         return self.sequences[self.offsets[start] : self.offsets[end]]
 
 

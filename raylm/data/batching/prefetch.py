@@ -49,16 +49,16 @@ class BatchReader:
         read = replace(
             collate(found.input_ids, found.loss_masks),
             step=batch.step,
-            epoch=batch.epoch,
+            eval_set=batch.epoch,
             rows=found.rows,
             digests=found.digests,
-            values=torch.from_numpy(found.values),
-            group_sizes=(2,) * len(found.values),
-            images=self.pixels(found.images),
+            margins_or_labels=torch.from_numpy(found.margins_or_labels),
+            group_sizes=(2,) * len(found.margins_or_labels),
+            images=self.load_pixels(found.images),
         )
-        return read.pinned() if torch.cuda.is_available() else read
+        return read.pin_memory() if torch.cuda.is_available() else read
 
-    def pixels(self, images: list[str]) -> dict[str, Tensor]:
+    def load_pixels(self, images: list[str]) -> dict[str, Tensor]:
         """Returns the arguments of the model for the images of a batch, none without images. images: see
         data.images.load_image. Raises DataError if an image cannot be read or has changed."""
         if not images:
@@ -73,7 +73,7 @@ class BatchReader:
         inputs = self._processor.image_processor([loaded], return_tensors="pt")
         return {name: inputs[name] for name in MODEL_INPUTS if name in inputs}
 
-    def blank_image(self) -> PackedBatch:
+    def make_blank_image_batch(self) -> PackedBatch:
         """Returns a batch with the tokens and the pixels of a small image, without labels."""
         from PIL import Image
 

@@ -39,7 +39,7 @@ def iter_missing_batches(
     table: TokenTable, plan: BatchOrder, known: np.ndarray, *, row_tokens: int
 ) -> Iterator[BatchIndices]:
     """Yields the rows that a run uses, packed and without duplicates. Rows with known digests are skipped."""
-    rows = plan.used()
+    rows = plan.find_used_sequences()
     rows = rows[np.unique(table.digests[rows], return_index=True)[1]]
     rows = rows[~np.isin(table.digests[rows], known)]
     for members in pack_best_fit(table.lengths[rows], row_tokens):

@@ -24,18 +24,18 @@ class BatchOrder:
 
     def count_steps_in_epoch(self, epoch: int) -> int:
         """Returns the number of global batches in an epoch, including a smaller last one."""
-        return -(-self.epochs[epoch].num_rows // self.global_batch_size)
+        return -(-self.epochs[epoch].num_packed_sequences // self.global_batch_size)
 
     @property
     def steps_per_epoch(self) -> tuple[int, ...]:
         """Number of global batches of each epoch."""
         return tuple(map(self.count_steps_in_epoch, range(len(self.epochs))))
 
-    def tokens_per_step(self, lengths: np.ndarray) -> float:
+    def compute_tokens_per_step(self, lengths: np.ndarray) -> float:
         """Returns the mean number of tokens in a global batch of the first epoch. lengths: tokens of each sequence."""
         return float(lengths[self.epochs[0].sequences].sum()) / max(1, self.count_steps_in_epoch(0))
 
-    def used(self) -> np.ndarray:
+    def find_used_sequences(self) -> np.ndarray:
         """Returns the indices of all sequences that the run uses, ascending and without duplicates."""
         sequences: list[np.ndarray] = [np.zeros(0, np.int64)]
         left = self.num_steps
@@ -46,7 +46,7 @@ class BatchOrder:
             left -= min(left, self.count_steps_in_epoch(epoch))
         return np.unique(np.concatenate(sequences))
 
-    def rows(self, step: int, position: int, count: int = 1) -> tuple[int, np.ndarray]:
+    def get_sequences(self, step: int, position: int, count: int = 1) -> tuple[int, np.ndarray]:
         """Returns the epoch, and the sequences of `count` packed rows from `position` on in the global batch of `step`
         (from 0). Rows after the end of the epoch are empty."""
         first = 0
@@ -89,5 +89,5 @@ def plan_run(
             weights=weights,
         )
         epochs.append(plan)
-        num_steps += -(-plan.num_rows // global_batch_size)
+        num_steps += -(-plan.num_packed_sequences // global_batch_size)
     return BatchOrder(tuple(epochs), global_batch_size, num_steps if max_steps is None else min(num_steps, max_steps))

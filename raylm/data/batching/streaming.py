@@ -50,7 +50,7 @@ class WindowedData:
     """
 
     files: Sequence[SourceFile]
-    section: DataConfig
+    config: DataConfig
     objective: ObjectiveConfig
     source: TokenizerSource
     sizes: Sequence[float]
@@ -62,7 +62,7 @@ class WindowedData:
     steps_per_epoch: tuple[int, ...]
     node: str
 
-    def summary(self) -> dict[str, Any]:
+    def summarize(self) -> dict[str, Any]:
         """Returns the total counts of all windows that the run has read, in the form of DataReport.summary."""
         return dict(reduce(_sum, (line["data"] for line in _read_log(self.folder))))
 
@@ -161,7 +161,7 @@ def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
     Raises DataError for rows that stop a run (`data.on_bad_row`, `data.max_bad_ratio`), for unused content, and for
     rows of another kind.
     """
-    section = data.section
+    section = data.config
     tokenizer = data.source.load()
     while start.step < data.num_steps:
         for blocks in split_windows(_tokenize(data, tokenizer, start), section.window_tokens or 1):
@@ -182,8 +182,8 @@ def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
 
 def _check_total(data: WindowedData) -> None:
     """Raises DataError if too many of the rows that were read so far cannot be used."""
-    total = data.summary()
-    problem = describe_bad_share(total["used"], total["rejected"], data.section.max_bad_ratio)
+    total = data.summarize()
+    problem = describe_bad_share(total["used"], total["rejected"], data.config.max_bad_ratio)
     if problem or not total["used"]:
         raise DataError("data.train", problem or "no row can be used.", f"See {data.folder / REJECTED_FILE}.")
 
@@ -194,13 +194,13 @@ def _plan_window(data: WindowedData, start: Position, table: TokenTable, blocks:
     epoch = plan_epoch(
         table.lengths,
         max_seq_len=data.max_seq_len,
-        packing=data.section.packing,
-        shuffle=data.section.shuffle,
+        packing=data.config.packing,
+        shuffle=data.config.shuffle,
         seed=int(np.random.SeedSequence([data.seed, start.number]).generate_state(1)[0]),
         epoch=start.epoch + start.number,  # of a weight of 0.1, each window uses another tenth
         weights=table.weights,
     )
-    num_steps = -(-epoch.num_rows // data.global_batch_size)
+    num_steps = -(-epoch.num_packed_sequences // data.global_batch_size)
     table = replace(table, refs=[ray.put(block) for block in blocks])
     return Window(start, table, BatchOrder((epoch,), data.global_batch_size, num_steps))
 
@@ -261,7 +261,7 @@ def _tokenize(data: WindowedData, tokenizer: Any, start: Position) -> Iterator[p
     # The actors reserve no CPU, because elastic workers reserve all CPUs of a cluster.
     pool = ray.data.ActorPoolStrategy(size=actors)
     dataset = tokenize_stage(
-        raw, data.files, data.section, data.source, tokenizer, pool, num_threads=max(1, cpus // actors), num_cpus=0
+        raw, data.files, data.config, data.source, tokenizer, pool, num_threads=max(1, cpus // actors), num_cpus=0
     )
     yield from dataset.iter_batches(batch_size=None, batch_format="pyarrow")
 
@@ -278,7 +278,7 @@ def _rows_of(data: WindowedData, dataset: int, start: Position) -> Iterator[tupl
     for number, file in enumerate(data.files):
         if file.source != dataset or number < last_file:
             continue
-        for row in select_rows(number, file, data.section, data.seed):
+        for row in select_rows(number, file, data.config, data.seed):
             if number != last_file or row.index > last_index:
                 yield (num_read + 0.5) / max(1.0, data.sizes[dataset]), number, row
                 num_read += 1

@@ -52,7 +52,7 @@ class Cache:
             remedy = "Set data.cache to another folder, or to false."
             raise DataError(shown(self.root), f"cannot be used for the cache: {error}.", remedy) from None
 
-    def shards(self) -> list[str] | None:
+    def list_shards(self) -> list[str] | None:
         """Returns the names of the shards; None if the entry is absent. Raises OSError and ValueError."""
         system, folder = self._open()
         try:

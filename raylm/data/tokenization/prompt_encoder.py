@@ -38,7 +38,7 @@ class PromptEncoder:
         self._encoder = Encoder(tokenizer)
         self._literals = ControlTokenEscaper(list_control_tokens(tokenizer))
 
-    def ids(self, conversation: Mapping[str, Any]) -> list[int]:
+    def encode_conversation(self, conversation: Mapping[str, Any]) -> list[int]:
         """Returns the token ids of the prompt for the next answer. Names of control tokens in messages stay text.
 
         Raises RowProblem if the template rejects the conversation, or the tokenizer cannot keep the names as text.
@@ -52,7 +52,7 @@ class PromptEncoder:
         """Returns whether a text is a prompt to which the template was already applied."""
         return self._template is not None and self._template.is_rendered_prompt(text)
 
-    def text_ids(self, text: str) -> list[int]:
+    def encode_text(self, text: str) -> list[int]:
         """Returns the token ids of plain text to continue, with the start token that the tokenizer adds. Raises
         RowProblem.
 

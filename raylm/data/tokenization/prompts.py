@@ -61,7 +61,7 @@ class PromptReader:
         self._max_tokens = max_tokens
         self._use = use
 
-    def table(self, rows: pa.Table) -> pa.Table:
+    def tokenize(self, rows: pa.Table) -> pa.Table:
         """Returns prompts (PROMPTS_SCHEMA) of raw rows (RAW_SCHEMA). The result contains unusable rows too."""
         return pa.Table.from_pylist([self._prompt(row) for row in rows.to_pylist()], PROMPTS_SCHEMA)
 
@@ -110,7 +110,7 @@ class PromptReader:
         options = {"tools": list(question.tools), "chat_template_kwargs": question.chat_template_kwargs}
         if isinstance(row.get("prompt"), str) and self._encoders[file].is_rendered(row["prompt"]):
             raise RowProblem("has a prompt that already has the chat template.", "Write the prompt as messages.")
-        ids = self._encoders[file].ids({"messages": messages, **options})
+        ids = self._encoders[file].encode_conversation({"messages": messages, **options})
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"
             raise UnusedRow("too_long", f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}.", len(ids))

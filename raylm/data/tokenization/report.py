@@ -153,7 +153,7 @@ class DataReport:
             line += f"; shares of an epoch's tokens: {shares}"
         return line
 
-    def summary(self) -> dict[str, object]:
+    def summarize(self) -> dict[str, object]:
         """Returns the counts as plain values."""
         names = ("rows", "used", "for_evaluation", "sequences", "tokens", "loss_tokens")
         return {

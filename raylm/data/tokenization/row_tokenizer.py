@@ -99,7 +99,7 @@ class RowTokenizer:
         self._written = WrittenTokens(tokenizer)
         self._images = ImageTokenExpander(load_processor)
 
-    def table(self, rows: pa.Table) -> pa.Table:
+    def tokenize(self, rows: pa.Table) -> pa.Table:
         """Tokenizes rows: RAW_SCHEMA -> TOKENS_SCHEMA. The result contains unusable rows too, with the reason."""
         raw = rows.to_pylist()
         parsed_rows = [self._parse(row) for row in raw]
@@ -153,7 +153,7 @@ class RowTokenizer:
         except Exception as error:
             return as_row_problem(error)
 
-    def _render(self, sides: RowConversations | RowProblem, file: int) -> "_Rendered | RowProblem":
+    def _render(self, sides: RowConversations | RowProblem, file: int) -> "RenderedRow | RowProblem":
         if isinstance(sides, RowProblem):
             return sides
         try:
@@ -265,7 +265,7 @@ class RowTokenizer:
         return Rendering(sequences, rendering.dropped or ("" if ends else _NO_END))
 
     def _fit(
-        self, rendered: "_Rendered", encoded: Sequence[TokenSequence | RowProblem], file: int
+        self, rendered: "RenderedRow", encoded: Sequence[TokenSequence | RowProblem], file: int
     ) -> tuple[list[TokenSequence], list[str], int]:
         """Returns the sequences of a row, the parts that are not trained, and the length of the first of two sequences
         that are stored as one (0 if there is one)."""

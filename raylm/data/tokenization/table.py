@@ -64,7 +64,7 @@ class Sequences:
     loss_masks: list[np.ndarray]
     rows: np.ndarray
     digests: np.ndarray
-    values: np.ndarray
+    margins_or_labels: np.ndarray
     images: list[str]
 
 

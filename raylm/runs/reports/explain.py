@@ -59,7 +59,9 @@ class ExplainedRow:
     reward: float | None = None
 
 
-def explain(run_dir: Path, *, step: int | None = None, row: str | None = None, count: int = 10) -> list[ExplainedRow]:
+def explain_run(
+    run_dir: Path, *, step: int | None = None, row: str | None = None, count: int = 10
+) -> list[ExplainedRow]:
     """Explains a step, a row or the whole run. See `raylm.explain`."""
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
@@ -145,7 +147,7 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
                 left.remove(raw.index)
             if not left:
                 break
-        for line in rows_of.table(build_raw_table(number, found)).to_pylist():
+        for line in rows_of.tokenize(build_raw_table(number, found)).to_pylist():
             for one in wanted[wanted["index"] == line["index"]]:
                 if one["digest"] == line["digest"] % 2**32:
                     parts = [

@@ -70,7 +70,7 @@ def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = 
     """Returns the means of the loss and of the objective's metrics over the batches of all ranks.
 
     All ranks must call it. They may have different numbers of batches. names: names of the datasets, if each should
-    also have its own loss. The `epoch` of a batch is the number of its dataset.
+    also have its own loss. `PackedBatch.eval_set` is the index of its dataset.
     """
     strategy = run.strategy
     objective = run.strategy.module.objective
@@ -78,7 +78,7 @@ def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = 
     totals = torch.zeros(len(names) or 1, 3 + len(objective.metrics), dtype=torch.float64, device=strategy.device)
     for batch, sums in forward_all(run, batches, "evaluates"):
         counts = torch.tensor([objective.count(batch), batch.loss_tokens], device=strategy.device)
-        totals[batch.epoch if names else 0] += torch.cat([sums, counts])
+        totals[batch.eval_set if names else 0] += torch.cat([sums, counts])
     totals = strategy.sum_over_ranks(totals)
     *sums, units, labels = totals.sum(0).tolist()
     loss, *metrics = (value / units for value in sums)

@@ -20,7 +20,7 @@ class KtoBaseline(Callback):
         objective = run.strategy.module.objective
         assert isinstance(objective, KtoObjective)
         totals = torch.zeros(2, device=run.strategy.device)
-        with run.strategy.module.override_objective(objective.log_ratios):
+        with run.strategy.module.override_objective(objective.compute_log_ratios):
             for batch, log_ratios in forward_all(run, run.micro_batches, "computes the baseline"):
                 totals += torch.stack([log_ratios[:, -1].sum(), log_ratios.new_tensor(len(batch.margins_or_labels))])
         total, count = run.strategy.sum_over_ranks(totals).tolist()

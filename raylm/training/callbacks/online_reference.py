@@ -34,7 +34,7 @@ class OnlineReference(Callback):
             return
         objective: Any = run.strategy.module.objective
         is_pairs = isinstance(objective, PairObjective)
-        compute = (lambda *states: compute_sequence_log_probs(*states)[0]) if is_pairs else objective.log_probs
+        compute = (lambda *states: compute_sequence_log_probs(*states)[0]) if is_pairs else objective.compute_log_probs
         with self._initial_weights(run.strategy), run.strategy.module.override_objective(compute):
             found = list(forward_all(run, run.micro_batches, "computes the log-probabilities before training"))
         if is_pairs:
@@ -45,7 +45,8 @@ class OnlineReference(Callback):
         else:
             run.micro_batches = [
                 replace(
-                    batch, samples=batch.rollout_inputs and replace(batch.rollout_inputs, reference=log_probs.cpu())
+                    batch,
+                    rollout_inputs=batch.rollout_inputs and replace(batch.rollout_inputs, reference=log_probs.cpu()),
                 )
                 for batch, log_probs in found
             ]

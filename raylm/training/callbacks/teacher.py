@@ -45,10 +45,16 @@ class Teacher(Callback):
         batches = []
         for batch in run.micro_batches:
             run.beat("computes the log-probabilities of the teacher")
-            with torch.no_grad(), autocast(run.precision, device), module.override_objective(objective.log_probs):
+            with (
+                torch.no_grad(),
+                autocast(run.precision, device),
+                module.override_objective(objective.compute_log_probs),
+            ):
                 reference = module(batch.to(device)).cpu()
             batches.append(
-                replace(batch, samples=batch.rollout_inputs and replace(batch.rollout_inputs, reference=reference))
+                replace(
+                    batch, rollout_inputs=batch.rollout_inputs and replace(batch.rollout_inputs, reference=reference)
+                )
             )
         run.micro_batches = batches
         self._teacher.release()

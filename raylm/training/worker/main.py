@@ -217,5 +217,5 @@ def strategy_settings(config: TrainConfig, model: Any, precision: str, world_siz
     if config.strategy == "deepspeed":
         hidden_size = model.config.get_text_config().hidden_size
         settings = deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
-        return settings, precision, BatchReader(config.model).blank_image
+        return settings, precision, BatchReader(config.model).make_blank_image_batch
     return (config.fsdp_or_default, precision) if config.strategy == "fsdp" else ()

@@ -36,14 +36,14 @@ def read_dataset_rows(section: DataConfig, source: TokenizerSource) -> list[list
     problem = "There are no rows."
     for number in numbers:
         raw = next(read_files([number], files, section, seed=0))
-        sequences = tokenizer.table(raw).select(["input_ids", "reason", "problem"]).to_pylist()
+        sequences = tokenizer.tokenize(raw).select(["input_ids", "reason", "problem"]).to_pylist()
         problem = next((f"A row {row['problem']}" for row in sequences if row["reason"]), problem)
         if all(row["reason"] for row in sequences):
             try:
                 prompts = PromptReader(files, section, source, max_tokens=_NO_LIMIT)
             except ModelError:  # the model has no chat template
                 continue
-            sequences = prompts.table(raw).select(["input_ids", "reason"]).to_pylist()
+            sequences = prompts.tokenize(raw).select(["input_ids", "reason"]).to_pylist()
         usable = [row["input_ids"] for row in sequences if not row["reason"]]
         if 0 < len(usable) < len(sequences):
             skipped = counted(len(sequences) - len(usable), "row")

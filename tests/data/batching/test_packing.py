@@ -36,7 +36,7 @@ def test_an_epoch_is_a_function_of_its_arguments(
 def test_padding_is_small_on_conversations_of_usual_lengths() -> None:
     lengths = np.random.default_rng(0).gamma(2.0, 70.0, 5000).astype(np.int32).clip(5, 1024)
     plan = plan_epoch(lengths, max_seq_len=1024, packing=True, shuffle=True, seed=0, epoch=0)
-    assert lengths.sum() / (plan.num_rows * 1024) > 0.97
+    assert lengths.sum() / (plan.num_packed_sequences * 1024) > 0.97
 
 
 def test_the_order_differs_between_epochs_and_seeds() -> None:
@@ -52,15 +52,15 @@ def test_the_order_differs_between_epochs_and_seeds() -> None:
 def test_without_shuffling_the_order_of_the_files_is_kept() -> None:
     plan = plan_epoch(np.array([5, 7, 3]), max_seq_len=8, packing=False, shuffle=False, seed=0, epoch=4)
     assert plan.sequences.tolist() == [0, 1, 2]
-    assert plan.num_rows == 3
+    assert plan.num_packed_sequences == 3
 
 
 def test_steps_cover_each_epoch_once_with_a_short_last_batch() -> None:
     run = plan_run(np.full(10, 8), max_seq_len=8, packing=True, shuffle=True, seed=0, num_epochs=2, global_batch_size=4)
     assert run.num_steps == 6
-    assert run.tokens_per_step(np.full(10, 8)) == pytest.approx(80 / 3)
+    assert run.compute_tokens_per_step(np.full(10, 8)) == pytest.approx(80 / 3)
     for epoch in range(2):
-        rows = [run.rows(step, place) for step in range(epoch * 3, epoch * 3 + 3) for place in range(4)]
+        rows = [run.get_sequences(step, place) for step in range(epoch * 3, epoch * 3 + 3) for place in range(4)]
         assert {e for e, _ in rows} == {epoch}
         assert [len(sequences) for _, sequences in rows] == [1] * 10 + [0] * 2
         assert sorted(int(s) for _, sequences in rows for s in sequences) == list(range(10))

@@ -102,7 +102,7 @@ def without_actors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tokenizes in this process, because actors of Ray Data need longer to start than the rest of the test."""
 
     def tokenized(data: WindowedData, tokenizer: Any, start: streaming.Position) -> Iterator[pa.Table]:
-        rows = build_row_tokenizer(data.files, data.section, data.source, tokenizer)
+        rows = build_row_tokenizer(data.files, data.config, data.source, tokenizer)
         yield from map(rows.tokenize, iter_raw_tables(streaming.mixed_rows(data, start)))
 
     monkeypatch.setattr(streaming, "_tokenize", tokenized)
@@ -142,8 +142,8 @@ def test_a_run_takes_the_steps_of_its_windows(data: WindowedData, tiny_model_dir
         _steps(data)
     with pytest.raises(DataError, match=r"cannot be used with objective\.name=reward"):
         _steps(replace(data, objective=ObjectiveConfig(name="reward")))
-    section = data.section.model_copy(update={"on_bad_row": "quarantine"})
-    data = replace(data, section=section, num_steps=8, folder=tmp_path)
+    section = data.config.model_copy(update={"on_bad_row": "quarantine"})
+    data = replace(data, config=section, num_steps=8, folder=tmp_path)
     expected = _steps(data)
     config: dict[str, Any] = {
         "model.path": str(tiny_model_dir),
@@ -155,7 +155,7 @@ def test_a_run_takes_the_steps_of_its_windows(data: WindowedData, tiny_model_dir
         "export.enabled": False,
     }
     result = in_driver.train(config)
-    assert result.data == data.summary()
+    assert result.data == data.summarize()
     assert result.data["rejected"] == {"malformed": 1}
     assert json.loads((tmp_path / "trained" / "rejected.jsonl").read_text())["line"] == 36
     tokens = [sum(len(row["input_ids"]) for row in expected[step : step + 2]) for step in range(0, 16, 2)]
@@ -212,11 +212,11 @@ def test_windows_skip_blank_rows_and_stop_at_unused_content(data: WindowedData) 
 @pytest.mark.usefixtures("ray_cluster", "without_actors")
 def test_windows_without_usable_rows(data: WindowedData) -> None:
     """They have no steps. Rows after the last usable one are also checked."""
-    section = data.section.model_copy(update={"on_bad_row": "quarantine", "window_tokens": 1})
+    section = data.config.model_copy(update={"on_bad_row": "quarantine", "window_tokens": 1})
     path = Path(data.files[2].path)
     usable = path.read_text()
     path.write_text(usable + "{broken\n" * 8)
-    in_rows = replace(data, section=section, num_steps=90)
+    in_rows = replace(data, config=section, num_steps=90)
     expected = _steps(in_rows)
     assert {row["epoch"] for row in expected} == {0, 1}
     for start in (1, 79, 80, 81):
@@ -226,7 +226,7 @@ def test_windows_without_usable_rows(data: WindowedData) -> None:
     path.write_text("{broken\n" * 80)
     (data.folder / streaming.WINDOWS_FILE).unlink()
     with pytest.raises(DataError, match=r"rows are rejected \(malformed \d+\), more than data.max_bad_ratio=0.2"):
-        _steps(replace(data, section=section))
+        _steps(replace(data, config=section))
 
 
 @pytest.mark.usefixtures("ray_cluster")
@@ -283,7 +283,7 @@ def test_the_cache_does_not_change_the_data_of_a_resumed_run(
 
 @pytest.mark.usefixtures("ray_cluster", "without_actors")
 def test_a_fraction_of_a_dataset_is_used_over_all_windows(data: WindowedData, tokenizer: Any) -> None:
-    sources = [data.section.train[0], data.section.train[1].model_copy(update={"weight": 0.25})]
-    section = data.section.model_copy(update={"train": tuple(sources), "window_tokens": 60})
-    used = _numbers(tokenizer, [row for row in _steps(replace(data, section=section)) if not row["epoch"]])
+    sources = [data.config.train[0], data.config.train[1].model_copy(update={"weight": 0.25})]
+    section = data.config.model_copy(update={"train": tuple(sources), "window_tokens": 60})
+    used = _numbers(tokenizer, [row for row in _steps(replace(data, config=section)) if not row["epoch"]])
     assert sum(number >= 60 for number in used) == pytest.approx(20 / 4, abs=1)

@@ -17,7 +17,7 @@ PAIR = {"prompt": "who?", "chosen": "yes, me", "rejected": "no"}
 
 
 def _rows(tokenizer: Any, *rows: Any, **options: Any) -> list[dict[str, Any]]:
-    return rows_of(tokenizer, **options).table(table_of([json.dumps(row) for row in rows])).to_pylist()
+    return rows_of(tokenizer, **options).tokenize(table_of([json.dumps(row) for row in rows])).to_pylist()
 
 
 def _sides(tokenizer: Any, row: dict[str, Any]) -> list[tuple[str, str]]:
@@ -186,7 +186,7 @@ def test_an_unusable_answer_costs_no_other_row(tokenizer: Any) -> None:
 
 
 def test_rows_of_another_kind_than_the_objective_needs_are_an_error(tokenizer: Any) -> None:
-    heads = [rows_of(tokenizer).table(table_of([json.dumps(row) for row in (PAIR, PAIR, chat("a", "b"))]))]
+    heads = [rows_of(tokenizer).tokenize(table_of([json.dumps(row) for row in (PAIR, PAIR, chat("a", "b"))]))]
     _, report = make_table(heads, [SourceFile("a.json")], [SourceConfig(path="a.json")])
     with pytest.raises(DataError, match=r"data.train: 2 of 3 sequences: preference pairs .* cannot be used with"):
         report.check_kind("data.train", ObjectiveConfig())

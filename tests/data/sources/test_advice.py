@@ -292,7 +292,7 @@ def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> No
 def test_rows_without_a_file_get_advice(tokenizer: Any) -> None:
     """As those of a session."""
     text = json.dumps({"text": QUESTION, "label": ANSWER})
-    block = rows_of(tokenizer).table(table_of([text]))
+    block = rows_of(tokenizer).tokenize(table_of([text]))
     _, report = make_table([block], [SourceFile("rows")], [SourceConfig(path="rows")])
     with pytest.raises(DataError, match=r"`columns: \{prompt: text, response: label\}`.* remove it from the rows"):
         report.check_unused_content([text])

@@ -29,7 +29,7 @@ def test_an_entry_is_complete_or_absent(cache: Cache) -> None:
     cache.commit([shard])
     assert cache.list_shards() == [shard]
     assert cache.read(shard) == TABLE
-    assert Cache(cache.root, "other").shards() is None
+    assert Cache(cache.root, "other").list_shards() is None
 
 
 @pytest.mark.parametrize("damage", ["flipped", "shorter", "gone"])

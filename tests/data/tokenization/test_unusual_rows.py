@@ -141,7 +141,7 @@ def test_there_are_enough() -> None:
 
 @pytest.mark.parametrize(("text", "problem"), [row[1:] for row in NASTY], ids=[row[0] for row in NASTY])
 def test_what_becomes_of_it(tokenizer: Any, text: str, problem: str) -> None:
-    table = rows_of(tokenizer).table(table_of([text]))
+    table = rows_of(tokenizer).tokenize(table_of([text]))
     assert table.schema == TOKENS_SCHEMA
     (row,) = table.to_pylist()
     if problem:
@@ -167,6 +167,6 @@ def test_an_exception_in_a_template_costs_one_row(tokenizer: Any) -> None:
     other.chat_template = other.chat_template.replace(
         "{{ message", "{{ '' if 1 // message['content']|length }}{{ message", 1
     )
-    table = rows_of(other).table(table_of([_chat(U, A), _chat(_user(""), A), _chat(U, A)]))
+    table = rows_of(other).tokenize(table_of([_chat(U, A), _chat(_user(""), A), _chat(U, A)]))
     assert table["reason"].to_pylist() == ["", "malformed", ""]
     assert table["problem"][1].as_py().startswith("the chat template of m fails: ZeroDivisionError")

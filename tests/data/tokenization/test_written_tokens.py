@@ -9,7 +9,7 @@ PROMPT = "<|im_start|>user\nwho<|im_end|>\n<|im_start|>assistant\n"
 
 
 def tokenize(tokenizer: Any, *rows: Any, **options: Any) -> list[tuple[Any, ...]]:
-    table = rows_of(tokenizer, **options).table(table_of([json.dumps(row) for row in rows]))
+    table = rows_of(tokenizer, **options).tokenize(table_of([json.dumps(row) for row in rows]))
     return [(row["input_ids"], row["loss_mask"], row["omitted"], row["problem"]) for row in table.to_pylist()]
 
 

@@ -52,7 +52,7 @@ def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) ->
 
         def evaluation() -> Iterator[PackedBatch]:
             for number, rows in enumerate(sets):
-                yield from (replace(part, epoch=number) for part in rows.stream(make_plan(config, rows), 1))
+                yield from (replace(part, eval_set=number) for part in rows.stream(make_plan(config, rows), 1))
 
         return run_in_process(config, ROWS, evaluation=evaluation)[-1]
 

@@ -56,7 +56,7 @@ def test_an_exported_checkpoint_has_the_trained_experts(method: list[str], tmp_p
     run_in_process(config, Rows())
     checkpoint = list_checkpoints(tmp_path / "run/checkpoints")[-1]
     trained = prepare_model(load_model(config.model, torch.device("cpu")), config)
-    restore_weights(LossModule(trained).trainable(), open_state(checkpoint, read_meta(checkpoint)))
+    restore_weights(LossModule(trained).named_trainable_parameters(), open_state(checkpoint, read_meta(checkpoint)))
     result = export_checkpoint(config, RunDir(tmp_path / "run"), checkpoint)
     exported, report = AutoModelForCausalLM.from_pretrained(result.export_dir, output_loading_info=True)
     assert not any(report.values())
