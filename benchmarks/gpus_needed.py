@@ -48,9 +48,9 @@ def gpus_needed(folder: Path, method: str) -> str:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.models.structure import get_decoder_blocks
-    from raylm.planning.estimate import _meta_module
-    from raylm.planning.memory import _memory
-    from raylm.planning.trace import Traced, trace_micro_batch
+    from raylm.planning.estimate import _build_meta_module
+    from raylm.planning.memory import _estimate_memory
+    from raylm.planning.trace import TracedMemory, trace_micro_batch
 
     def config_of(gpus: int) -> TrainConfig:
         training = {"method": method, "precision": "bf16", "gradient_checkpointing": True, "global_batch_size": 64}
@@ -61,11 +61,11 @@ def gpus_needed(folder: Path, method: str) -> str:
             TrainConfig, {"model": {"path": str(folder)}, "data": data, "training": training, "cluster": cluster}
         )
 
-    module, _ = _meta_module(config_of(2), "bf16")
+    module, _ = _build_meta_module(config_of(2), "bf16")
     blocks = list(get_decoder_blocks(module.model))
 
     @cache
-    def trace(scattered: bool, accumulated: bool, converted: bool) -> Traced:
+    def trace(scattered: bool, accumulated: bool, converted: bool) -> TracedMemory:
         parts = [parameter for block in blocks for parameter in block.parameters()] if scattered else ()
         sizes = {"tokens": 4096, "loss_tokens": 2048, "sequences": 4}
         options = {"accumulated": accumulated, "scattered": parts, "converted": converted}
@@ -73,7 +73,10 @@ def gpus_needed(folder: Path, method: str) -> str:
 
     for gpus in (1, 2, 4, 8, 16, 32, 64):
         peak = (
-            _memory(config_of(gpus), module, blocks, trace, {}, precision="bf16", on_gpu=True, chosen=True).peak / GIB
+            _estimate_memory(
+                config_of(gpus), module, blocks, trace, {}, precision="bf16", on_gpu=True, chosen=True
+            ).peak
+            / GIB
         )
         if peak < USABLE_GIB:
             return f"{gpus} ({peak:.0f})"

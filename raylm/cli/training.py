@@ -128,9 +128,9 @@ def _plan(options: Any) -> int:
     if options.json:
         print(json.dumps({**dataclasses.asdict(plan), "fits": plan.fits}))
     else:
-        from raylm.planning.report import plan_lines
+        from raylm.planning.report import format_plan
 
-        print("\n".join(plan_lines(plan)))
+        print("\n".join(format_plan(plan)))
     return 0 if plan.fits else 3
 
 
@@ -182,7 +182,7 @@ def _outline(source: Any, overrides: list[str], *, as_json: bool) -> None:
         raise ConfigError("sweep --dry-run", "has no configuration.", "Add a YAML file.")
     config = load_config(SweepConfig, source, overrides)
     from raylm.tuning.run import outline_sweep
-    from raylm.tuning.space import describe
+    from raylm.tuning.space import format_settings
 
     outline = outline_sweep(config, source)
     if as_json:
@@ -191,7 +191,7 @@ def _outline(source: Any, overrides: list[str], *, as_json: bool) -> None:
     print(f"folder          {outline.sweep_dir}")
     print(f"trials          {outline.trials or 'until the budget is used up'}, by {outline.metric} ({outline.mode})")
     for number, settings in enumerate(outline.first):
-        print(f"trial {number:<10}{describe(settings)}")
+        print(f"trial {number:<10}{format_settings(settings)}")
     if outline.trials is None or outline.trials > len(outline.first):
         print("…")
 

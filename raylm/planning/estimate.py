@@ -13,7 +13,7 @@ from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
-from raylm.planning.memory import Memory, layout_name, memory_table
+from raylm.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.checks import check_device
 from raylm.training.datasets import evaluation_plan, expected_steps, warn_of_length
@@ -108,7 +108,7 @@ def plan_training(
         evaluated = estimate_dataset(config.data.eval, config.data, source, seed=config.run.seed, where="data.eval")
         if evaluated.exact:
             evaluation_plan(config, evaluated.table.lengths, evaluated.table.weights.sources)
-    module, trainable = _meta_module(config, precision)
+    module, trainable = _build_meta_module(config, precision)
     steps_per_epoch, steps, tokens_per_step = expected_steps(config, data)
     if data.source != "beginning":  # else the number of steps is unknown
         warn_of_length(config, steps)
@@ -123,7 +123,7 @@ def plan_training(
         rate_source = f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
     limit, limit_source = _limit(device, workers, memory_gib)
     row_tokens = config.training.micro_batch_size * config.row_tokens // config.training.sequence_parallel_size
-    memory = memory_table(
+    memory = estimate_memory_by_strategy(
         module,
         config,
         tokens=row_tokens,
@@ -139,7 +139,7 @@ def plan_training(
     return Plan(
         model=config.model.path,
         method=config.training.method,
-        strategy=layout_name(config),
+        strategy=format_strategy(config),
         workers=workers,
         device=device.type,
         precision=precision,
@@ -181,7 +181,7 @@ def _device(config: TrainConfig) -> torch.device:
     return torch.device("cuda", 0) if gpu else torch.device("cpu")
 
 
-def _meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
+def _build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
     """Returns the module of the first training step on the meta device, and the number of parameters that the run
     trains."""
     from raylm.models.attention.packed import resolve_attention

@@ -24,15 +24,15 @@ from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
-from raylm.planning.optimizer_state import owned_bytes, state_bytes
-from raylm.planning.trace import Traced, trace_micro_batch
+from raylm.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
+from raylm.planning.trace import TracedMemory, trace_micro_batch
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)
 """Bytes of a 4-bit element with its share of the scales, which are quantized too (arXiv:2305.14314)."""
 QUANTIZING_ON_CPU = 3.4
 """Memory that bitsandbytes needs to quantize a matrix on CPUs, as a multiple of its size in fp32. On GPUs it is 1."""
-LAYOUTS: tuple[tuple[str, dict[str, Any]], ...] = (
+STRATEGY_VARIANTS: tuple[tuple[str, dict[str, Any]], ...] = (
     ("single", {}),
     ("ddp", {}),
     ("fsdp", {}),
@@ -73,7 +73,7 @@ class Memory:
     fits: bool
 
 
-def layout_name(config: TrainConfig) -> str:
+def format_strategy(config: TrainConfig) -> str:
     """Returns the strategy and its settings in the form of the command line, without defaults."""
     settings: dict[str, Any] = {}
     if config.strategy == "fsdp":
@@ -84,7 +84,7 @@ def layout_name(config: TrainConfig) -> str:
     return " ".join((config.strategy, *(f"{key}={str(value).lower()}" for key, value in settings.items())))
 
 
-def memory_table(
+def estimate_memory_by_strategy(
     module: LossModule,
     config: TrainConfig,
     *,
@@ -106,7 +106,7 @@ def memory_table(
     zero_settings = deepspeed_config(with_zero, hidden_size=hidden_size)["zero_optimization"]
 
     @cache
-    def trace(scattered: bool, accumulated: bool, converted: bool) -> Traced:
+    def trace(scattered: bool, accumulated: bool, converted: bool) -> TracedMemory:
         return trace_micro_batch(
             module,
             tokens=tokens,
@@ -120,14 +120,16 @@ def memory_table(
 
     configs = [
         _with_strategy(config, strategy, settings)
-        for strategy, settings in LAYOUTS
+        for strategy, settings in STRATEGY_VARIANTS
         if (on_gpu or not settings.get("cpu_offload"))
         and not (config.method.quantized and strategy == "deepspeed")
         and supports_strategy(config.optimizer.name, strategy)
     ]
-    layouts = {layout_name(one): one for one in configs} | {layout_name(config): config}
+    layouts = {format_strategy(one): one for one in configs} | {format_strategy(config): config}
     rows = (
-        _memory(one, module, blocks, trace, zero_settings, precision=precision, on_gpu=on_gpu, chosen=one is config)
+        _estimate_memory(
+            one, module, blocks, trace, zero_settings, precision=precision, on_gpu=on_gpu, chosen=one is config
+        )
         for one in layouts.values()
     )
     return tuple(replace(row, fits=row.peak + (0 if on_gpu else row.host) <= limit_bytes) for row in rows)
@@ -143,11 +145,11 @@ def _with_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any])
     )
 
 
-def _memory(
+def _estimate_memory(
     config: TrainConfig,
     module: LossModule,
     blocks: Sequence[nn.Module],
-    trace: Callable[[bool, bool, bool], Traced],
+    trace: Callable[[bool, bool, bool], TracedMemory],
     zero_settings: Mapping[str, Any],
     *,
     precision: str,
@@ -179,9 +181,9 @@ def _memory(
     if stage:  # DeepSpeed's buffers include the blocks that LISA freezes
         gradients = _elements(_shapes([p for _, p in module.named_trainable_parameters()], ranks, by_rows=False)) * FP32
     if shards_state and get_optimizer_spec(config.optimizer.name).from_full_weight:
-        optimizer, exchanged = owned_bytes(named, config, ranks)
+        optimizer, exchanged = estimate_sharded_optimizer_bytes(named, config, ranks)
     else:
-        optimizer = state_bytes(config.optimizer, shapes, names=names)
+        optimizer = estimate_state_bytes(config.optimizer, shapes, names=names)
     has_master_copy = stage in (1, 2) or (stage == 3 and config.deepspeed_or_default.offload_optimizer)
     optimizer += gradients * (has_master_copy + (config.training.ema_decay is not None))
 
@@ -189,7 +191,9 @@ def _memory(
     held = ((weights, offloads_weights), (gradients, offloads_state), (optimizer, offloads_state))
     host = sum(size for size, is_offloaded in held if is_offloaded)
     if config.checkpoint.asynchronous:
-        host += (_bytes(trained) + state_bytes(config.optimizer, [p.shape for p in trained], names=names)) // shards
+        host += (
+            _bytes(trained) + estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
+        ) // shards
     held_weights, held_gradients, held_state = (0 if is_offloaded else size for size, is_offloaded in held)
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     gathered, buckets, sent = _buffers(config, module, blocks, zero_settings, FP32 // 2 if converted else None)
@@ -215,7 +219,7 @@ def _memory(
         loading = max(rest + rest // shards, weights + (quantizing or block))
     in_update = held_weights + held_gradients + held_state + buckets + max(exchanged, sent)
     return Memory(
-        name=layout_name(config),
+        name=format_strategy(config),
         workers=ranks,
         chosen=chosen,
         weights=weights,

@@ -23,7 +23,7 @@ _SCALARS = {Tensor.item: 0.5, Tensor.__float__: 0.5, Tensor.__int__: 1, Tensor._
 """Values returned when an optimizer reads a number from a fake tensor. 1.0 would divide by zero in bias corrections."""
 
 
-def state_bytes(
+def estimate_state_bytes(
     section: OptimizerConfig, shapes: Sequence[Sequence[int]], *, names: Sequence[str] | None = None
 ) -> int:
     """Returns the size of the optimizer state after the first step, for parameters of these shapes.
@@ -60,7 +60,9 @@ class _Scalars(TorchFunctionMode):
         return _SCALARS[func] if func in _SCALARS else func(*args, **(kwargs or {}))
 
 
-def owned_bytes(named: Sequence[tuple[str, nn.Parameter]], config: TrainConfig, ranks: int) -> tuple[int, int]:
+def estimate_sharded_optimizer_bytes(
+    named: Sequence[tuple[str, nn.Parameter]], config: TrainConfig, ranks: int
+) -> tuple[int, int]:
     """Returns the size of the largest optimizer state of a rank, and the memory that an update needs for communication:
     the ranges that are sent and received, and the full tensors, for weights and gradients."""
     owners = assign_owners({name: parameter.numel() for name, parameter in named}, ranks)
@@ -69,6 +71,6 @@ def owned_bytes(named: Sequence[tuple[str, nn.Parameter]], config: TrainConfig, 
     for rank in range(ranks):
         shapes = {name: parameter.shape for name, parameter in named if owners[name] == rank}
         sizes = [shape.numel() for shape in shapes.values()]
-        states.append(state_bytes(config.optimizer, list(shapes.values()), names=list(shapes)))
+        states.append(estimate_state_bytes(config.optimizer, list(shapes.values()), names=list(shapes)))
         exchanges.append(min(sum(sizes), max([BUCKET_ELEMENTS, *sizes])))
     return max(states), 6 * max(exchanges) * 4

@@ -13,7 +13,7 @@ _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communica
 """Fields of Memory. A table with all of them for each strategy would be 190 characters wide."""
 
 
-def plan_lines(plan: Plan) -> list[str]:
+def format_plan(plan: Plan) -> list[str]:
     """Returns the output of `raylm plan`."""
     sequences = counted(plan.sequences, "sequence")
     rows = counted(plan.rows_per_step, "packed row")
@@ -41,9 +41,9 @@ def plan_lines(plan: Plan) -> list[str]:
         f"time            {duration} at {plan.tokens_per_second:,.0f} tokens/s ({plan.rate_source})",
         "",
         f"memory of one rank in GiB; {_amount(plan.limit_bytes)} available ({plan.limit_source})",
-        *_totals(plan.memory),
+        *_format_totals(plan.memory),
         f"parts of {plan.chosen.name}:",
-        *_parts(plan.chosen),
+        *_format_parts(plan.chosen),
         f"a node with {counted(plan.node_workers, 'worker')} needs {_amount(plan.node_bytes)} GiB of host memory"
         + (f", {_amount(plan.node_limit_bytes)} available" if plan.node_limit_bytes else ""),
     ]
@@ -52,7 +52,7 @@ def plan_lines(plan: Plan) -> list[str]:
     return lines
 
 
-def _totals(rows: Sequence[Memory]) -> list[str]:
+def _format_totals(rows: Sequence[Memory]) -> list[str]:
     """Returns a table of the strategies with their total memory, at most 100 characters wide."""
     cells = [["", "workers", *_TOTALS, "fits"]]
     for row in rows:
@@ -62,7 +62,7 @@ def _totals(rows: Sequence[Memory]) -> list[str]:
     return _align(cells)
 
 
-def _parts(row: Memory) -> list[str]:
+def _format_parts(row: Memory) -> list[str]:
     """Returns a table of the tensors in the memory of a rank."""
     return _align([["  ", *_PARTS], ["  ", *(_amount(getattr(row, part)) for part in _PARTS)]])
 

@@ -34,7 +34,7 @@ _PRODUCTS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Traced:
+class TracedMemory:
     """Memory in addition to the weights, in bytes.
 
     activations: saved for the backward pass when the decoder is done. loss: maximum in addition to them while the loss
@@ -56,7 +56,7 @@ def trace_micro_batch(
     accumulated: bool,
     scattered: Collection[nn.Parameter] = (),
     converted: bool = False,
-) -> Traced:
+) -> TracedMemory:
     """Traces one forward and backward pass of a module on the meta device.
 
     tokens, loss_tokens, sequences: size of the micro-batch. accumulated: whether gradients of an earlier micro-batch
@@ -98,7 +98,7 @@ def trace_micro_batch(
             parameter.grad = None
         for parameter, data in masters.items():
             parameter.data = data
-    return Traced(activations, in_loss - activations, live.peak)
+    return TracedMemory(activations, in_loss - activations, live.peak)
 
 
 class _Live(TorchDispatchMode):

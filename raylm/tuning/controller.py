@@ -15,10 +15,10 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
 from raylm.training.launch.nodes import Resources
 from raylm.training.resolve import ResolvedRun
-from raylm.tuning.journal import Journal, Report, SweepState, end_session
+from raylm.tuning.journal import Journal, SweepState, TrialReport, end_attempt
 from raylm.tuning.search import Search
-from raylm.tuning.space import describe
-from raylm.tuning.trial_configs import Candidates
+from raylm.tuning.space import format_settings
+from raylm.tuning.trial_configs import TrialConfigs
 
 logger = logging.getLogger(__name__)
 
@@ -44,11 +44,11 @@ class TrialPlan:
         return str(self.number)
 
 
-class Session:
+class SweepController:
     """State of a sweep during one run of its driver. A resumed sweep has several sessions."""
 
     def __init__(
-        self, candidates: Candidates, search: Search, journal: Journal, resources: Resources, *, retry_failed: bool
+        self, candidates: TrialConfigs, search: Search, journal: Journal, resources: Resources, *, retry_failed: bool
     ) -> None:
         """retry_failed: trials that failed before continue from their newest checkpoint."""
         self._candidates = candidates
@@ -129,7 +129,7 @@ class Session:
             config = resolved.config
             self.journal.write("start", number=number)
             self._followers[number] = start_uploaders(config, self.trial_dir(number))
-            logger.info("trial %d starts: %s", number, describe(trial.settings))
+            logger.info("trial %d starts: %s", number, format_settings(trial.settings))
             return TrialPlan(
                 number,
                 resolved,
@@ -140,7 +140,7 @@ class Session:
             )
         return None
 
-    def record_report(self, number: int, report: Report) -> None:
+    def record_report(self, number: int, report: TrialReport) -> None:
         """Writes a report to the journal."""
         self._failures = 0
         self.journal.write("report", number=number, **asdict(report))
@@ -184,7 +184,7 @@ class Session:
     def close(self) -> None:
         """Marks trials that have not ended as unfinished, and waits for trackers."""
         self.state.seconds = self.seconds
-        end_session(self.state)
+        end_attempt(self.state)
         self._prune_checkpoints()  # a stopped trial writes one after its end is recorded
         for number in list(self._followers):
             self._close_trackers(number, "stopped")

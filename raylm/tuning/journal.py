@@ -26,7 +26,7 @@ ENDED = ("finished", "stopped", "failed")
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class TrialReport:
     """Report of a trial. value: the metric of the sweep; num_steps: number of planned steps; tokens: of all steps so
     far."""
 
@@ -51,7 +51,7 @@ class Trial:
     state: str = "unfinished"
     reason: str = ""
     is_lost: bool = False
-    reports: list[Report] = field(default_factory=list)
+    reports: list[TrialReport] = field(default_factory=list)
 
     @property
     def has_ended(self) -> bool:
@@ -59,11 +59,11 @@ class Trial:
         return self.state in ENDED
 
     @property
-    def last(self) -> Report | None:
+    def last(self) -> TrialReport | None:
         """The newest report."""
         return self.reports[-1] if self.reports else None
 
-    def best(self, mode: str) -> Report | None:
+    def best(self, mode: str) -> TrialReport | None:
         """Returns the best report, the earliest of equal ones. Values that are not finite do not count."""
         known = [report for report in self.reports if math.isfinite(report.value)]
         return (min if mode == "min" else max)(known, key=lambda report: report.value, default=None)
@@ -106,7 +106,7 @@ class SweepState:
 
         return sorted(self.trials.values(), key=rank)
 
-    def best(self, mode: str) -> tuple[Trial, Report] | None:
+    def best(self, mode: str) -> tuple[Trial, TrialReport] | None:
         """Returns the best trial and its best report."""
         first = next(iter(self.ranking(mode)), None)
         report = first.best(mode) if first else None
@@ -167,11 +167,11 @@ def read_journal(sweep_dir: Path) -> SweepState:
         except (ValueError, KeyError, TypeError):
             raise RunDirError(f"{path}:{number}", "is damaged.", "Start a new sweep in another folder.") from None
     state.seconds += last - started
-    end_session(state)
+    end_attempt(state)
     return state
 
 
-def end_session(state: SweepState) -> None:
+def end_attempt(state: SweepState) -> None:
     """Marks running trials as unfinished."""
     for trial in state.trials.values():
         trial.state = "unfinished" if trial.state == "running" else trial.state
@@ -189,7 +189,7 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
     event = line["event"]
     details = {key: value for key, value in line.items() if key not in ("event", "time")}
     if event == "session":
-        end_session(state)
+        end_attempt(state)
         state.folder = state.folder or details["folder"]
         state.until = state.until or details.get("until", 0.0)
     elif event == "trial":
@@ -200,7 +200,7 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
             trial.state = "running"
             trial.reason = ""
         elif event == "report":
-            trial.reports.append(Report(**details))
+            trial.reports.append(TrialReport(**details))
         else:
             trial.state = details["state"]
             trial.reason = details["reason"]

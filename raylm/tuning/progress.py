@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, JsonlTail, read_events
 from raylm.runs.worker_log import WorkerLog
 from raylm.tuning.journal import SweepState, Trial
-from raylm.tuning.space import describe
+from raylm.tuning.space import format_settings
 from raylm.utils.formatting import align_columns, clock, counted
 
 if TYPE_CHECKING:
-    from raylm.tuning.controller import Session
+    from raylm.tuning.controller import SweepController
 
 MAX_ROWS = 20
 
@@ -21,7 +21,7 @@ MAX_ROWS = 20
 class SweepProgress:
     """Formats the state of a sweep as lines of text."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, session: "SweepController") -> None:
         self._session = session
         self._metrics: dict[int, tuple[JsonlTail, dict[str, Any]]] = {}
         """Trial -> its metrics.jsonl, and the newest value of each metric."""
@@ -67,7 +67,14 @@ class SweepProgress:
             elif trial.last and "train/step_s" in newest:
                 left = clock((trial.last.num_steps - step) * newest["train/step_s"])
         steps = f"{step}/{trial.last.num_steps}" if trial.last else str(step)
-        return [str(trial.number), state, steps, f"{best.value:.4g}" if best else "", left, describe(trial.settings)]
+        return [
+            str(trial.number),
+            state,
+            steps,
+            f"{best.value:.4g}" if best else "",
+            left,
+            format_settings(trial.settings),
+        ]
 
     def _summary(self, state: SweepState) -> str:
         """Returns the number of trials by state, and the best trial."""

@@ -14,8 +14,8 @@ from raylm.config.sweep import SchedulerConfig
 from raylm.errors import last_line
 from raylm.runs.run_dir import RunDir
 from raylm.training.launch.ray_train import free_group
-from raylm.tuning.controller import Session
-from raylm.tuning.journal import Report, SweepState
+from raylm.tuning.controller import SweepController
+from raylm.tuning.journal import SweepState, TrialReport
 from raylm.tuning.trainable import SweepTrial
 from raylm.utils.cluster import environment_variables
 
@@ -32,7 +32,7 @@ _TUNE_ENVIRONMENT = {
 }
 
 
-def run_on_tune(session: Session, data: Mapping[str, Any], *, concurrency: int) -> None:
+def run_on_tune(session: SweepController, data: Mapping[str, Any], *, concurrency: int) -> None:
     """Runs trials until the session has no more. data: prepared datasets by `data_key`."""
     resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
     with environment_variables(_TUNE_ENVIRONMENT):
@@ -106,7 +106,7 @@ def _trial_name(trial: Any) -> str:
 class _Plans(Searcher):
     """Provides the plans of trials, which contain their settings."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SweepController) -> None:
         super().__init__()
         self._session = session
 
@@ -127,12 +127,12 @@ class _Plans(Searcher):
 class _JournalCallback(tune.Callback):
     """Records reports and ends of trials."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SweepController) -> None:
         self._session = session
 
     def on_trial_result(self, iteration: int, trials: list[Any], trial: Any, result: dict[str, Any], **_: Any) -> None:
         if result.get("report"):
-            self._session.record_report(trial.config["trial"].number, Report(**result["report"]))
+            self._session.record_report(trial.config["trial"].number, TrialReport(**result["report"]))
 
     def on_trial_complete(self, iteration: int, trials: list[Any], trial: Any, **_: Any) -> None:
         failure = trial.last_result.get("failure", "")
@@ -150,7 +150,7 @@ class _JournalCallback(tune.Callback):
 class _SessionStopper(tune.Stopper):
     """Stops all trials when the budget is used up or a signal stopped the sweep."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SweepController) -> None:
         self._session = session
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:

@@ -14,7 +14,7 @@ DATA_CPUS = 1
 """CPUs that each trial needs to tokenize its data, unless the sweep has prepared them."""
 
 
-def local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal["auto"]) -> int:
+def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal["auto"]) -> int:
     """Returns the number of logical CPUs for a local Ray: enough for the concurrent trials and their data.
 
     Raises ClusterError if the workers of one trial need more CPUs than the machine has.

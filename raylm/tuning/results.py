@@ -17,8 +17,8 @@ from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.run_dir import RunDir
 from raylm.training.resolve import with_absolute_inputs
-from raylm.tuning.journal import Report, SweepState, Trial
-from raylm.tuning.trial_configs import Candidates
+from raylm.tuning.journal import SweepState, Trial, TrialReport
+from raylm.tuning.trial_configs import TrialConfigs
 from raylm.utils.files import write_whole
 
 logger = logging.getLogger(__name__)
@@ -48,9 +48,9 @@ class SweepResult:
     seconds: float
 
 
-def finish_sweep(candidates: Candidates, state: SweepState, *, interrupted: bool, started: float) -> SweepResult:
+def finish_sweep(candidates: TrialConfigs, state: SweepState, *, interrupted: bool, started: float) -> SweepResult:
     """Writes the results of a sweep and returns their paths."""
-    rows = trial_rows(candidates, state)
+    rows = build_result_rows(candidates, state)
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"], lineterminator="\n")
     writer.writeheader()
@@ -76,7 +76,7 @@ def finish_sweep(candidates: Candidates, state: SweepState, *, interrupted: bool
     )
 
 
-def _keep_best(candidates: Candidates, trial: Trial, report: Report) -> tuple[str, str | None, str | None]:
+def _keep_best(candidates: TrialConfigs, trial: Trial, report: TrialReport) -> tuple[str, str | None, str | None]:
     """Writes best.yaml, makes `best` a link to the best trial, and exports its model if `export_best` is set. Returns
     the paths of the file, the best checkpoint and the model."""
     path = candidates.sweep_dir / BEST_FILE
@@ -103,7 +103,7 @@ def _keep_best(candidates: Candidates, trial: Trial, report: Report) -> tuple[st
     return str(path), checkpoint, None if export.returncode or not run.export.is_dir() else str(run.export)
 
 
-def trial_rows(candidates: Candidates, state: SweepState) -> list[dict[str, Any]]:
+def build_result_rows(candidates: TrialConfigs, state: SweepState) -> list[dict[str, Any]]:
     """Returns a row for each trial, the best first."""
     rows = []
     for trial in state.ranking(candidates.config.mode):

@@ -15,13 +15,13 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal
 from raylm.runs.progress import show_progress
-from raylm.tuning.controller import Session
+from raylm.tuning.controller import SweepController
 from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, read_journal
 from raylm.tuning.progress import SweepProgress
-from raylm.tuning.resources import local_cpus, plan_resources
+from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.search import Search
-from raylm.tuning.trial_configs import Candidates, data_key
+from raylm.tuning.trial_configs import TrialConfigs, compute_data_key
 from raylm.utils.cluster import inside_ray_job, is_local, ray_session
 from raylm.utils.files import write_whole
 from raylm.utils.locks import lock_file
@@ -133,11 +133,11 @@ def _locate(config: SweepConfig) -> Path:
     return Path(os.path.abspath(path))
 
 
-def _check(config: SweepConfig, sweep_dir: Path, source: str) -> tuple[Candidates, Search, list[TrainConfig]]:
+def _check(config: SweepConfig, sweep_dir: Path, source: str) -> tuple[TrialConfigs, Search, list[TrainConfig]]:
     """Makes all checks of a sweep before Ray starts. Returns its candidates, its search, and the trainings that were
     checked."""
     with _name_file_in_errors(source):
-        candidates = Candidates(config, sweep_dir)
+        candidates = TrialConfigs(config, sweep_dir)
         _check_addresses(candidates.config)
         built = candidates.check()
         return candidates, Search(candidates), built
@@ -166,18 +166,18 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
 
 
 def _run(
-    candidates: Candidates, search: Search, built: Sequence[TrainConfig], source: str, *, retry_failed: bool
+    candidates: TrialConfigs, search: Search, built: Sequence[TrainConfig], source: str, *, retry_failed: bool
 ) -> SweepResult:
     started = time.monotonic()
     config = candidates.config
     address = built[0].cluster.address
-    num_cpus = local_cpus(built, config.concurrency) if is_local(address) else 1
+    num_cpus = count_local_cpus(built, config.concurrency) if is_local(address) else 1
     with closing(Journal(candidates.sweep_dir)) as journal:
         with ray_session(address, num_cpus=num_cpus) as ray:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             with _name_file_in_errors(source):
                 resources, concurrency = plan_resources(built, config.resources, config.concurrency, nodes)
-            session = Session(candidates, search, journal, resources, retry_failed=retry_failed)
+            session = SweepController(candidates, search, journal, resources, retry_failed=retry_failed)
             if session.has_more():
                 from raylm.tuning.ray_tune import run_on_tune
 
@@ -189,15 +189,15 @@ def _run(
         return finish_sweep(candidates, journal.state, interrupted=session.interrupted, started=started)
 
 
-def _prepare(candidates: Candidates, built: Sequence[TrainConfig]) -> dict[str, Any]:
+def _prepare(candidates: TrialConfigs, built: Sequence[TrainConfig]) -> dict[str, Any]:
     """Tokenizes each dataset of the trials once. Returns prepared data by key."""
     from raylm.training.checks import check_before_start
     from raylm.training.datasets import prepare_data
 
     data: dict[str, Any] = {}
-    for config in list({data_key(config): config for config in built}.values())[:_MAX_DATASETS]:
+    for config in list({compute_data_key(config): config for config in built}.values())[:_MAX_DATASETS]:
         resolved = check_before_start(candidates.resolve(config))
-        key = data_key(resolved.config)
+        key = compute_data_key(resolved.config)
         folder = candidates.sweep_dir / "data" / key
         folder.mkdir(parents=True, exist_ok=True)
         data[key] = prepare_data(resolved, folder)

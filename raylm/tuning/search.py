@@ -11,14 +11,14 @@ from typing import Any
 
 from raylm.config.search_space import DimensionConfig
 from raylm.tuning.journal import SweepState, Trial
-from raylm.tuning.space import Settings, draw, walk
-from raylm.tuning.trial_configs import Candidates
+from raylm.tuning.space import Settings, build_point, sample_point
+from raylm.tuning.trial_configs import TrialConfigs
 
 
 class Search:
     """Chooses the settings of trials."""
 
-    def __init__(self, candidates: Candidates) -> None:
+    def __init__(self, candidates: TrialConfigs) -> None:
         self._config = candidates.config
         self._base = candidates.base_settings
         self._points = candidates.grid() if self._config.search.name == "grid" else None
@@ -37,7 +37,7 @@ class Search:
         if self._points is not None:
             return self._points[number] if number < len(self._points) else None
         if self._config.search.name == "random":
-            return draw(self._config.space, self._base, random.Random(f"{self._config.seed}:{number}"))
+            return sample_point(self._config.space, self._base, random.Random(f"{self._config.seed}:{number}"))
         return self._suggest_with_tpe(number, state)
 
     def _suggest_with_tpe(self, number: int, state: SweepState) -> Settings:
@@ -59,7 +59,7 @@ class Search:
         for trial in state.trials.values():
             if trial.number < number:
                 study.add_trial(self._convert(trial, state.result_of(trial, self._config.mode)))
-        return walk(self._config.space, self._base, partial(_choose, study.ask()))
+        return build_point(self._config.space, self._base, partial(_choose, study.ask()))
 
     def _convert(self, trial: Trial, result: float | None) -> Any:
         """Converts a former trial for Optuna."""
@@ -72,9 +72,9 @@ class Search:
             params[_name(key, dimension)] = value if dimension.choice is None else dimension.choice.index(value)
             return value
 
-        walk(self._config.space, self._base, record)
+        build_point(self._config.space, self._base, record)
         fixed = FixedTrial(params)
-        walk(self._config.space, self._base, partial(_choose, fixed))  # adds the distributions
+        build_point(self._config.space, self._base, partial(_choose, fixed))  # adds the distributions
         state = (
             TrialState.RUNNING if not trial.has_ended else TrialState.FAIL if result is None else TrialState.COMPLETE
         )

@@ -34,17 +34,17 @@ def _dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
     return keys | ({OPTIMIZER_KEY} if any(dimension.suggested for dimension in alternatives) else set())
 
 
-def walk(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionConfig], Any]) -> Settings:
+def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionConfig], Any]) -> Settings:
     """Returns a point of the space. choose: returns the value for a key and its active dimension. base: flat settings
     that apply if the space gives a setting no value."""
     settings: Settings = {}
     for key in sort_keys(space):
-        if dimension := active_dimension(space[key], {**base, **settings}):
+        if dimension := find_active_dimension(space[key], {**base, **settings}):
             settings[key] = choose(key, dimension)
     return settings
 
 
-def active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[str, Any]) -> DimensionConfig | None:
+def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[str, Any]) -> DimensionConfig | None:
     """Returns the first dimension whose conditions are met, or None. A suggested range is replaced by that of the
     optimizer. Raises ConfigError for an unknown optimizer."""
     for dimension in alternatives:
@@ -59,7 +59,7 @@ def active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[st
     return None
 
 
-def draw(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:
+def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:
     """Returns a random point. edges: only uses the ends of ranges."""
 
     def choose(key: str, dimension: DimensionConfig) -> Any:
@@ -72,17 +72,17 @@ def draw(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bo
             return rng.randint(int(low), int(high))
         return _value_at(dimension, rng.random())
 
-    return walk(space, base, choose)
+    return build_point(space, base, choose)
 
 
-def grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
+def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
     """Returns all points. Later keys vary fastest. The values of a range have equal distances on its scale. Raises
     ConfigError if there are more than MAX_GRID."""
     points: list[Settings] = [{}]
     for key in sort_keys(space):
         longer = []
         for point in points:
-            dimension = active_dimension(space[key], {**base, **point})
+            dimension = find_active_dimension(space[key], {**base, **point})
             longer += [{**point, key: value} for value in _grid_values(dimension)] if dimension else [point]
         points = longer
         if len(points) > MAX_GRID:
@@ -105,6 +105,6 @@ def _value_at(dimension: DimensionConfig, fraction: float) -> float | int:
     return round(value) if dimension.is_integer else value
 
 
-def describe(settings: Mapping[str, Any]) -> str:
+def format_settings(settings: Mapping[str, Any]) -> str:
     """Formats settings as on a command line."""
     return " ".join(f"{key}={format_value(value)}" for key, value in settings.items()) or "the base"

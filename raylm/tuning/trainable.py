@@ -27,8 +27,8 @@ from raylm.runs.control import STOP_FILE, pause_at_step
 from raylm.training.run import run_workers, write_end
 from raylm.training.start import start_run
 from raylm.tuning.controller import TrialPlan
-from raylm.tuning.journal import Report
-from raylm.tuning.trial_configs import data_key
+from raylm.tuning.journal import TrialReport
+from raylm.tuning.trial_configs import compute_data_key
 
 POLL_S = 0.05
 STOP_TIMEOUT_S = 600.0
@@ -40,12 +40,12 @@ class RunningTrial:
     """A running trial. Creating the object starts the training."""
 
     def __init__(self, plan: TrialPlan, data: Mapping[str, Any]) -> None:
-        """data: prepared datasets by `data_key`."""
+        """data: prepared datasets by `compute_data_key`."""
         self._plan = plan
         self._config = plan.resolved.config
         self._reported = plan.reported
         self._context = ExitStack()
-        prepared = data.get(data_key(self._config))
+        prepared = data.get(compute_data_key(self._config))
         # If another process still trains this trial, its driver was killed, and it will end soon.
         start = start_run(plan.resolved, prepared=prepared, resources=plan.resources, wait_s=STOP_TIMEOUT_S)
         self._started = self._context.enter_context(start)
@@ -59,7 +59,7 @@ class RunningTrial:
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)
         self._thread.start()
 
-    def next_report(self) -> tuple[Report | None, bool]:
+    def next_report(self) -> tuple[TrialReport | None, bool]:
         """Lets the training continue to its next report. Returns it, and whether the training has ended. The report is
         None if the training ended without a new one. Raises the error with which it ended."""
         interval = self._plan.interval
@@ -78,7 +78,7 @@ class RunningTrial:
             raise self._error
         return self._report(find_checkpoint(self._run.checkpoints, "last")), True
 
-    def _report(self, checkpoint: Path) -> Report | None:
+    def _report(self, checkpoint: Path) -> TrialReport | None:
         """Returns the report in a checkpoint. None if it was reported before, or has no metric, as before a
         preemption."""
         meta = read_meta(checkpoint)
@@ -89,7 +89,7 @@ class RunningTrial:
         value = -meta.score if self._config.checkpoint.mode == "max" else meta.score
         if not math.isfinite(value):
             raise TrainingError(f"step {meta.step}", f"{self._plan.metric} is {value}.")
-        return Report(meta.step, value, self._num_steps, round(meta.step * self._step_tokens))
+        return TrialReport(meta.step, value, self._num_steps, round(meta.step * self._step_tokens))
 
     def stop(self) -> None:
         """Stops the training after its current step. Raises TrainingError if it does not stop in time."""

@@ -23,8 +23,8 @@ from raylm.optim.registry import OPTIMIZERS
 from raylm.training.checks import check_before_start
 from raylm.training.resolve import ResolvedRun, resolve
 from raylm.tuning.journal import read_journal
-from raylm.tuning.resources import local_cpus
-from raylm.tuning.space import OPTIMIZER_KEY, Settings, describe, draw, grid
+from raylm.tuning.resources import count_local_cpus
+from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
 from raylm.utils.cluster import is_local
 from raylm.utils.filesystem import join_address
 
@@ -37,7 +37,7 @@ NUM_SAMPLES = 256
 TRIALS_FOLDER = "trials"
 
 
-def data_key(config: TrainConfig) -> str:
+def compute_data_key(config: TrainConfig) -> str:
     """Returns a key that is equal for trainings with the same tokenized rows and evaluation blocks."""
     data = config.data.model_dump(mode="json", exclude={"shuffle", "cache"})
     seed = config.run.seed if config.data.sample < 1 or config.data.eval_ratio else None
@@ -55,7 +55,7 @@ def inline_base(config: SweepConfig) -> SweepConfig:
     return config.model_copy(update={"base": {"data.date": date.today().isoformat(), **base}})
 
 
-class Candidates:
+class TrialConfigs:
     """Builds and checks the training configurations of a sweep."""
 
     def __init__(self, config: SweepConfig, sweep_dir: Path) -> None:
@@ -104,7 +104,7 @@ class Candidates:
         """Returns the configuration of a point of the space. Its conditions refer to the unchecked base, which may need
         the space."""
         base = {OPTIMIZER_KEY: "adamw", **self._base, **self.config.set}
-        return self.merge(draw(self.config.space, base, random.Random(self.config.seed), edges=True))
+        return self.merge(sample_point(self.config.space, base, random.Random(self.config.seed), edges=True))
 
     def merge(self, settings: Mapping[str, Any]) -> TrainConfig:
         """Returns the base with `set` and these settings, before the sweep adds its own. Raises ConfigError that names
@@ -112,7 +112,7 @@ class Candidates:
         try:
             return load_config(TrainConfig, self._base, {**self.config.set, **settings})
         except ConfigError as error:
-            where = f"trial with {describe(settings)}"
+            where = f"trial with {format_settings(settings)}"
             for source, overrides in (("set", self.config.set), (self._base_name, {})):
                 try:
                     load_config(TrainConfig, self._base, overrides)
@@ -161,7 +161,9 @@ class Candidates:
         try:
             return load_config(TrainConfig, self._base, {**self.config.set, **settings, **managed})
         except ConfigError as error:  # `merge` has checked the other settings
-            raise ConfigError(f"trial with {describe(settings)}, resources", error.problem, error.remedy) from None
+            raise ConfigError(
+                f"trial with {format_settings(settings)}, resources", error.problem, error.remedy
+            ) from None
 
     def trial_dir(self, number: int) -> Path:
         """Returns the run directory of a trial."""
@@ -184,7 +186,7 @@ class Candidates:
 
     def grid(self) -> list[Settings]:
         """Returns all points of a grid search, in order."""
-        return grid(self.config.space, self.base_settings)
+        return build_grid(self.config.space, self.base_settings)
 
     def check(self) -> list[TrainConfig]:
         """Makes all checks that are possible before Ray starts. Raises RaylmError.
@@ -197,7 +199,7 @@ class Candidates:
             points = self.grid()
         else:
             rng = random.Random(self.config.seed)
-            drawn = [draw(self.config.space, self.base_settings, rng, edges=True) for _ in range(NUM_SAMPLES)]
+            drawn = [sample_point(self.config.space, self.base_settings, rng, edges=True) for _ in range(NUM_SAMPLES)]
             points = list({repr(point): point for point in drawn}.values())
         for key in self.config.space:
             if not any(key in point for point in points):
@@ -208,7 +210,7 @@ class Candidates:
             )
         built = [self.build(number, point) for number, point in enumerate(points)]
         if is_local(built[0].cluster.address):
-            local_cpus(built, self.config.concurrency)
+            count_local_cpus(built, self.config.concurrency)
         pairs = list(zip(built, points, strict=True))
         samples = [pairs[index] for index in _cover_values(points)]
         for config, settings in samples:  # the fast checks first
@@ -276,7 +278,7 @@ def _name_trial_in_errors(settings: Mapping[str, Any]) -> Iterator[None]:
     try:
         yield
     except RaylmError as error:
-        where = f"trial with {describe(settings)}"
+        where = f"trial with {format_settings(settings)}"
         raise type(error)(where, f"{error.where}: {error.problem}", error.remedy) from None
 
 

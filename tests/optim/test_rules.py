@@ -9,7 +9,7 @@ import torch
 from raylm.config.trainer import OptimizerConfig
 from raylm.optim.build import build_optimizer, is_hidden
 from raylm.optim.registry import OPTIMIZERS
-from raylm.planning.optimizer_state import state_bytes
+from raylm.planning.optimizer_state import estimate_state_bytes
 from raylm.runs.checkpoints.state import collect_state, restore_state
 from raylm.training.strategies.base import select_trained
 from tests.optim import rules, rules_small_state
@@ -174,7 +174,7 @@ def test_each_expert_is_updated_as_a_separate_matrix(
         apart.step()
     for (_, parameter), found in zip(alone, whole[0][1].detach(), strict=True):
         np.testing.assert_allclose(found, parameter.detach(), rtol=1e-9)
-    planned = state_bytes(_section(name, options), [shape], names=[whole[0][0]])
+    planned = estimate_state_bytes(_section(name, options), [shape], names=[whole[0][0]])
     held = sum(value.nbytes for value in stacked.state[whole[0][1]].values() if isinstance(value, torch.Tensor))
     assert abs(2 * planned - held) <= 100  # the plan assumes fp32; the step count has the same size in both
 
@@ -208,14 +208,16 @@ def test_planned_state_size_equals_the_real_one(name: str) -> None:
     for _, parameter in named:
         for key, value in optimizer.state[parameter].items():
             held += value.nbytes if isinstance(value, torch.Tensor) and not key.startswith("qmap") else 0
-    planned = state_bytes(_section(name), list(shapes.values()), names=list(shapes))
+    planned = estimate_state_bytes(_section(name), list(shapes.values()), names=list(shapes))
     assert abs(planned - held) <= 100
 
 
 def test_muon_keeps_adamws_state_for_embeddings() -> None:
     shapes = [(30, 20), (50, 20), (20,)]
     names = ["layers.0.mlp.weight", "embed_tokens.weight", "norm.weight"]
-    assert state_bytes(_section("muon"), shapes, names=names) == 4 * 600 + (2 * 4 * 1000 + 4) + (2 * 4 * 20 + 4)
+    assert estimate_state_bytes(_section("muon"), shapes, names=names) == 4 * 600 + (2 * 4 * 1000 + 4) + (
+        2 * 4 * 20 + 4
+    )
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)

@@ -23,9 +23,9 @@ from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.planning.estimate import Plan
-from raylm.planning.memory import LAYOUTS, Memory, layout_name
-from raylm.planning.optimizer_state import state_bytes
-from raylm.planning.report import _parts, _totals, plan_lines
+from raylm.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
+from raylm.planning.optimizer_state import estimate_state_bytes
+from raylm.planning.report import _format_parts, _format_totals, format_plan
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 from tests import in_driver
@@ -151,10 +151,10 @@ def test_sharing_divides_what_is_held(make_plan: Any) -> None:
 
 
 def test_layouts_are_named_as_the_command_line_accepts_them() -> None:
-    for strategy, settings in LAYOUTS:
+    for strategy, settings in STRATEGY_VARIANTS:
         section = {f"{strategy}.{key}": value for key, value in settings.items()}
         base = {"model.path": "m", "data.train": "d", "training.strategy": strategy, **section}
-        name, *shown = layout_name(load_config(TrainConfig, base)).split()
+        name, *shown = format_strategy(load_config(TrainConfig, base)).split()
         assert (name, dict(item.split("=") for item in shown)) == (
             strategy,
             {key: str(value).lower() for key, value in settings.items()},
@@ -164,7 +164,7 @@ def test_layouts_are_named_as_the_command_line_accepts_them() -> None:
 def test_a_choice_that_the_table_lacks_gets_a_row(make_plan: Any) -> None:
     plan = make_plan("training.strategy=deepspeed", "deepspeed.stage=1", "deepspeed.offload_optimizer=true")
     assert plan.chosen.name == "deepspeed stage=1 offload_optimizer=true"
-    assert len(plan.memory) > len([1 for _, settings in LAYOUTS if "cpu_offload" not in settings])
+    assert len(plan.memory) > len([1 for _, settings in STRATEGY_VARIANTS if "cpu_offload" not in settings])
     assert make_plan("training.strategy=deepspeed", "deepspeed.stage=0").chosen.name == "ddp"
 
 
@@ -215,7 +215,7 @@ def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: py
     assert plan.sequences == pytest.approx(len(rows), rel=0.05)
     assert plan.steps == pytest.approx(exact.steps, rel=0.05)
     assert plan.tokens == pytest.approx(exact.tokens, rel=0.05)
-    assert any("about" in line for line in plan_lines(plan))
+    assert any("about" in line for line in format_plan(plan))
     monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 2**20)
     monkeypatch.setattr("raylm.training.datasets.SAMPLE_SEQUENCES", 500)
     packed_sample = make_plan(f"data.train={path}")
@@ -238,8 +238,8 @@ def test_time_and_room(make_plan: Any) -> None:
     assert not replace(plan, node_limit_bytes=plan.node_bytes - 1).fits
     tight = make_plan(memory_gib=0.001)
     assert not tight.fits
-    assert plan_lines(tight)[-1] == "single does not fit."
-    marked = [line for line in plan_lines(plan) if line.startswith("* ")]
+    assert format_plan(tight)[-1] == "single does not fit."
+    marked = [line for line in format_plan(plan) if line.startswith("* ")]
     assert len(marked) == 1
     assert marked[0].startswith("* single")
 
@@ -248,8 +248,8 @@ def test_the_tables_of_a_plan_have_at_most_100_characters() -> None:
     sizes = {field.name: 1234 * 2**30 for field in fields(Memory) if field.type is int} | {"workers": 64}
     name = "deepspeed stage=3 offload_optimizer=true offload_param=true"
     row = Memory(name=name, chosen=True, fits=False, **sizes)
-    totals = _totals([row])
-    parts = _parts(row)
+    totals = _format_totals([row])
+    parts = _format_parts(row)
     assert totals[1] == f"* {name}       64  1234.00  1234.00    no"
     assert parts[0] == "    weights  gradients  optimizer  activations     loss  communication  loading  exporting"
     assert max(map(len, totals + parts)) <= 100
@@ -291,7 +291,7 @@ def test_rows_that_would_stop_a_run_stop_its_plan(
     plan = make_plan(data, "data.on_bad_row=quarantine")
     if setting == "train":
         assert plan.rejected == {"malformed": 1}
-        assert any("malformed 1" in line for line in plan_lines(plan))
+        assert any("malformed 1" in line for line in format_plan(plan))
     path.write_text(json.dumps({"text": "yes " * 2000}))
     with pytest.raises(DataError, match=rf"data\.{setting}: no row can be used \(too_long 1\)"):
         make_plan(data)
@@ -348,7 +348,7 @@ BATCH = ("training.global_batch_size=2",)
 
 
 def test_the_state_of_an_optimizer_by_shape() -> None:
-    assert state_bytes(OptimizerConfig(), [(30, 20), (30,)]) == 2 * 4 * 630 + 2 * 4
+    assert estimate_state_bytes(OptimizerConfig(), [(30, 20), (30,)]) == 2 * 4 * 630 + 2 * 4
 
 
 def test_quantised_weights_and_averages_are_counted(model: Path, make_plan: Any) -> None:

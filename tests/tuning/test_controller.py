@@ -21,14 +21,14 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.trackers import uploader
 from raylm.training.launch.nodes import Resources
-from raylm.tuning.controller import Session, TrialPlan
-from raylm.tuning.journal import Journal, Report, SweepState, read_journal
+from raylm.tuning.controller import SweepController, TrialPlan
+from raylm.tuning.journal import Journal, SweepState, TrialReport, read_journal
 from raylm.tuning.progress import SweepProgress
 from raylm.tuning.results import finish_sweep
 from raylm.tuning.run import outline_sweep, resume_sweep, run_sweep
 from raylm.tuning.search import Search
-from raylm.tuning.space import describe
-from raylm.tuning.trial_configs import Candidates
+from raylm.tuning.space import format_settings
+from raylm.tuning.trial_configs import TrialConfigs
 from tests.conftest import PAIRS
 
 
@@ -49,28 +49,28 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
     }
 
 
-def candidates_of(settings: dict[str, Any], **overrides: Any) -> Candidates:
+def candidates_of(settings: dict[str, Any], **overrides: Any) -> TrialConfigs:
     config = load_config(SweepConfig, {**settings, **overrides})
-    return Candidates(config, Path(config.dir))
+    return TrialConfigs(config, Path(config.dir))
 
 
-def session(settings: dict[str, Any], *, retry_failed: bool = False, **overrides: Any) -> Session:
+def session(settings: dict[str, Any], *, retry_failed: bool = False, **overrides: Any) -> SweepController:
     candidates = candidates_of(settings, **overrides)
     folder = candidates.sweep_dir
     folder.mkdir(exist_ok=True)
-    return Session(
+    return SweepController(
         candidates, Search(candidates), Journal(folder), Resources(1, 1, False, threads=1), retry_failed=retry_failed
     )
 
 
-def start(found: Session) -> int | None:
+def start(found: SweepController) -> int | None:
     """Starts the next trial and returns its number."""
     plan = found.next_trial()
     return plan.number if plan else None
 
 
-def report(step: int, value: float, tokens: int = 10) -> Report:
-    return Report(step, value, 4, tokens)
+def report(step: int, value: float, tokens: int = 10) -> TrialReport:
+    return TrialReport(step, value, 4, tokens)
 
 
 def test_a_tracker_that_fails_does_not_fail_a_trial(
@@ -263,7 +263,7 @@ def test_the_progress_table_has_settings_steps_best_value_and_time_left(settings
     assert headings.split() == ["trial", "state", "step", "best", "left", "settings"]
     assert running.split()[:-1] == ["1", "running", "3/4", "2", "0:07"]
     assert ended.split()[:-1] == ["0", "finished", "4/4", "1.25"]
-    assert ended.endswith(describe(found.state.trials[0].settings))
+    assert ended.endswith(format_settings(found.state.trials[0].settings))
     found.record_end(1, "failed", "no memory")
     assert start(found) == 2
     found.record_end(2, "stopped")

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from raylm.errors import RunDirError
-from raylm.tuning.journal import JOURNAL_FILE, Journal, Report, SweepState, read_journal
+from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, TrialReport, read_journal
 
 
 def write_reports(journal: Journal, number: int, values: list[float]) -> None:
     journal.write("trial", number=number, settings={"optimizer.learning_rate": 10.0**-number})
     journal.write("start", number=number)
     for step, value in enumerate(values, start=1):
-        journal.write("report", number=number, **asdict(Report(step, value, 4, 10 * step)))
+        journal.write("report", number=number, **asdict(TrialReport(step, value, 4, 10 * step)))
 
 
 def test_the_best_trial_is_the_one_with_the_best_single_report(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.optim.registry import OPTIMIZERS
 from raylm.tuning.run import outline_sweep
-from raylm.tuning.trial_configs import Candidates, inline_base
+from raylm.tuning.trial_configs import TrialConfigs, inline_base
 from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
@@ -46,7 +46,7 @@ def test_the_optimizer_recipe_covers_all_optimizers_with_their_suggested_ranges(
 ) -> None:
     monkeypatch.chdir(ROOT)
     config = load_config(SweepConfig, ROOT / "tune" / "optimizers.yaml")
-    points = Candidates(inline_base(config), Path("sweep")).grid()
+    points = TrialConfigs(inline_base(config), Path("sweep")).grid()
     assert len({point["optimizer.name"] for point in points}) == 23
     for point in points:
         low, high = OPTIMIZERS[point["optimizer.name"]].learning_rates

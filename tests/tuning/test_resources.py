@@ -9,7 +9,7 @@ from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
 from raylm.training.launch.nodes import Resources
-from raylm.tuning.resources import local_cpus, plan_resources
+from raylm.tuning.resources import count_local_cpus, plan_resources
 
 
 def config(**cluster: Any) -> TrainConfig:
@@ -62,7 +62,7 @@ def test_requests_that_the_cluster_can_never_meet_are_rejected(
 
 def test_a_local_ray_has_enough_cpus_for_the_requested_trials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 8)
-    assert local_cpus([config(num_workers=2, cpus_per_worker=2)], "auto") == 10
-    assert local_cpus([config()], 3) == 8
+    assert count_local_cpus([config(num_workers=2, cpus_per_worker=2)], "auto") == 10
+    assert count_local_cpus([config()], 3) == 8
     with pytest.raises(ClusterError, match=r"a trial needs 16 CPUs \(4 per worker\), but this machine has 8"):
-        local_cpus([config(num_workers=2), config(num_workers=4, cpus_per_worker=4)], "auto")
+        count_local_cpus([config(num_workers=2), config(num_workers=4, cpus_per_worker=4)], "auto")

@@ -8,13 +8,13 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
-from raylm.tuning.journal import Report, SweepState, Trial
-from raylm.tuning.results import finish_sweep, trial_rows
-from raylm.tuning.trial_configs import Candidates
+from raylm.tuning.journal import SweepState, Trial, TrialReport
+from raylm.tuning.results import build_result_rows, finish_sweep
+from raylm.tuning.trial_configs import TrialConfigs
 
 
 @pytest.fixture
-def sweep(tmp_path: Path) -> tuple[Candidates, SweepState]:
+def sweep(tmp_path: Path) -> tuple[TrialConfigs, SweepState]:
     config = load_config(
         SweepConfig,
         {
@@ -29,17 +29,17 @@ def sweep(tmp_path: Path) -> tuple[Candidates, SweepState]:
             "optimizer.name": ["adamw", "sgd"][number % 2],
             "optimizer.learning_rate": 10.0 ** -(1 + number),
         }
-        reports = [Report(step, 2.0 - number / 10 - step / 100, 2, step * 8) for step in (1, 2)]
+        reports = [TrialReport(step, 2.0 - number / 10 - step / 100, 2, step * 8) for step in (1, 2)]
         trials[number] = Trial(number, settings, "finished", reports=reports)
     trials[5].state = "failed"
     trials[5].reason = "<b>out</b> of memory"
     trials[6] = Trial(6, {"optimizer.name": "sgd"}, "failed", "the loss is nan")
-    return Candidates(config, tmp_path), SweepState(trials, seconds=61.0)
+    return TrialConfigs(config, tmp_path), SweepState(trials, seconds=61.0)
 
 
-def test_the_best_trial_is_first_and_those_without_a_report_are_last(sweep: tuple[Candidates, SweepState]) -> None:
+def test_the_best_trial_is_first_and_those_without_a_report_are_last(sweep: tuple[TrialConfigs, SweepState]) -> None:
     candidates, state = sweep
-    rows = trial_rows(candidates, state)
+    rows = build_result_rows(candidates, state)
     assert [row["trial"] for row in rows] == [5, 4, 3, 2, 1, 0, 6]
     assert (rows[1]["value"], rows[1]["step"], rows[1]["tokens"]) == (1.58, 2, 16)
     assert rows[-1]["optimizer.learning_rate"] is None
@@ -55,8 +55,8 @@ def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_
     (tmp_path / "rows.json").touch()
     base = {"model": {"path": "m"}, "data": {"train": "rows.json"}, "run": run}
     space = {"optimizer.learning_rate": {"choice": [0.5]}}
-    candidates = Candidates(load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), tmp_path)
-    trial = Trial(0, {"optimizer.learning_rate": 0.5}, "finished", reports=[Report(1, 2.0, 1, 8)])
+    candidates = TrialConfigs(load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), tmp_path)
+    trial = Trial(0, {"optimizer.learning_rate": 0.5}, "finished", reports=[TrialReport(1, 2.0, 1, 8)])
     result = finish_sweep(candidates, SweepState({0: trial}), interrupted=False, started=0.0)
     assert result.best_config is not None
     best = load_config(TrainConfig, result.best_config)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raylm.config.sweep import SchedulerConfig
-from raylm.tuning.journal import Report, SweepState, Trial
+from raylm.tuning.journal import SweepState, Trial, TrialReport
 from raylm.tuning.ray_tune import make_scheduler
 
 STOP = "STOP"
@@ -21,7 +21,7 @@ def past(*values: tuple[str, list[float]]) -> SweepState:
     """Returns trials of 10 steps, with a state and reports at steps 1, 2, …"""
     trials = {}
     for number, (state, losses) in enumerate(values):
-        reports = [Report(step, value, 10, 0) for step, value in enumerate(losses, start=1)]
+        reports = [TrialReport(step, value, 10, 0) for step, value in enumerate(losses, start=1)]
         trials[number] = Trial(number, {}, state, reports=reports)
     return SweepState(trials)
 
@@ -39,7 +39,7 @@ def tell(scheduler: Any, number: int, losses: list[float], *, num_steps: int = 1
     controller = SimpleNamespace(get_live_trials=lambda: [waiting], search_alg=None)
     trial = LiveTrial(number)
     scheduler.on_trial_add(controller, trial)
-    reports = [Report(step, value, num_steps, 0) for step, value in enumerate(losses, start=1)]
+    reports = [TrialReport(step, value, num_steps, 0) for step, value in enumerate(losses, start=1)]
     return [
         scheduler.on_trial_result(controller, trial, {"progress": report.progress, "value": report.value})
         for report in reports

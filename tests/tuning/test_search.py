@@ -8,14 +8,14 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
-from raylm.tuning.journal import Report, SweepState, Trial
+from raylm.tuning.journal import SweepState, Trial, TrialReport
 from raylm.tuning.search import Search
-from raylm.tuning.trial_configs import Candidates
+from raylm.tuning.trial_configs import TrialConfigs
 
 BASE = {"model": {"path": "m"}, "data": {"train": "d"}}
 
 
-def candidates(**settings: Any) -> Candidates:
+def candidates(**settings: Any) -> TrialConfigs:
     config = load_config(
         SweepConfig,
         {
@@ -25,14 +25,14 @@ def candidates(**settings: Any) -> Candidates:
             **settings,
         },
     )
-    return Candidates(config, Path("sweep"))
+    return TrialConfigs(config, Path("sweep"))
 
 
-def report(value: float, step: int = 10) -> Report:
-    return Report(step, value, 10, 0)
+def report(value: float, step: int = 10) -> TrialReport:
+    return TrialReport(step, value, 10, 0)
 
 
-def run(found: Candidates, objective: Any, count: int, *, until: int | None = None) -> list[Trial]:
+def run(found: TrialConfigs, objective: Any, count: int, *, until: int | None = None) -> list[Trial]:
     """Runs `count` trials in sequence. until: number of trials after which the search is created again, as if the sweep
     was resumed."""
     search = Search(found)

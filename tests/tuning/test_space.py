@@ -12,7 +12,7 @@ from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ConfigError
 from raylm.optim.registry import OPTIMIZERS
-from raylm.tuning.space import draw, grid, sort_keys
+from raylm.tuning.space import build_grid, sample_point, sort_keys
 
 
 def space(**keys: Any) -> Any:
@@ -35,7 +35,7 @@ CONDITIONAL = {
 def test_keys_are_sorted_by_their_conditions() -> None:
     found = sweep(CONDITIONAL).space
     assert sort_keys(found) == ["optimizer.name", "optimizer.learning_rate"]
-    assert grid(found, {}) == [
+    assert build_grid(found, {}) == [
         {"optimizer.name": "adamw", "optimizer.learning_rate": 1},
         {"optimizer.name": "adamw", "optimizer.learning_rate": 2},
         {"optimizer.name": "sgd", "optimizer.learning_rate": 3},
@@ -45,8 +45,8 @@ def test_keys_are_sorted_by_their_conditions() -> None:
 
 def test_conditions_can_refer_to_settings_of_the_base() -> None:
     found = space(lora__rank={"choice": [4, 8], "when": {"training.method": "lora"}}, run__seed={"choice": [1]})
-    assert grid(found, {"training.method": "full"}) == [{"run.seed": 1}]
-    assert len(grid(found, {"training.method": "lora"})) == 2
+    assert build_grid(found, {"training.method": "full"}) == [{"run.seed": 1}]
+    assert len(build_grid(found, {"training.method": "lora"})) == 2
 
 
 def test_circular_conditions_are_rejected() -> None:
@@ -60,7 +60,7 @@ def test_circular_conditions_are_rejected() -> None:
 def test_suggested_rates_depend_on_the_optimizer() -> None:
     found = sweep({"optimizer.learning_rate": {"suggested": True, "points": 2}}, search="grid").space
     for name, row in OPTIMIZERS.items():
-        points = grid(found, {"optimizer.name": name})
+        points = build_grid(found, {"optimizer.name": name})
         assert [point["optimizer.learning_rate"] for point in points] == list(row.learning_rates)
 
 
@@ -76,19 +76,19 @@ def test_suggested_rates_depend_on_the_optimizer() -> None:
 )
 def test_grid_points(dimension: dict[str, Any], expected: list[Any]) -> None:
     found = sweep({"a": dimension}, search="grid").space
-    assert [point["a"] for point in grid(found, {})] == expected
+    assert [point["a"] for point in build_grid(found, {})] == expected
 
 
 def test_a_grid_that_is_too_large_is_rejected() -> None:
     keys = {letter: {"choice": [*range(40)]} for letter in "abcd"}
     with pytest.raises(ConfigError, match="has more than 100,000 combinations"):
-        grid(sweep(keys).space, {})
+        build_grid(sweep(keys).space, {})
 
 
 @given(st.integers(0, 10_000), st.sampled_from(["uniform", "loguniform", "integers", "log_integers"]), st.booleans())
 def test_drawn_values_are_in_the_range(seed: int, kind: str, edges: bool) -> None:
     low, high = [3, 7] if "integers" in kind else [0.1, 0.9]
-    (drawn,) = draw(space(a={kind: [low, high]}), {}, random.Random(seed), edges=edges).values()
+    (drawn,) = sample_point(space(a={kind: [low, high]}), {}, random.Random(seed), edges=edges).values()
     assert drawn in (low, high) if edges else low <= drawn <= high
     assert isinstance(drawn, int) == ("integers" in kind)
 
@@ -96,7 +96,7 @@ def test_drawn_values_are_in_the_range(seed: int, kind: str, edges: bool) -> Non
 def test_logarithmic_draws_are_uniform_over_orders_of_magnitude() -> None:
     rates = space(a={"loguniform": [1e-6, 1e-2]})
     rng = random.Random(0)
-    orders = [math.floor(math.log10(draw(rates, {}, rng)["a"])) for _ in range(4000)]
+    orders = [math.floor(math.log10(sample_point(rates, {}, rng)["a"])) for _ in range(4000)]
     for order in (-6, -5, -4, -3):
         assert orders.count(order) == pytest.approx(1000, abs=120)
 
@@ -104,5 +104,5 @@ def test_logarithmic_draws_are_uniform_over_orders_of_magnitude() -> None:
 def test_draws_follow_the_conditions() -> None:
     found = sweep(CONDITIONAL).space
     rng = random.Random(0)
-    drawn = {tuple(draw(found, {}, rng).values()) for _ in range(99)}
+    drawn = {tuple(sample_point(found, {}, rng).values()) for _ in range(99)}
     assert drawn == {("adamw", 1), ("adamw", 2), ("sgd", 3), ("lamb",)}

@@ -22,7 +22,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerResult
 from raylm.training.launch.nodes import Resources
 from raylm.tuning.controller import TrialPlan
-from raylm.tuning.journal import Report
+from raylm.tuning.journal import TrialReport
 from raylm.tuning.trainable import RunningTrial
 
 
@@ -65,17 +65,17 @@ def test_a_training_waits_after_each_report(start: Any, tmp_path: Path) -> None:
         save(tmp_path / "run", 9, 1.0)
 
     trial = start(train)
-    assert trial.next_report() == (Report(3, 2.0, 9, 30), False)
+    assert trial.next_report() == (TrialReport(3, 2.0, 9, 30), False)
     assert (tmp_path / "run" / PAUSE_FILE).read_text() == "3"
     goes_on.set()
-    assert trial.next_report() == (Report(9, 1.0, 9, 90), True)
+    assert trial.next_report() == (TrialReport(9, 1.0, 9, 90), True)
     assert (tmp_path / "run" / PAUSE_FILE).read_text() in ("6", "9")
 
 
 def test_a_trial_without_intervals_has_one_report(start: Any, tmp_path: Path) -> None:
     """Accuracies are stored with the opposite sign, because the best checkpoint has the lowest score."""
     trial = start(lambda: save(tmp_path / "run", 9, -0.75), interval=None, mode="max")
-    assert trial.next_report() == (Report(9, 0.75, 9, 90), True)
+    assert trial.next_report() == (TrialReport(9, 0.75, 9, 90), True)
 
 
 def test_a_training_that_stops_between_reports_has_no_new_one(start: Any, tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import yaml
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ClusterError, ConfigError, DataError, ModelError, RaylmError
-from raylm.tuning.trial_configs import Candidates
+from raylm.tuning.trial_configs import TrialConfigs
 from tests.conftest import PAIRS
 
 
@@ -29,9 +29,9 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
     }
 
 
-def candidates(settings: dict[str, Any], overrides: dict[str, Any] | None = None) -> Candidates:
+def candidates(settings: dict[str, Any], overrides: dict[str, Any] | None = None) -> TrialConfigs:
     config = load_config(SweepConfig, settings, overrides or {})
-    return Candidates(config, Path(config.dir))
+    return TrialConfigs(config, Path(config.dir))
 
 
 def test_a_trial_has_its_own_folder_and_leaves_no_model(settings: dict[str, Any], tmp_path: Path) -> None:
@@ -59,7 +59,7 @@ def test_trials_keep_the_date_on_which_the_sweep_started(
     on_day(23)
     started = candidates(settings)
     on_day(24)
-    resumed = Candidates(started.config, started.sweep_dir)
+    resumed = TrialConfigs(started.config, started.sweep_dir)
     assert [sweep.build(7, {}).data.date for sweep in (started, resumed)] == [date(2026, 12, 23)] * 2
 
 
