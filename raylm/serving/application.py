@@ -8,6 +8,7 @@ from raylm.config.engine import gpus_of_engine, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import cpu_environment
 from raylm.serving.plan import PlannedModel, ServePlan, fingerprint, plan_server, warn_if_open
+from raylm.utils.ray_internals import set_deployment_options
 
 GATEWAY = "gateway"
 
@@ -38,7 +39,9 @@ def build_application(
     from ray import serve
 
     def bind(deployment: Any, *arguments: Any, plan: ServePlan) -> Any:
-        return _with_options(deployment, **(options or {}).get(deployment.name, {})).bind(*arguments, plan=plan)
+        return set_deployment_options(deployment, **(options or {}).get(deployment.name, {})).bind(
+            *arguments, plan=plan
+        )
 
     if not plan.has_gateway:
         from raylm.serving.replica import Replica
@@ -73,7 +76,7 @@ def build_application(
         **_COMMON,
     )
     version = fingerprint(routes, plan.guard, cors, sorted(engines))
-    return bind(_with_options(gateway, version=version), routes, engines, plan.guard, cors, plan=plan)
+    return bind(set_deployment_options(gateway, version=version), routes, engines, plan.guard, cors, plan=plan)
 
 
 def _cors(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -124,11 +127,7 @@ def _deployment(replica: type, model: PlannedModel) -> Any:
         **options,
         **_COMMON,
     )
-    return _with_options(deployment, version=model.version)
-
-
-def _with_options(deployment: Any, **options: Any) -> Any:
-    return deployment.options(**options, _internal=True)  # Ray 2.60 has no public API for `version`
+    return set_deployment_options(deployment, version=model.version)
 
 
 _COMMON: dict[str, Any] = {

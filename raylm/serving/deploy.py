@@ -27,6 +27,7 @@ from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
 from raylm.utils.cluster import call_on_nodes, other_nodes, ray_session
 from raylm.utils.code_files import find_code_files
 from raylm.utils.formatting import join_names
+from raylm.utils.ray_internals import read_started_cluster_address
 
 logger = logging.getLogger(__name__)
 
@@ -229,10 +230,9 @@ def _cluster(address: str | None) -> Iterator[None]:
     Ray's `auto` is not used, because it also finds a local Ray that another program has started for itself.
     """
     import ray
-    from ray._private.utils import read_ray_address  # Ray 2.60 has no public way to read the record
 
     explicit = [name for name in (address, os.environ.get("RAY_ADDRESS")) if name not in (None, "", "auto")]
-    target = explicit[0] if explicit else read_ray_address()
+    target = explicit[0] if explicit else read_started_cluster_address()
     if not target and not ray.is_initialized():
         remedy = "Start one: ray start --head, or set cluster_address."
         raise ClusterError("raylm deploy", "found no running Ray cluster.", remedy)

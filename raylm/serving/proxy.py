@@ -10,9 +10,8 @@ import logging
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.checks import check_port
 from raylm.utils.cluster import call_on_nodes, other_nodes
+from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options, shut_down_serve
 from raylm.utils.urls import LOOPBACK
 
 logger = logging.getLogger(__name__)
@@ -29,16 +29,6 @@ _INTERNAL_PORTS = range(25000, 30000)
 """Ports for HAProxy's statistics and its fallback proxy, which start seconds after the choice. Until then, an outgoing
 connection could take a port from 32768 on. Ray's workers use those up to 19999, and Serve's replicas from 30000 on."""
 _port_indices = itertools.count(7 * os.getpid())  # so that servers that start at the same time try different ports
-
-# While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
-# request /health need an answer instead: with this header, Ray answers 408 after two seconds, and HAProxy changes that
-# to 503. Ray has no setting for rules of a backend. These lines are appended to the value of a setting that Ray copies
-# there.
-_HEALTH_RULES = """
-    http-request set-var(txn.is_health) bool(true) if { path /health }
-    http-request set-header x-request-timeout-seconds 2 if { path /health }
-    http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
-    default-server"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +58,7 @@ def http_proxy(config: ServeConfig) -> Iterator[HttpProxy]:
         yield proxy
     finally:
         if proxy.kind != "running":
-            _shut_down()
+            shut_down_serve(SHUTDOWN_TIMEOUT_S)
             shutil.rmtree(proxy.scratch, ignore_errors=True)
 
 
@@ -105,7 +95,7 @@ def start_proxy(config: ServeConfig, *, lasting: bool) -> HttpProxy:
             logging_config={"enable_access_log": False},
         )
     except BaseException as error:
-        _shut_down()
+        shut_down_serve(SHUTDOWN_TIMEOUT_S)
         shutil.rmtree(scratch, ignore_errors=True)
         if isinstance(error, TimeoutError):
             problem = "Ray Serve's proxy did not start in time."
@@ -123,12 +113,9 @@ def make_private(folder: str) -> None:
 
 def find_proxy() -> HttpProxy | None:
     """Returns the address of the Serve that runs on the connected cluster, or None."""
-    from ray.serve._private.api import _get_global_client  # the only way to check without starting Serve
-
-    running = _get_global_client(raise_if_no_controller_running=False)
-    if running is None:
+    options = find_http_options()
+    if options is None:
         return None
-    options = running.http_config
     return HttpProxy(options.host or LOOPBACK[0], options.port, "running", bool(options.ssl_certfile))
 
 
@@ -137,31 +124,7 @@ def shut_down_if_empty() -> None:
     from ray import serve
 
     if not serve.status().applications:
-        _shut_down()
-
-
-def _shut_down() -> None:
-    """Shuts Serve down without an error message on the terminal.
-
-    `serve.shutdown` waits for an answer of the controller, which is killed before it can answer, and Ray prints that as
-    an error. So this function first asks the controller to shut down without waiting for it.
-    """
-    import ray
-    from ray import serve
-    from ray.serve._private.api import _get_global_client
-    from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
-
-    client = _get_global_client(raise_if_no_controller_running=False)
-    if client is not None:
-        with suppress(ray.exceptions.RayActorError):  # it may exit before it answers
-            ray.get(client._controller.graceful_shutdown.remote(wait=False))
-    deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
-    while time.monotonic() < deadline:
-        named = ray.util.list_named_actors(all_namespaces=True)
-        if {"name": SERVE_CONTROLLER_NAME, "namespace": SERVE_NAMESPACE} not in named:
-            break
-        time.sleep(0.1)
-    serve.shutdown()  # closes the connection, and kills a controller that still runs
+        shut_down_serve(SHUTDOWN_TIMEOUT_S)
 
 
 def choose_proxy(config: ServeConfig, *, num_nodes: int) -> str:
@@ -203,12 +166,7 @@ def controller_environment(proxy: str, scratch: str, *, port: int, drains: bool 
         "RAY_SERVE_ENABLE_HA_PROXY": "1",
         "RAY_SERVE_HAPROXY_NBTHREAD": "1",
         "RAY_SERVE_HAPROXY_METRICS_ENABLED": "0",
-        # Ray's template sets `splice-request`. If a request body arrives in a separate packet, HAProxy 2.8 then does
-        # not notice that a client disconnects before the response begins, despite `abortonclose`. Ray has no setting
-        # for this option, so a second line is appended to the value of another setting. Remove it when Ray's template
-        # no longer has splice-request.
-        "RAY_SERVE_HAPROXY_RETRY_ON": "conn-failure\n    no option splice-request",
-        "RAY_SERVE_HAPROXY_HEALTH_CHECK_INTER": f"5s{_HEALTH_RULES}",
+        **HAPROXY_TEMPLATE_ADDITIONS,
         "RAY_SERVE_HAPROXY_CONFIG_FILE_LOC": f"{scratch}/haproxy.cfg",
         "RAY_SERVE_HAPROXY_SOCKET_PATH": f"{scratch}/admin.sock",
         "RAY_SERVE_HAPROXY_SERVER_STATE_BASE": scratch,

@@ -1,8 +1,7 @@
 """The plans that were deployed, without secrets, stored on the cluster for as long as it runs.
 
 They are in Ray's internal key-value store on the head node, where Serve stores its own state too, so any client of the
-cluster can roll back. They do not say what runs (running_plan.py). Ray 2.60 has no public API for this store;
-only this module uses it.
+cluster can roll back. They do not say what runs (running_plan.py).
 """
 
 import json
@@ -16,10 +15,10 @@ from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.middleware.admission import guard_settings
 from raylm.serving.plan import ServePlan
+from raylm.utils.ray_internals import read_from_cluster, write_to_cluster
 
 MAX_REVISIONS = 10
 _KEY = b"plans"
-_NAMESPACE = b"raylm"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +64,7 @@ class Revision:
 
 def revisions() -> list[Revision]:
     """Returns the stored revisions, oldest first."""
-    from ray.experimental.internal_kv import _internal_kv_get
-
-    stored = _internal_kv_get(_KEY, namespace=_NAMESPACE)
+    stored = read_from_cluster(_KEY)
     return [Revision(**row) for row in json.loads(stored)] if stored else []
 
 
@@ -94,7 +91,5 @@ def append(plan: ServePlan) -> None:
 
 def store(stored: list[Revision]) -> None:
     """Replaces the stored revisions."""
-    from ray.experimental.internal_kv import _internal_kv_put
-
     rows = [asdict(revision) for revision in stored[-MAX_REVISIONS:]]
-    _internal_kv_put(_KEY, json.dumps(rows).encode(), overwrite=True, namespace=_NAMESPACE)
+    write_to_cluster(_KEY, json.dumps(rows).encode())

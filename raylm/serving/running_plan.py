@@ -13,9 +13,9 @@ from raylm.serving.application import GATEWAY, DeploymentOptions
 from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
 from raylm.serving.plan import DIRECT, ServePlan
 from raylm.serving.status import APP_NAME, find_application
+from raylm.utils.ray_internals import DeploymentTarget, list_route_prefixes, read_deployment_target
 
 _ANSWER_S = 30.0
-_REPLICA_OPTIONS = ("ray_actor_options", "placement_group_bundles", "placement_group_strategy", "max_replicas_per_node")
 
 
 def read_running_plans() -> list[ServePlan]:
@@ -39,7 +39,7 @@ def read_running_plans() -> list[ServePlan]:
         plans = [_assemble(deployments, read_answering)]
         if application.status == "DEPLOYING":
             plans.append(_assemble(deployments, _read_target))
-        ingress = _read_info(GATEWAY if GATEWAY in deployments else DIRECT)
+        ingress = read_deployment_target(GATEWAY if GATEWAY in deployments else DIRECT, APP_NAME)
     except Exception as error:  # other code has made the arguments, so unpickling can raise anything
         problem = (
             f"cannot find out what the application {APP_NAME!r} runs ({type(error).__name__}: {first_line(error)}). "
@@ -58,7 +58,8 @@ def read_running_options(running: ServePlan) -> DeploymentOptions:
     application = find_application()
     deployments = application.deployments if application else {}
     names = {GATEWAY, *(model.deployment for model in running.models)} & deployments.keys()
-    return {name: _options_of(_read_info(name)) for name in names if not _has_older_replicas(deployments[name])}
+    settled = [name for name in names if not _has_older_replicas(deployments[name])]
+    return {name: read_deployment_target(name, APP_NAME).options for name in settled}
 
 
 def _has_older_replicas(deployment: Any) -> bool:
@@ -66,21 +67,9 @@ def _has_older_replicas(deployment: Any) -> bool:
     return deployment.status in ("UPDATING", "DEPLOY_FAILED") and bool(deployment.replica_states.get("RUNNING"))
 
 
-def _options_of(info: Any) -> dict[str, Any]:
-    """Returns the options in Serve's DeploymentInfo whose change would start or stop replicas."""
-    scaling = info.deployment_config.autoscaling_config
-    return {
-        "version": info.version,
-        "autoscaling_config": scaling,
-        "num_replicas": None if scaling else info.deployment_config.num_replicas,
-        **{name: getattr(info.replica_config, name) for name in _REPLICA_OPTIONS},
-    }
-
-
-def _with_key_of_deployment(plan: ServePlan, info: Any) -> ServePlan:
+def _with_key_of_deployment(plan: ServePlan, target: DeploymentTarget) -> ServePlan:
     """Adds a key that a Serve configuration has put into the environment of the deployment that clients reach."""
-    runtime_env = info.replica_config.ray_actor_options.get("runtime_env") or {}
-    key = runtime_env.get("env_vars", {}).get(KEY_VARIABLE)
+    key = target.env_vars.get(KEY_VARIABLE)
     if not key:
         return plan
     return plan.model_copy(update={"guard": plan.guard.or_key(ApiKey(ONLY_KEY, digest(key), record=True))})
@@ -101,14 +90,8 @@ def _assemble(deployments: Mapping[str, Any], read: Callable[[str], ServePlan]) 
 
 def _read_target(deployment: str) -> ServePlan:
     """Returns the plan with which Serve starts replicas. Needs no replica: a model may be scaled to zero, or dead."""
-    plan: ServePlan = _read_info(deployment).replica_config.init_kwargs["plan"]
+    plan: ServePlan = read_deployment_target(deployment, APP_NAME).init_kwargs["plan"]
     return plan
-
-
-def _read_info(deployment: str) -> Any:
-    """Returns Serve's DeploymentInfo."""
-    info, _ = _client().get_deployment_info(deployment, APP_NAME)
-    return info
 
 
 def _ask_replicas(deployment: str) -> list[ServePlan]:
@@ -120,16 +103,7 @@ def _ask_replicas(deployment: str) -> list[ServePlan]:
 
 
 def _check_route_is_free() -> None:
-    client = _client()
-    for name, details in client.get_serve_details()["applications"].items() if client else ():
-        if details["route_prefix"] == "/":
+    for name, route_prefix in list_route_prefixes().items():
+        if route_prefix == "/":
             remedy = f"Delete it, or give it the name {APP_NAME} in its Serve configuration."
             raise ServingError("cluster", f"runs the application {name!r} at the route /.", remedy)
-
-
-def _client() -> Any:
-    """Returns Serve's client, or None if Serve does not run. Ray 2.60 has no public API for a deployment's
-    arguments."""
-    from ray.serve._private.api import _get_global_client
-
-    return _get_global_client(raise_if_no_controller_running=False)

@@ -8,11 +8,11 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import partial
 from typing import Any, NoReturn
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
 from raylm.utils.formatting import counted
+from raylm.utils.ray_internals import hide_authentication_log, init_local_ray, keep_sigterm_handler
 from raylm.utils.sockets import shorten_for_socket
 
 logger = logging.getLogger(__name__)
@@ -95,7 +95,7 @@ def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[
     if remote:
         check_address(remote)
         try:
-            with _keep_sigterm_handler():
+            with keep_sigterm_handler():
                 ray.init(address=remote, log_to_driver=False, logging_level=logging.WARNING)
         except (ConnectionError, RuntimeError, ValueError, ray.exceptions.AuthenticationError) as error:
             raise _connection_error(remote, error) from None
@@ -256,15 +256,8 @@ def _start_local(ray: Any, num_cpus: int) -> None:
     temp_dir = os.path.join(shorten_for_socket(user_folder, _LONGEST_SOCKET), "ray")
     for attempt in (1, 2):
         try:
-            with _keep_sigterm_handler():
-                ray.init(
-                    address="local",
-                    num_cpus=num_cpus,
-                    include_dashboard=False,
-                    log_to_driver=False,
-                    logging_level=logging.WARNING,
-                    _temp_dir=temp_dir,
-                )
+            with keep_sigterm_handler():
+                init_local_ray(num_cpus=num_cpus, temp_dir=temp_dir)
             return
         except Exception as error:  # Ray raises a bare Exception here
             ray.shutdown()
@@ -272,43 +265,6 @@ def _start_local(ray: Any, num_cpus: int) -> None:
                 problem = f"does not start: {first_line(error)}"
                 raise ClusterError("a local Ray", problem, "Free memory, disk or CPU.") from error
             logger.warning("The local Ray did not start in time, retrying: %s", error)
-
-
-@contextmanager
-def _keep_sigterm_handler() -> Iterator[None]:
-    """Restores the handler of SIGTERM after Ray has connected. If there was none, Ray's Python handler stays, which
-    exits. Starts a local Ray outside this process group, to which `timeout`, Slurm and shells send SIGTERM.
-
-    While it connects, Ray's core installs a handler that prints a stack trace and aborts (Ray 2.60,
-    RayLog::InstallFailureSignalHandler). SIGTERM is blocked until the former handler is restored. It is not blocked
-    during all of `ray.init`, because processes that start there would inherit the block.
-    """
-    import ray._private.services as services
-    import ray._private.worker as worker
-
-    connect = worker.connect
-    popen = services.ConsolePopen
-    former = signal.getsignal(signal.SIGTERM)
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-
-    def connect_without_sigterm(*arguments: Any, **options: Any) -> Any:
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-        try:
-            return connect(*arguments, **options)
-        finally:
-            had_handler = former not in (None, signal.SIG_DFL)
-            signal.signal(signal.SIGTERM, former if had_handler else signal.getsignal(signal.SIGTERM))
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-
-    worker.connect = connect_without_sigterm
-    services.ConsolePopen = partial(popen, process_group=0)
-    try:
-        yield
-    finally:
-        worker.connect = connect
-        services.ConsolePopen = popen
 
 
 def inside_ray_job() -> bool:
@@ -320,7 +276,7 @@ def _quiet_ray() -> None:
     """Hides log lines of Ray, such as one for each execution of a dataset."""
     import ray.data  # noqa: F401  (the import sets its log level)
 
-    logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
+    hide_authentication_log()
     for name in ("ray.data", "ray.train", "ray.tune"):
         logging.getLogger(name).setLevel(logging.ERROR)
 

@@ -14,9 +14,10 @@ from raylm.errors import ServingError
 from raylm.serving.application import build_application
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.revisions import with_plan
-from raylm.serving.running_plan import _options_of, _with_key_of_deployment
+from raylm.serving.running_plan import _with_key_of_deployment
 from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
 from raylm.utils.imports import load_function
+from raylm.utils.ray_internals import describe_deployment
 from tests.serving.lora.support import build_adapter
 
 FILTER = "record=traffic record_filter=privacy.py:clean"
@@ -135,7 +136,7 @@ def deployed_by_serve(plan: ServePlan, overrides: dict[str, Any]) -> Any:
 def test_restoring_an_application_of_serve_deploy_restarts_no_replica(overrides: dict[str, Any]) -> None:
     plan = plan_of("a")
     info = deployed_by_serve(plan, overrides)
-    restored = build_application(plan, options={"engine": _options_of(info)})._bound_deployment
+    restored = build_application(plan, options={"engine": describe_deployment(info).options})._bound_deployment
     assert restored._version == info.version
     assert restored.ray_actor_options == info.replica_config.ray_actor_options
     assert restored._replica_config.max_replicas_per_node == info.replica_config.max_replicas_per_node
@@ -146,7 +147,7 @@ def test_restoring_an_application_of_serve_deploy_restarts_no_replica(overrides:
 def test_a_key_in_the_environment_of_a_deployment_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = plan_of("a")
     info = deployed_by_serve(plan, {"ray_actor_options": {"runtime_env": {"env_vars": {"VLLM_API_KEY": "first"}}}})
-    running = _with_key_of_deployment(plan, info)
+    running = _with_key_of_deployment(plan, describe_deployment(info))
     with pytest.raises(ServingError, match="its API key"):
         upgrade(running, "a")
     monkeypatch.setenv("VLLM_API_KEY", "first")

@@ -14,6 +14,8 @@ from typing import Any
 
 import msgspec
 
+from raylm.utils.ray_internals import find_serve_logs
+
 logger = logging.getLogger("ray.serve")  # the replica's log
 
 MAX_FILE_BYTES = 100 * 2**20
@@ -75,9 +77,8 @@ def write_line(fields: Mapping[str, Any]) -> None:
 def write_beside_the_replica_log() -> None:
     """Sends the access log of a Serve replica to `logs/serve/access_APP_DEPLOYMENT_REPLICA.log` of Ray's session."""
     from ray import serve
-    from ray.serve._private.logging_utils import get_serve_logs_dir  # the folder has no public name
 
     replica = serve.get_replica_context()
-    file = Path(get_serve_logs_dir()) / f"access_{replica.app_name}_{replica.deployment}_{replica.replica_tag}.log"
+    file = find_serve_logs() / f"access_{replica.app_name}_{replica.deployment}_{replica.replica_tag}.log"
     file.parent.mkdir(parents=True, exist_ok=True)
     write_to(file)

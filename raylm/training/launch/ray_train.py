@@ -34,8 +34,18 @@ from raylm.utils.cluster import WORKER_ENVIRONMENT, start_actor, uses_local_ray
 from raylm.utils.filesystem import join_address, name_in
 from raylm.utils.formatting import counted
 from raylm.utils.locks import lock_file
+from raylm.utils.ray_internals import (
+    is_preempted,
+    make_controller_callback,
+    make_torch_config,
+    make_trainer_class,
+    remove_placement_group_by_id,
+)
 
 if TYPE_CHECKING:
+    from ray.train import UserCallback
+    from ray.train.torch import TorchConfig, TorchTrainer
+
     from raylm.data.batching.reader import BatchIndices
 
 _FETCH_TIMEOUT_S = 3600.0
@@ -76,24 +86,27 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
     if job.run.address:
         data = replace(data, driver=start_receiver(job.run))
     runs_here = may_use_driver and uses_local_ray() and not resources.use_gpu and config.strategy == "single"
-    trainer = _trainer_class()(
-        _train_function,
-        train_loop_config={"job": job, "data": replace(data, resources=resources), "in_driver": runs_here},
-        scaling_config=train.ScalingConfig(num_workers=0)  # Ray's local mode
-        if runs_here
-        else train.ScalingConfig(
+    if runs_here:
+        scaling_config = train.ScalingConfig(num_workers=0)  # Ray's local mode
+    else:
+        scaling_config = train.ScalingConfig(
             num_workers=resources.num_workers,
             use_gpu=resources.use_gpu,
             resources_per_worker=resources.per_worker,
             elastic_resize_monitor_interval_s=config.cluster.resize_interval_s,
-        ),
-        torch_config=_torch_config(_backend(config, resources)),
+        )
+    trainer_class = _build_trainer_class()
+    trainer = trainer_class(
+        _run_train_worker,
+        train_loop_config={"job": job, "data": replace(data, resources=resources), "in_driver": runs_here},
+        scaling_config=scaling_config,
+        torch_config=_configure_process_group(_select_backend(config, resources)),
         run_config=train.RunConfig(
             name=f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
             storage_path=str(job.run.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=train.FailureConfig(max_failures=config.cluster.max_failures),
-            callbacks=[_stop_on_lasting_errors(job), _limit_wait(job, resources)],
+            callbacks=[_stop_on_lasting_errors(job), make_controller_callback(_StartTimeout(job, resources).update)],
         ),
     )
     try:
@@ -106,15 +119,14 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
             )
         return outcome
     except Exception as error:
-        cause = _cause(error, job)
+        cause = _find_cause(error, job)
+        message = str(cause) if isinstance(cause, RaylmError) else f"{type(cause).__name__}: {cause}"
         with contextlib.suppress(OSError):  # the disk may be full
-            job.run.failure.write_text(
-                str(cause) if isinstance(cause, RaylmError) else f"{type(cause).__name__}: {cause}"
-            )
+            job.run.failure.write_text(message)
         raise cause from None
 
 
-def _stop_on_lasting_errors(job: WorkerJob) -> Any:
+def _stop_on_lasting_errors(job: WorkerJob) -> "UserCallback":
     """Returns a callback for Ray Train's controller that ends the run if an error would occur again after a restart."""
     from ray.train import UserCallback
 
@@ -131,96 +143,72 @@ def _stop_on_lasting_errors(job: WorkerJob) -> Any:
     return StopOnLastingErrors()
 
 
-def _limit_wait(job: WorkerJob, resources: Resources) -> Any:
-    """Returns a callback for Ray Train's controller that reports which resources the run waits for, and ends it after
-    `cluster.start_timeout_s`. By default, Ray Train waits forever."""
-    from ray.train.v2._internal.execution.callback import ControllerCallback
+class _StartTimeout:
+    """Reports which resources a run waits for, and ends it after `cluster.start_timeout_s`. By default, Ray Train waits
+    forever. Runs in Ray Train's controller."""
 
-    section = job.config.cluster
-    timeout_s = section.start_timeout_s
-    size = " and ".join(counted(amount, name) for name, amount in resources.per_worker.items())
-    needed = f"{counted(section.min_workers, 'worker')} with {size} each"
+    def __init__(self, job: WorkerJob, resources: Resources) -> None:
+        cluster = job.config.cluster
+        size = " and ".join(counted(amount, name) for name, amount in resources.per_worker.items())
+        self._needed = f"{counted(cluster.min_workers, 'worker')} with {size} each"
+        self._timeout_s = cluster.start_timeout_s
+        self._run_dir = job.run.path
+        self._is_reported = False
+        self.waiting_since: float | None = None
 
-    class LimitWait(ControllerCallback):
-        since: float | None = None
-        is_reported = False
-
-        def after_controller_state_update(self, previous_state: Any, current_state: Any) -> None:
-            """Called several times a minute while Ray Train tries to start workers."""
-            name = type(current_state).__name__
-            if name not in ("InitializingState", "SchedulingState", "ReschedulingState", "RestartingState"):
-                self.since = None
-                self.is_reported = False
-                return
-            self.since = self.since or time.monotonic()
-            waited_s = time.monotonic() - self.since
-            if waited_s > timeout_s:
-                raise ClusterError(
-                    "cluster.num_workers",
-                    f"the cluster had no free resources for {needed} within {timeout_s:.0f} s.",
-                    "See `ray status`. Use fewer or smaller workers, or a larger cluster.start_timeout_s.",
-                )
-            if waited_s > _SHORT_WAIT_S and not self.is_reported:
-                self.is_reported = True
-                EventsWriter(job.run.path).write(f"waiting for {needed}")
-
-    return LimitWait()
+    def update(self, is_waiting: bool) -> None:
+        """Raises ClusterError if the run has waited for too long."""
+        if not is_waiting:
+            self.waiting_since = None
+            self._is_reported = False
+            return
+        self.waiting_since = self.waiting_since or time.monotonic()
+        waited_s = time.monotonic() - self.waiting_since
+        if waited_s > self._timeout_s:
+            raise ClusterError(
+                "cluster.num_workers",
+                f"the cluster had no free resources for {self._needed} within {self._timeout_s:.0f} s.",
+                "See `ray status`. Use fewer or smaller workers, or a larger cluster.start_timeout_s.",
+            )
+        if waited_s > _SHORT_WAIT_S and not self._is_reported:
+            self._is_reported = True
+            EventsWriter(self._run_dir).write(f"waiting for {self._needed}")
 
 
-def _torch_config(backend: str) -> Any:
+def _configure_process_group(backend: str) -> "TorchConfig":
     """Returns Ray Train's configuration of the process group. On a cluster, each worker first selects the network
     interface, and checks that it can reach the others."""
     from ray.train.torch import TorchConfig
 
     if uses_local_ray():
         return TorchConfig(backend=backend)
-    torch_backend: Any = TorchConfig().backend_cls
-
-    class Backend(torch_backend):
-        def on_start(self, worker_group: Any, backend_config: Any) -> None:
-            worker_group.execute(choose_interface)
-            worker_group.execute(check_connections, worker_group.execute(open_port))
-            super().on_start(worker_group, backend_config)
-
-    class Config(TorchConfig):
-        @property
-        def backend_cls(self) -> Any:
-            return Backend
-
-    return Config(backend=backend)
+    return make_torch_config(backend, _prepare_network)
 
 
-def _trainer_class() -> Any:
-    """Returns Ray Train's trainer without its handler of ctrl-c, and without two actors that raylm does not need. On
-    two cores, these actors add 4 s to each run.
+def _prepare_network(run_on_workers: Callable[..., list[Any]]) -> None:
+    run_on_workers(choose_interface)
+    ports = run_on_workers(open_port)
+    run_on_workers(check_connections, ports)
 
-    DatasetsCallback starts an actor that splits datasets; rank 0 does this in `_start`. PlacementGroupCleanerCallback
-    starts one that asks Ray's state API for dead controllers. A local Ray has no state API, so `free_group` is used.
+
+def _build_trainer_class() -> "type[TorchTrainer]":
+    """Returns Ray Train's trainer without two actors that raylm does not need. On two cores, they add 4 s to each run.
+
+    DatasetsCallback starts an actor that splits datasets; each worker of raylm reads its own micro-batches.
+    PlacementGroupCleanerCallback starts one that asks Ray's state API for dead controllers. A local Ray has no state
+    API, so `free_group` is used.
     """
-    from ray.train.torch import TorchTrainer
-
-    unneeded = ["DatasetsCallback", *(["PlacementGroupCleanerCallback"] if uses_local_ray() else [])]
-
-    class Trainer(TorchTrainer):
-        def _create_default_callbacks(self) -> list[Any]:
-            return [one for one in super()._create_default_callbacks() if type(one).__name__ not in unneeded]
-
-        def _register_sigint_handler(self, controller: Any) -> None:
-            """Installs no handler. Ray's handler aborts without a checkpoint; `stop_on_signals` writes one."""
-
-    return Trainer
+    unneeded = ["DatasetsCallback"]
+    if uses_local_ray():
+        unneeded.append("PlacementGroupCleanerCallback")
+    return make_trainer_class(without_callbacks=unneeded)
 
 
 def free_group(run: RunDir) -> None:
     """Removes the placement group of a run on a local Ray whose process was lost. Does nothing if it is already
     removed."""
-    from ray._raylet import PlacementGroupID
-    from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
-
     if run.placement_group.is_file():
-        group = PlacementGroup(PlacementGroupID.from_hex(run.placement_group.read_text()))
-        if placement_group_table(group).get("state") not in (None, "REMOVED"):
-            remove_placement_group(group)
+        remove_placement_group_by_id(run.placement_group.read_text())
         run.placement_group.unlink()
 
 
@@ -247,7 +235,7 @@ def update_checkpoints(job: WorkerJob, start_from: Path | None) -> None:
                 fetch_checkpoint(source, start_from.parent)
 
 
-def _backend(config: TrainConfig, resources: Resources) -> str:
+def _select_backend(config: TrainConfig, resources: Resources) -> str:
     """Returns the backend of the process group. FSDP with CPU offloading also needs gloo, for the norm of gradients in
     host memory."""
     if not resources.use_gpu:
@@ -255,7 +243,7 @@ def _backend(config: TrainConfig, resources: Resources) -> str:
     return "cpu:gloo,cuda:nccl" if config.strategy == "fsdp" and config.fsdp_or_default.cpu_offload else "nccl"
 
 
-def _train_function(settings: dict[str, Any]) -> WorkerResult:
+def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
     """Runs in each Ray Train worker. Passes plain values to run_worker, which does not import Ray."""
     import ray.train
     import torch
@@ -268,8 +256,8 @@ def _train_function(settings: dict[str, Any]) -> WorkerResult:
     if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
         job.run.placement_group.write_text(group.id.hex())  # for `free_group`
     with (
-        _explained_errors(job, f"rank {rank} on {socket.gethostname()}"),
-        _files_of_node(job, data.driver),
+        _explain_errors(job, f"rank {rank} on {socket.gethostname()}"),
+        _share_files(job, data.driver),
         log_to_events(job.run.path, rank=rank, is_driver=settings["in_driver"]),
     ):
         # Imported here, because the driver and Ray Train's controller import this file and need no model code.
@@ -284,7 +272,7 @@ def _train_function(settings: dict[str, Any]) -> WorkerResult:
             keep_freed_memory()
         share = max(1, count_cpus() // context.get_local_world_size())
         torch.set_num_threads(data.resources.threads or share)
-        start_from, windows, send = _start(job, data, rank=rank, world_size=world_size)
+        start_from, windows, send = _agree_on_start(job, data, rank=rank, world_size=world_size)
         job = replace(job, start_from=start_from)
         return run_worker(
             job,
@@ -292,7 +280,7 @@ def _train_function(settings: dict[str, Any]) -> WorkerResult:
             device,
             rank=rank,
             world_size=world_size,
-            is_node_preempted=_node_goes_away,
+            is_node_preempted=is_preempted,
         )
 
 
@@ -301,7 +289,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
     import ray
 
     if data.session:
-        return WorkerData(session=_session_calls(data, *data.session, rank=rank, run_dir=job.run.path))
+        return WorkerData(session=_connect_session(data, *data.session, rank=rank, run_dir=job.run.path))
     from raylm.data.batching.prefetch import BatchReader
     from raylm.data.batching.reader import iter_missing_batches, iter_planned_batches
 
@@ -352,7 +340,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
     return WorkerData(train, evaluate if evaluation else None, reference, rollouts)
 
 
-def _session_calls(data: TrainData, channel: Any, config: TrainConfig, *, rank: int, run_dir: Path) -> SessionCalls:
+def _connect_session(data: TrainData, channel: Any, config: TrainConfig, *, rank: int, run_dir: Path) -> SessionCalls:
     """Returns the connection of a worker to a session. config: with section `rollout`."""
     import ray
 
@@ -374,7 +362,7 @@ def _session_calls(data: TrainData, channel: Any, config: TrainConfig, *, rank: 
     )
 
 
-def _files_of_node(job: WorkerJob, driver: Any) -> AbstractContextManager[None]:
+def _share_files(job: WorkerJob, driver: Any) -> AbstractContextManager[None]:
     """Checks that this node sees the run directory. With results in object storage, sends its own files to the driver
     instead. Raises ClusterError."""
     import ray.train
@@ -388,7 +376,7 @@ def _files_of_node(job: WorkerJob, driver: Any) -> AbstractContextManager[None]:
 
 
 @contextlib.contextmanager
-def _explained_errors(job: WorkerJob, where: str) -> Iterator[None]:
+def _explain_errors(job: WorkerJob, where: str) -> Iterator[None]:
     """Adds the cause and the place to an error, and raises it.
 
     Ray Train then ends all workers immediately, even if they wait for this one in a collective.
@@ -402,7 +390,7 @@ def _explained_errors(job: WorkerJob, where: str) -> Iterator[None]:
         raise explained from None
 
 
-def _start(
+def _agree_on_start(
     job: WorkerJob, data: TrainData, *, rank: int, world_size: int
 ) -> tuple[Path | None, Any, Callable[[Path], None] | None]:
     """Returns the checkpoint to start from, the actor that reads `data.window_tokens`, and `WorkerData.send`.
@@ -438,20 +426,7 @@ def _start(
     return start_from, windows, send
 
 
-def _node_goes_away() -> bool:
-    """Returns whether a node of the run will be preempted.
-
-    The public function `ray.train.get_preemption_info` would add a barrier of all workers to every step.
-    """
-    from ray.train.v2._internal.execution.context import get_train_context
-    from ray.train.v2._internal.execution.train_fn_utils import get_train_fn_utils
-
-    if not get_train_fn_utils().is_distributed():  # Ray's local mode
-        return False
-    return get_train_context().preemption_context.preemption_info is not None
-
-
-def _cause(error: Exception, job: WorkerJob) -> Exception:
+def _find_cause(error: Exception, job: WorkerJob) -> Exception:
     """Returns the error that ended a run. Ray Train wraps it in its own error."""
     failures = getattr(error, "worker_failures", None)
     if not failures:

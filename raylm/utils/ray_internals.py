@@ -1,0 +1,302 @@
+"""All uses of Ray's private interfaces, each with its reason. They are written for Ray 2.60.
+
+Read this file when Ray is upgraded. tests/test_private_interfaces.py fails if another file uses a private part of Ray.
+Ray is imported in the functions, so importing this module takes no time.
+"""
+
+import logging
+import signal
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from ray.serve import Deployment
+    from ray.serve._private.client import ServeControllerClient
+    from ray.serve._private.deployment_info import DeploymentInfo
+    from ray.serve.config import HTTPOptions
+    from ray.train.torch import TorchConfig, TorchTrainer
+    from ray.train.v2._internal.execution.callback import ControllerCallback
+    from ray.train.v2._internal.execution.controller.state import TrainControllerState
+    from ray.train.v2._internal.execution.worker_group import WorkerGroup
+
+_STARTING_STATES = ("InitializingState", "SchedulingState", "ReschedulingState", "RestartingState")
+"""States of Ray Train's controller in which it waits for workers."""
+_REPLICA_OPTIONS = ("ray_actor_options", "placement_group_bundles", "placement_group_strategy", "max_replicas_per_node")
+
+# While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
+# request /health need a response instead: with this header, Ray responds with 408 after two seconds, and HAProxy
+# changes that to 503.
+_HEALTH_RULES = """
+    http-request set-var(txn.is_health) bool(true) if { path /health }
+    http-request set-header x-request-timeout-seconds 2 if { path /health }
+    http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
+    default-server"""
+HAPROXY_TEMPLATE_ADDITIONS = {
+    # Ray's template sets `splice-request`. If a request body arrives in a separate packet, HAProxy 2.8 then does not
+    # notice that a client disconnects before the response begins, despite `abortonclose`. Remove this when Ray's
+    # template no longer has the option.
+    "RAY_SERVE_HAPROXY_RETRY_ON": "conn-failure\n    no option splice-request",
+    "RAY_SERVE_HAPROXY_HEALTH_CHECK_INTER": f"5s{_HEALTH_RULES}",
+}
+"""Variables of the Serve controller that add lines to HAProxy's configuration. Ray has no setting for such lines, so
+they are appended to the values of settings that Ray copies to the right place."""
+
+
+# Ray Core
+
+
+def init_local_ray(*, num_cpus: int, temp_dir: str) -> None:
+    """Starts a local Ray without a dashboard. Only a private argument sets the folder of its sockets for one call."""
+    import ray
+
+    ray.init(
+        address="local",
+        num_cpus=num_cpus,
+        include_dashboard=False,
+        log_to_driver=False,
+        logging_level=logging.WARNING,
+        _temp_dir=temp_dir,
+    )
+
+
+@contextmanager
+def keep_sigterm_handler() -> Iterator[None]:
+    """Restores the handler of SIGTERM after `ray.init` has connected. If there was none, Ray's Python handler stays,
+    which exits. Starts a local Ray outside this process group, to which `timeout`, Slurm and shells send SIGTERM.
+
+    While it connects, Ray's core installs a handler that prints a stack trace and aborts
+    (RayLog::InstallFailureSignalHandler). SIGTERM is blocked until the previous handler is restored. It is not blocked
+    during all of `ray.init`, because processes that start there would inherit the block. Ray has no hook for either.
+    """
+    import ray._private.services as services
+    import ray._private.worker as worker
+
+    connect = worker.connect
+    popen = services.ConsolePopen
+    previous_handler = signal.getsignal(signal.SIGTERM)
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def connect_without_sigterm(*arguments: Any, **options: Any) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        try:
+            return connect(*arguments, **options)
+        finally:
+            handler = previous_handler
+            if handler in (None, signal.SIG_DFL):
+                handler = signal.getsignal(signal.SIGTERM)
+            signal.signal(signal.SIGTERM, handler)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    worker.connect = connect_without_sigterm
+    services.ConsolePopen = partial(popen, process_group=0)
+    try:
+        yield
+    finally:
+        worker.connect = connect
+        services.ConsolePopen = popen
+
+
+def hide_authentication_log() -> None:
+    """Hides Ray's warnings about token authentication. Their logger has the name of a private module."""
+    logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
+
+
+def read_started_cluster_address() -> str | None:
+    """Returns the address that `ray start` has recorded on this machine. No public function reads the record."""
+    from ray._private.utils import read_ray_address
+
+    return read_ray_address()
+
+
+def remove_placement_group_by_id(group_id: str) -> None:
+    """Removes a placement group unless it is already removed. The public API finds groups only by name, and those of
+    Ray Train have none. group_id: hexadecimal."""
+    from ray._raylet import PlacementGroupID
+    from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
+
+    group = PlacementGroup(PlacementGroupID.from_hex(group_id))
+    if placement_group_table(group).get("state") not in (None, "REMOVED"):
+        remove_placement_group(group)
+
+
+def read_from_cluster(key: bytes) -> bytes | None:
+    """Returns a value of `write_to_cluster`, or None if there is none."""
+    from ray.experimental.internal_kv import _internal_kv_get
+
+    return _internal_kv_get(key, namespace=b"raylm")
+
+
+def write_to_cluster(key: bytes, value: bytes) -> None:
+    """Stores a value in the key-value store of the head node, where Serve stores its own state too. The public
+    alternative, a detached actor, would lose the value with its node."""
+    from ray.experimental.internal_kv import _internal_kv_put
+
+    _internal_kv_put(key, value, overwrite=True, namespace=b"raylm")
+
+
+# Ray Train
+
+
+def make_trainer_class(*, without_callbacks: Collection[str]) -> "type[TorchTrainer]":
+    """Returns TorchTrainer without its handler of ctrl-c, which aborts without a checkpoint, and without some of its
+    default callbacks. Ray Train has no setting for either. without_callbacks: names of their classes."""
+    from ray.train.torch import TorchTrainer
+
+    class Trainer(TorchTrainer):
+        def _create_default_callbacks(self) -> "list[ControllerCallback]":
+            callbacks = super()._create_default_callbacks()
+            return [callback for callback in callbacks if type(callback).__name__ not in without_callbacks]
+
+        def _register_sigint_handler(self, controller: Any) -> None:
+            """Installs no handler."""
+
+    return Trainer
+
+
+def make_controller_callback(report: Callable[[bool], None]) -> "ControllerCallback":
+    """Returns a callback for Ray Train that calls `report` with whether the controller waits for workers, several times
+    a minute while it does. Public callbacks are called only after the workers have started."""
+    from ray.train.v2._internal.execution.callback import ControllerCallback
+
+    class ReportState(ControllerCallback):
+        def after_controller_state_update(
+            self, previous_state: "TrainControllerState", current_state: "TrainControllerState"
+        ) -> None:
+            report(type(current_state).__name__ in _STARTING_STATES)
+
+    return ReportState()
+
+
+def make_torch_config(backend: str, prepare_workers: Callable[[Callable[..., list[Any]]], None]) -> "TorchConfig":
+    """Returns a TorchConfig that calls `prepare_workers` before the process group is created. Ray Train runs the
+    training function only after that, and its backend is a private class.
+
+    prepare_workers: gets a function that calls a function with arguments on all workers, and returns the results.
+    """
+    from ray.train.torch import TorchConfig
+
+    torch_backend: Any = TorchConfig().backend_cls
+
+    class PreparingBackend(torch_backend):
+        def on_start(self, worker_group: "WorkerGroup", backend_config: TorchConfig) -> None:
+            prepare_workers(worker_group.execute)
+            super().on_start(worker_group, backend_config)
+
+    class PreparingConfig(TorchConfig):
+        @property
+        def backend_cls(self) -> type:
+            return PreparingBackend
+
+    return PreparingConfig(backend=backend)
+
+
+def is_preempted() -> bool:
+    """Returns in a worker whether a node of its run will be preempted. The public `ray.train.get_preemption_info` would
+    add a barrier of all workers to every step."""
+    from ray.train.v2._internal.execution.context import get_train_context
+    from ray.train.v2._internal.execution.train_fn_utils import get_train_fn_utils
+
+    if not get_train_fn_utils().is_distributed():  # Ray's local mode
+        return False
+    return get_train_context().preemption_context.preemption_info is not None
+
+
+# Ray Serve
+
+
+@dataclass(frozen=True, slots=True)
+class DeploymentTarget:
+    """What Serve starts the replicas of a deployment with.
+
+    init_kwargs: arguments of the constructor.
+    env_vars: variables of the replicas' runtime environment.
+    options: arguments of `Deployment.options` whose change would start or stop replicas.
+    """
+
+    init_kwargs: Mapping[str, Any]
+    env_vars: Mapping[str, str]
+    options: dict[str, Any]
+
+
+def read_deployment_target(deployment: str, application: str) -> DeploymentTarget:
+    """Returns the target of a deployment. The public status has neither its arguments nor its version."""
+    client = _find_serve_client()
+    assert client is not None
+    info, _ = client.get_deployment_info(deployment, application)
+    return describe_deployment(info)
+
+
+def describe_deployment(info: "DeploymentInfo") -> DeploymentTarget:
+    """Converts Serve's own description of a deployment."""
+    autoscaling = info.deployment_config.autoscaling_config
+    options = {
+        "version": info.version,
+        "autoscaling_config": autoscaling,
+        "num_replicas": None if autoscaling else info.deployment_config.num_replicas,
+        **{name: getattr(info.replica_config, name) for name in _REPLICA_OPTIONS},
+    }
+    runtime_env = info.replica_config.ray_actor_options.get("runtime_env") or {}
+    return DeploymentTarget(info.replica_config.init_kwargs, runtime_env.get("env_vars", {}), options)
+
+
+def set_deployment_options(deployment: "Deployment", **options: Any) -> "Deployment":
+    """Returns a deployment with other options, which may include `version`. Serve accepts that only from itself, and
+    without it would replace all replicas in each upgrade."""
+    return deployment.options(**options, _internal=True)
+
+
+def find_http_options() -> "HTTPOptions | None":
+    """Returns the options of the running Serve's proxy, or None if Serve does not run. No public function returns
+    them without starting Serve."""
+    client = _find_serve_client()
+    return client.http_config if client else None
+
+
+def list_route_prefixes() -> dict[str, str | None]:
+    """Returns the route prefix of each Serve application by name. `serve.status` does not have it."""
+    client = _find_serve_client()
+    if client is None:
+        return {}
+    return {name: details["route_prefix"] for name, details in client.get_serve_details()["applications"].items()}
+
+
+def find_serve_logs() -> Path:
+    """Returns the folder with the logs of Serve's replicas on this node, which has no public name."""
+    from ray.serve._private.logging_utils import get_serve_logs_dir
+
+    return Path(get_serve_logs_dir())
+
+
+def shut_down_serve(timeout_s: float) -> None:
+    """Shuts Serve down without an error message on the terminal.
+
+    `serve.shutdown` waits for a reply of the controller, which is killed before it can reply, and Ray prints that as an
+    error. So this function first asks the controller to shut down without waiting for it.
+    """
+    import ray
+    from ray import serve
+    from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
+
+    client = _find_serve_client()
+    if client is not None:
+        with suppress(ray.exceptions.RayActorError):  # it may exit before it replies
+            ray.get(client._controller.graceful_shutdown.remote(wait=False))
+    controller = {"name": SERVE_CONTROLLER_NAME, "namespace": SERVE_NAMESPACE}
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline and controller in ray.util.list_named_actors(all_namespaces=True):
+        time.sleep(0.1)
+    serve.shutdown()  # closes the connection, and kills a controller that still runs
+
+
+def _find_serve_client() -> "ServeControllerClient | None":
+    from ray.serve._private.api import _get_global_client
+
+    return _get_global_client(raise_if_no_controller_running=False)
