@@ -141,12 +141,12 @@ def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
     from raylm.data.batching.reader import iter_planned_batches
     from raylm.data.batching.sampler import plan_run
     from raylm.data.tokenization import pipeline
-    from raylm.utils.cluster import ray_session
+    from raylm.utils.cluster import connect_to_ray
 
     pipeline.SMALL_BYTES = -1
     section = DataConfig.model_validate({"train": path, "max_seq_len": 1024, "cache": cache or False})
     source = pipeline.TokenizerSource(folder, "bench")
-    with ray_session(None, num_cpus=2):
+    with connect_to_ray(None, num_cpus=2):
         watch = _Watch()
         watch.start()
         started = time.perf_counter()

@@ -20,7 +20,7 @@ from serve_overhead import Load, free_port, measure, tiny_model
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.serving.server import serve
-from raylm.utils.cluster import ray_session
+from raylm.utils.cluster import connect_to_ray
 
 
 def run_cost(folder: str, rounds: int, *, quick: bool) -> dict[str, dict[str, float]]:
@@ -64,7 +64,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="one round of fewer requests")
     options = parser.parse_args()
     logging.basicConfig(level=logging.WARNING)
-    with tempfile.TemporaryDirectory() as scratch, ray_session(None, num_cpus=os.cpu_count() or 2):
+    with tempfile.TemporaryDirectory() as scratch, connect_to_ray(None, num_cpus=os.cpu_count() or 2):
         folder = tiny_model(Path(scratch) / "tiny")
         print(json.dumps(run_cost(folder, 1 if options.quick else 2, quick=options.quick)))
 

@@ -92,7 +92,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     from raylm.training.step import train_step
     from raylm.training.strategies.ddp import DdpStrategy
     from raylm.training.strategies.single import SingleStrategy
-    from raylm.utils.device import keep_freed_memory, matmul_peak_flops
+    from raylm.utils.device import keep_freed_memory, measure_peak_flops
 
     keep_freed_memory()
     torch.set_num_threads((os.cpu_count() or 1) // ranks)
@@ -141,7 +141,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
         rates.append(count / (time.perf_counter() - started))
         losses.append(loss)
         carrying.append(labels / count)
-    peak = matmul_peak_flops(precision, device)
+    peak = measure_peak_flops(precision, device)
     share = statistics.mean(carrying)
     rate = statistics.median(rates[1:])
     return {

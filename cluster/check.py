@@ -27,9 +27,9 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError, first_line, last_line
 from raylm.runs.run_dir import locate_run_dir
-from raylm.utils.cluster import ray_session
-from raylm.utils.filesystem import inner_path
-from raylm.utils.formatting import align_columns, counted, join_names
+from raylm.utils.cluster import connect_to_ray
+from raylm.utils.filesystem import resolve_filesystem
+from raylm.utils.formatting import align_columns, format_count, join_names
 
 Report = dict[str, Any]
 """What a node has measured. It has only the key `error` if the node runs no tasks."""
@@ -44,7 +44,7 @@ def main(settings: Sequence[str]) -> int:
     """Checks all nodes and returns the exit code. settings: `run.dir` and `run.storage_path`, as for a training."""
     config = load_config(TrainConfig, {"model": {"path": "any"}, "data": {"train": "any"}}, settings)
     folder = str(locate_run_dir(config))
-    with ray_session(None, num_cpus=os.cpu_count() or 1) as ray:
+    with connect_to_ray(None, num_cpus=os.cpu_count() or 1) as ray:
         nodes = sorted((node for node in ray.nodes() if node["Alive"]), key=lambda node: node["NodeManagerAddress"])
         with token_file(folder) as token:
             reports = run_on_nodes(ray, nodes, inspect_node, [(folder, token, dependencies())] * len(nodes))
@@ -55,7 +55,7 @@ def main(settings: Sequence[str]) -> int:
     for is_serious, text in faults:
         print(f"\n{'fault' if is_serious else 'warning'}: {text}")
     serious = sum(is_serious for is_serious, _ in faults)
-    print(f"\n{counted(len(nodes), 'node')}, {counted(serious, 'fault')} that would break a run.")
+    print(f"\n{format_count(len(nodes), 'node')}, {format_count(serious, 'fault')} that would break a run.")
     return 1 if serious else 0
 
 
@@ -85,7 +85,7 @@ def token_file(folder: str) -> Iterator[str]:
     """Writes a file with a random name into the run directory, which the nodes must find. Deletes it at the end."""
     token = f".check-{uuid.uuid4().hex}"
     try:
-        system, path = inner_path(folder)
+        system, path = resolve_filesystem(folder)
         system.create_dir(path, recursive=True)
         system.open_output_stream(f"{path}/{token}").close()
     except OSError as error:
@@ -119,7 +119,7 @@ def storage_problem(folder: str, token: str) -> str | None:
     from pyarrow import fs
 
     try:
-        system, path = inner_path(folder)
+        system, path = resolve_filesystem(folder)
         if system.get_file_info(f"{path}/{token}").type == fs.FileType.NotFound:
             return "is not the folder that the driver has"
         own = f"{path}/{token}-{uuid.uuid4().hex}"

@@ -304,9 +304,9 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> "Abstrac
     """
     import os
 
-    from raylm.utils.cluster import ray_session
+    from raylm.utils.cluster import connect_to_ray
 
-    return ray_session(address, num_cpus=num_cpus or (os.cpu_count() or 1) + 1)
+    return connect_to_ray(address, num_cpus=num_cpus or (os.cpu_count() or 1) + 1)
 
 
 def verify(address: str, model: str | Path, api_key: str | None = None) -> "Verification":

@@ -7,7 +7,7 @@ traceback. `Exception` gets the arguments unchanged, so errors can be pickled an
 from collections.abc import Iterable
 
 
-def nearest(name: str, known: Iterable[str]) -> str:
+def suggest_name(name: str, known: Iterable[str]) -> str:
     """Returns the end of a message about an unknown name: the most similar known name, or all known names."""
     import difflib
 

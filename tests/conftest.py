@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from examples.vision.tiny import build_model as build_vision_model
-from raylm.utils.cluster import ray_session
+from raylm.utils.cluster import connect_to_ray
 from raylm.utils.sockets import create_short_link
 from tests.ranks import Ranks
 from tests.suites import SharedProcesses, suite_of
@@ -160,7 +160,7 @@ PAIRS = [(f"question {number} " + "why " * (number % 7), "yes " * (1 + number % 
 @pytest.fixture(scope="module")
 def ray_cluster(shared_processes: SharedProcesses) -> Any:
     """A local Ray that all files share, with more logical CPUs than the machine has."""
-    return shared_processes.get("ray_cluster", lambda: ray_session(None, num_cpus=6))
+    return shared_processes.get("ray_cluster", lambda: connect_to_ray(None, num_cpus=6))
 
 
 @contextmanager

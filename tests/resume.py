@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -90,7 +90,7 @@ class _Recorder:
             terminalreporter.write_line(f"Not run again: {len(self._omitted)} that passed earlier, on {commits}.")
 
     def _write(self) -> None:
-        write_whole(self._file, "".join(f"{commit} {name}\n" for name, commit in self._passed.items()))
+        write_atomically(self._file, "".join(f"{commit} {name}\n" for name, commit in self._passed.items()))
 
 
 def _selects_some(config: pytest.Config) -> bool:

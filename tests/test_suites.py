@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.utils.cluster import ray_session
+from raylm.utils.cluster import connect_to_ray
 from tests.ports import free_port
 
 ROOT = Path(__file__).parents[1]
@@ -115,7 +115,7 @@ def test_a_run_of_some_tests_updates_only_their_lines(tmp_path: Path) -> None:
 
 
 def test_a_fast_test_cannot_start_ray() -> None:
-    with pytest.raises(pytest.fail.Exception, match="use the fixture ray_cluster"), ray_session(None, num_cpus=1):
+    with pytest.raises(pytest.fail.Exception, match="use the fixture ray_cluster"), connect_to_ray(None, num_cpus=1):
         pass
 
 

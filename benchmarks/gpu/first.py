@@ -41,7 +41,7 @@ from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.training.step import train_step
 from raylm.training.strategies.base import Strategy
-from raylm.utils.device import matmul_peak_flops, memory_gib
+from raylm.utils.device import measure_memory, measure_peak_flops
 
 GPU = torch.device("cuda", 0)
 PRECISION = "bf16"
@@ -99,16 +99,16 @@ def steps(strategy: Strategy, count: int, rows: int = 1) -> Iterator[tuple[float
 
 def measure(size: str, attention: str, *settings: str, rows: int = 1) -> dict[str, Any]:
     """Returns the speed and the memory of a training step."""
-    memory_gib(GPU)  # begins to measure the peak
+    measure_memory(GPU)  # begins to measure the peak
     strategy = build(size, attention, *settings)
     (first_s, *_), _, *found = steps(strategy, 3 if IS_REHEARSAL else 10, rows)
     seconds, tokens, labels = (statistics.median(column) for column in zip(*found, strict=True))
     flops = strategy.module.count_flops(tokens=tokens, loss_tokens=labels)
-    peak = 1e12 if IS_REHEARSAL else matmul_peak_flops(PRECISION, GPU)
+    peak = 1e12 if IS_REHEARSAL else measure_peak_flops(PRECISION, GPU)
     return {
         "tokens_per_second": round(tokens / seconds),
         "mfu": round(flops / seconds / peak, 3),
-        "peak_gib": round(memory_gib(GPU)["device_peak_gib"], 2),
+        "peak_gib": round(measure_memory(GPU)["device_peak_gib"], 2),
         "first_step_s": round(first_s, 1),
         "compiled_variants": torch._dynamo.utils.counters["stats"].get("unique_graphs", 0),
     }

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import raylm
 from raylm.cli.arguments import add_command, add_group, add_overrides
 from raylm.errors import ConfigError
-from raylm.utils.formatting import counted, join_names
+from raylm.utils.formatting import format_count, join_names
 
 if TYPE_CHECKING:
     from raylm.data.preview import PreviewRow
@@ -55,16 +55,16 @@ def _load(options: Any, command: str) -> Any:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.training.resolve import with_absolute_inputs
-    from raylm.utils.filesystem import shown
+    from raylm.utils.filesystem import format_path
 
     if options.config.endswith((".yaml", ".yml")):
         return with_absolute_inputs(load_config(TrainConfig, options.config, options.overrides))
     overrides = [item for item in options.overrides if "=" in item]
     files = [options.config, *(item for item in options.overrides if "=" not in item)]
     if not any(override.startswith("model.path=") for override in overrides):
-        named = shlex.join(map(shown, files))
+        named = shlex.join(map(format_path, files))
         remedy = f"Add the model: raylm data {command} {named} model.path=MODEL"
-        raise ConfigError(shown(files[0]), "a dataset needs a model to tokenize it.", remedy)
+        raise ConfigError(format_path(files[0]), "a dataset needs a model to tokenize it.", remedy)
     if len(files) > 1:
         return with_absolute_inputs(load_config(TrainConfig, {"data.train": files}, overrides))
     return with_absolute_inputs(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides]))
@@ -132,12 +132,12 @@ def _prepare(options: Any) -> None:
     import os
 
     from raylm.data.tokenization.pipeline import tokenize_files
-    from raylm.utils.cluster import ray_session
+    from raylm.utils.cluster import connect_to_ray
 
     config = _load(options, "prepare")
     source = _tokenizer_source(config)
     summaries: dict[str, Any] = {}
-    with ray_session(config.cluster.address, num_cpus=os.cpu_count() or 1):
+    with connect_to_ray(config.cluster.address, num_cpus=os.cpu_count() or 1):
         for name, sources in (("data.train", config.data.train), ("data.eval", config.data.eval)):
             if sources:
                 _, report = tokenize_files(sources, config.data, source, seed=config.run.seed)
@@ -154,7 +154,9 @@ def _delete(options: Any) -> None:
     if options.json:
         print(json.dumps(dataclasses.asdict(deleted)))
         return
-    print(f"deleted {counted(deleted.num_requests, 'request')} and {counted(deleted.num_feedback, 'line')} of feedback")
+    print(
+        f"deleted {format_count(deleted.num_requests, 'request')} and {format_count(deleted.num_feedback, 'line')} of feedback"
+    )
     print("Token caches and run directories can contain copies (docs/feedback.md).")
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import raylm
 from raylm.cli import data, draft, evaluation, inference, runs, serving, training, weights
 from raylm.cli.arguments import find_class
-from raylm.errors import RaylmError, nearest
+from raylm.errors import RaylmError, suggest_name
 
 # In the order of `raylm --help`.
 _COMMANDS = (
@@ -123,7 +123,7 @@ class _Parser(argparse.ArgumentParser):
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is not None and value not in action.choices:
-            remedy = _REMOVED.get(value) or nearest(str(value), action.choices)
+            remedy = _REMOVED.get(value) or suggest_name(str(value), action.choices)
             raise argparse.ArgumentError(action, f"unknown value {value!r}. {remedy}")
 
 

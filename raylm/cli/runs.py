@@ -8,9 +8,9 @@ from typing import Any
 
 import raylm
 from raylm.cli.arguments import add_command, add_overrides
-from raylm.errors import ConfigError, nearest
-from raylm.utils.cluster import WORKER_ENVIRONMENT, environment_variables
-from raylm.utils.formatting import format_share
+from raylm.errors import ConfigError, suggest_name
+from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
+from raylm.utils.formatting import format_percent
 
 
 def add(commands: Any) -> None:
@@ -109,7 +109,7 @@ def _export(options: Any) -> None:
 
 def _print_share(share: float | None) -> None:
     if share is not None:
-        print(f"keeps           {format_share(share)} of the training's change")
+        print(f"keeps           {format_percent(share)} of the training's change")
 
 
 def _gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
@@ -140,7 +140,7 @@ def _explain(options: Any) -> None:
 def _replay(options: Any) -> int:
     from raylm.utils.formatting import align_columns
 
-    with environment_variables(WORKER_ENVIRONMENT):
+    with set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.replay import replay
 
         found = replay(Path(options.run_dir).expanduser(), options.step, options.overrides, may_use_driver=True)
@@ -172,7 +172,7 @@ def _runs(options: Any) -> None:
         print(json.dumps({"run_dir": str(run), "step": step}) if options.json else f"{run}  step {step}")
         return
     if options.sort not in SORT_KEYS:
-        raise ConfigError("--sort", f"{options.sort} is not a key of --json.", nearest(options.sort, SORT_KEYS))
+        raise ConfigError("--sort", f"{options.sort} is not a key of --json.", suggest_name(options.sort, SORT_KEYS))
     summaries = summarize_runs(folder, sort=options.sort)
     differences = compare_runs([Path(summary.run_dir) for summary in summaries])
     if options.json:

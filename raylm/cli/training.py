@@ -18,7 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.folder import has_score_head, read_json
 from raylm.runs.run_dir import CONFIG_FILE
-from raylm.utils.cluster import WORKER_ENVIRONMENT, environment_variables
+from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.urls import hide_secrets
 
 
@@ -77,7 +77,7 @@ def _clean_exit() -> Iterator[None]:
 
 def _train(options: Any) -> None:
     config = load_config(TrainConfig, options.config, options.overrides)
-    with _clean_exit(), environment_variables(WORKER_ENVIRONMENT):
+    with _clean_exit(), set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.run import run_training
 
         result = run_training(config, may_use_driver=True)

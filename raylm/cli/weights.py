@@ -6,7 +6,7 @@ from typing import Any
 
 import raylm
 from raylm.cli.arguments import add_command, add_group
-from raylm.utils.formatting import format_share
+from raylm.utils.formatting import format_percent
 
 
 def add_vocabulary(commands: Any) -> None:
@@ -69,5 +69,5 @@ def _merge(options: Any) -> None:
     print(f"model           {result.output} ({result.dtype})")
     print(f"base            {result.base}")
     if result.kept_share is not None:
-        print(f"keeps           {format_share(result.kept_share)} of the training's change")
+        print(f"keeps           {format_percent(result.kept_share)} of the training's change")
     print(f"largest logit difference from the unmerged model: {result.logit_difference:.3g}")

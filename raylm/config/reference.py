@@ -23,7 +23,7 @@ from raylm.config.serving import ServeConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.config.vocabulary import VocabularyConfig
-from raylm.errors import ConfigError, nearest
+from raylm.errors import ConfigError, suggest_name
 
 TREES: dict[str, type[BaseConfig]] = {
     "train": TrainConfig,
@@ -82,7 +82,7 @@ def explain(key: str) -> str:
                 lines = (f"{setting.key} (raylm {command}): {setting.type}{default}", setting.text, *parts)
                 entries.append("\n".join(lines))
     if not entries:
-        raise ConfigError(key, "is not a setting.", nearest(key, dict.fromkeys(known)))
+        raise ConfigError(key, "is not a setting.", suggest_name(key, dict.fromkeys(known)))
     return "\n\n".join(entries)
 
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 from pydantic import Field, field_validator, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.errors import nearest
+from raylm.errors import suggest_name
 
 MAX_SPECULATIVE_TOKENS = 128
 """Limit of vLLM's rejection sampler."""
@@ -62,7 +62,7 @@ class SpeculationConfig(BaseConfig):
     @classmethod
     def check_method(cls, method: str) -> str:
         if method not in SPECULATION_METHODS:
-            hint = nearest(method, SPECULATION_METHODS)
+            hint = suggest_name(method, SPECULATION_METHODS)
             raise ValueError(f"unknown method {method}. {hint} Set others in engine.speculative_config")
         return method
 

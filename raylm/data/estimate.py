@@ -22,7 +22,7 @@ from raylm.data.tokenization.pipeline import SMALL_BYTES, TokenizerSource, build
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RowTokenizer
 from raylm.data.tokenization.table import TokenTable
-from raylm.utils.filesystem import scheme_of
+from raylm.utils.filesystem import get_scheme
 
 SAMPLE_ROWS = 512
 """Number of rows per file that an estimate reads. With more than 32 files, it is lower."""
@@ -142,7 +142,7 @@ def _sample_files(
             continue  # all rows that the run uses from this file
         size = get_file_size(file.path)
         origin = "sample" if origin == "tokenized" else origin
-        if Path(file.path).suffix == ".parquet" and not scheme_of(file.path):
+        if Path(file.path).suffix == ".parquet" and not get_scheme(file.path):
             import pyarrow.parquet as pq
 
             times[number] *= pq.ParquetFile(file.path).metadata.num_rows / sample_rows

@@ -13,7 +13,7 @@ from typing import Any
 from raylm.config.generate import GenerateConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.precision import needs_more_than_bf16
-from raylm.errors import ConfigError, ModelError, nearest
+from raylm.errors import ConfigError, ModelError, suggest_name
 from raylm.models.folder import read_config_json
 from raylm.models.rope import build_rope_overrides
 from raylm.utils.sockets import shorten_for_socket
@@ -144,7 +144,7 @@ def load_engine(
     known = [field.name for field in dataclasses.fields(EngineArgs)]
     for key in options or {}:
         if key not in known:
-            raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", nearest(key, known))
+            raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", suggest_name(key, known))
     if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu")) or needs_more_than_bf16(folder)):
         dtype = cpu_dtype(dtype, folder)
     settings: dict[str, Any] = {

@@ -23,8 +23,8 @@ from raylm.inference.generate import run_generation
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.tokenizer import load_tokenizer
 from raylm.rollouts.scores import Score, Status, find_most_common_problem
-from raylm.utils.cluster import ray_session
-from raylm.utils.files import write_whole
+from raylm.utils.cluster import connect_to_ray
+from raylm.utils.files import write_atomically
 
 Line = dict[str, Any]
 
@@ -119,7 +119,7 @@ def _write(
     asked = written.with_suffix(".questions.jsonl")
     text = "".join(f"{json.dumps(row)}\n" for row in rows)
     if not asked.is_file() or asked.read_text() != text:  # the time of a file is part of the identity of a run
-        write_whole(asked, text)
+        write_atomically(asked, text)
     settings = GenerateConfig(
         model=model,
         data=str(asked),
@@ -175,7 +175,7 @@ def rate(
         for place, (question, text) in enumerate(zip(questions, texts, strict=True))
         if not text.get("error")
     }
-    with ray_session(config.cluster_address, num_cpus=os.cpu_count() or 1):
+    with connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1):
         rewards = CombinedRewards(RolloutConfig(rewards=task.rewards), markers)
         try:
             scores = [rating.score for (rating,) in rewards.score(list(groups.values()))]

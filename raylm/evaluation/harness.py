@@ -14,9 +14,9 @@ from typing import Any
 
 from raylm.config.evaluation import HARNESS, TaskConfig
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.errors import ConfigError, DataError, first_line, nearest
+from raylm.errors import ConfigError, DataError, first_line, suggest_name
 from raylm.evaluation.tasks import Question, read_questions
-from raylm.utils.formatting import counted
+from raylm.utils.formatting import format_count
 
 _ACCURACIES = re.compile("(.*_)?(acc|acc_norm|accuracy|em|exact_match)")
 
@@ -75,7 +75,9 @@ def _load(name: str, task: str, folder: str | None) -> list[Any]:
         if task in manager.all_tasks:
             break
     else:
-        raise ConfigError(f"task {name}", "is not a task of lm-evaluation-harness.", nearest(task, manager.all_tasks))
+        raise ConfigError(
+            f"task {name}", "is not a task of lm-evaluation-harness.", suggest_name(task, manager.all_tasks)
+        )
     own = Path(folder or "", task).absolute()
     local = {"dataset_path": str(own), "dataset_name": None} if folder and own.is_dir() else {}
     try:
@@ -133,7 +135,7 @@ def _exclude_questions(name: str, task: Any) -> None:
         problem = f"{task.task_name} selects other rows of one split as examples, which could show the answer."
         raise ConfigError(f"task {name}", problem, "Set num_examples: 0.")
     if config.num_fewshot >= len(rows):
-        problem = f"{task.task_name} has only {counted(len(rows) - 1, 'row')} for examples."
+        problem = f"{task.task_name} has only {format_count(len(rows) - 1, 'row')} for examples."
         raise ConfigError(f"task {name}", problem, "Lower num_examples.")
     example_of = {id(question): row for question, row in zip(questions, rows, strict=True)}
     sample = task.sampler.replace_df(rows).sample
@@ -171,7 +173,7 @@ def _question(name: str, number: int, task: Any, requests: list[Any]) -> Questio
         likelihoods = [(0.0 if other == place else -1e9, False) for other in range(len(requests))]
         correct += [place] * (task.process_results(doc, likelihoods)[_accuracy(task)] == 1)
     if len(correct) != 1:
-        problem = f"{task.task_name} is not supported: row {number} has {counted(len(correct), 'correct choice')}."
+        problem = f"{task.task_name} is not supported: row {number} has {format_count(len(correct), 'correct choice')}."
         raise DataError(f"task {name}", problem)
     return Question(number, prompts[:size], completions[:size], choices, correct[0])
 

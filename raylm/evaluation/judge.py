@@ -25,7 +25,7 @@ from raylm.evaluation.tasks import read_raw
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.inference.fingerprint import describe
 from raylm.inference.result_log import ResultLog
-from raylm.utils.formatting import counted
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -125,9 +125,9 @@ def _summarize(output: str, lines: Sequence[Line]) -> JudgeResult:
     num_by_order = sum(line.get("follows_order", False) and line["old"] != line["new"] for line in lines)
     if verdict == "within noise" and num_by_order > num_judged / 2:
         verdict = "cannot tell"
-        doubts.append(f"the judge chose between the answers of {counted(num_by_order, 'pair')} by their order")
+        doubts.append(f"the judge chose between the answers of {format_count(num_by_order, 'pair')} by their order")
     if num_failed:
-        doubts.append(f"no verdict for {counted(num_failed, 'pair')}")
+        doubts.append(f"no verdict for {format_count(num_failed, 'pair')}")
     check = decide_check(["the new answers are worse"] if verdict == "worse" else [], doubts)
     return JudgeResult(output, wins, points[0.5], losses, p_value, num_failed, verdict, group_unused(lines), check)
 
@@ -135,8 +135,8 @@ def _summarize(output: str, lines: Sequence[Line]) -> JudgeResult:
 def _judge_all(client: Client, config: JudgeConfig, pairs: Sequence[Line], answers: ResultLog) -> None:
     waiting = [pair for place, pair in enumerate(pairs) if not any(a <= place < b for a, b in answers.done(0))]
     size = sum(len(_prompt(config, pair, "old", "new")) for pair in waiting) // 2  # two orders, 4 characters per token
-    requests = counted(2 * len(waiting), "request")
-    logger.info("sending %s with about %s to %s", requests, counted(size, "prompt token"), config.model)
+    requests = format_count(2 * len(waiting), "request")
+    logger.info("sending %s with about %s to %s", requests, format_count(size, "prompt token"), config.model)
     client.ask_all(pairs, partial(_judge, client, config), answers, config.num_requests)
 
 

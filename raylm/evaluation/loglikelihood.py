@@ -20,7 +20,7 @@ from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.precision import find_probe
 from raylm.evaluation.tasks import Question, SourceRow
-from raylm.utils.formatting import format_share
+from raylm.utils.formatting import format_percent
 
 logger = logging.getLogger(__name__)
 
@@ -241,7 +241,7 @@ def choose_precision(setting: str, folder: str, device: Any) -> str:
         return precision
     if setting == "auto":  # the files have this type, so their weights need no more memory
         return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
-    share = format_share(probe.dtype_shares[precision])
+    share = format_percent(probe.dtype_shares[precision])
     logger.warning("%s: bf16 keeps only %s of the training's change. Set precision=auto.", folder, share)
     return precision
 

@@ -61,9 +61,9 @@ from raylm.models.folder import (
 )
 from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
 from raylm.runs.run_dir import CONFIG_FILE
-from raylm.utils.cluster import is_local, ray_session, uses_local_ray
-from raylm.utils.filesystem import scheme_of
-from raylm.utils.formatting import counted, join_names
+from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
+from raylm.utils.filesystem import get_scheme
+from raylm.utils.formatting import format_count, join_names
 
 logger = logging.getLogger(__name__)
 
@@ -287,7 +287,7 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
         identity["settings"]["file of template"] = templates
     del identity["unknown"]
     # All rows have been read, so they can stand for files whose version may be unknown.
-    if not job.files or any(scheme_of(file.path) for file in job.files):
+    if not job.files or any(get_scheme(file.path) for file in job.files):
         del identity["versions"]
         digest = hashlib.sha256(repr(job.rows).encode()).hexdigest()
         identity["input"]["questions"] = digest
@@ -319,7 +319,7 @@ def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:
         scorer = Scorer(config, files)
         _score_models(work, scorer.load, lambda batches: itertools.starmap(scorer.score, batches))
         return
-    with ray_session(config.cluster_address, num_cpus=max(os.cpu_count() or 1, config.num_replicas)) as ray:
+    with connect_to_ray(config.cluster_address, num_cpus=max(os.cpu_count() or 1, config.num_replicas)) as ray:
         use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
         cpus = 1 if use_gpu else max(1, int(ray.cluster_resources()["CPU"]) // len(ray.nodes()) // config.num_replicas)
         replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu))(Scorer)
@@ -362,4 +362,4 @@ def _score_models(
             reason = lines[-1]["error"] if starts else f"{join_names(list(totals.failed))}."
             raise DataError(f"task {job.name}", f"no row could be scored: {reason}")
         answers.finish([0])
-        logger.info("%s: %s of %s in %.0f s", model, counted(size, "row"), job.name, time.monotonic() - began)
+        logger.info("%s: %s of %s in %.0f s", model, format_count(size, "row"), job.name, time.monotonic() - began)

@@ -12,7 +12,7 @@ from raylm.data.templates.reasoning import build_completion_fields, parse_server
 from raylm.errors import ConfigError
 from raylm.evaluation.api_client import BATCH_ROWS, Client, Line, RowRefused, check_options, is_address, without_secrets
 from raylm.inference.result_log import ResultLog
-from raylm.utils.formatting import counted, join_names
+from raylm.utils.formatting import format_count, join_names
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ def with_name(model: str, api_key_env: str) -> str:
     client = Client(model, api_key_env)
     names = client.list_models()
     if len(names) != 1:
-        problem = f"has {counted(len(names), 'model')}: {join_names(names)}."
+        problem = f"has {format_count(len(names), 'model')}: {join_names(names)}."
         raise ConfigError(client.url, problem, f"Add a name: {client.url}#NAME")
     return f"{model.removesuffix('#')}#{names[0]}"
 

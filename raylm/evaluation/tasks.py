@@ -21,10 +21,10 @@ from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile, count_unused_records
 from raylm.data.tokenization.prompts import serialize_reward_arguments
-from raylm.errors import ConfigError, DataError, first_line, nearest
+from raylm.errors import ConfigError, DataError, first_line, suggest_name
 from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, runs
-from raylm.utils.filesystem import scheme_of, shown
-from raylm.utils.formatting import counted, join_names
+from raylm.utils.filesystem import format_path, get_scheme
+from raylm.utils.formatting import format_count, join_names
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | Non
         elif name in shipped.tasks:
             tasks[name] = _with_local_file(name, shipped.tasks[name], folder)
         else:
-            remedy = f"{nearest(name, shipped.tasks)} Your own tasks are declared in a YAML file."
+            remedy = f"{suggest_name(name, shipped.tasks)} Your own tasks are declared in a YAML file."
             raise ConfigError(f"tasks={name}", "is not a task.", remedy)
     for name in shipped.suites[suite] if suite else ():
         try:
@@ -116,7 +116,7 @@ def _with_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskCon
 
 
 def _with_path(task: TaskConfig, path: Path) -> TaskConfig:
-    if (scheme_of(task.data.path) or task.data.path.startswith(HARNESS)) and not path.is_file():
+    if (get_scheme(task.data.path) or task.data.path.startswith(HARNESS)) and not path.is_file():
         return task
     return task.model_copy(update={"data": SourceConfig(path=str(path), template=task.data.template)})
 
@@ -140,9 +140,9 @@ def read_raw(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
     rows = [SourceRow(number, place, row) for number, (place, row) in enumerate(raw)]
     for row in rows:
         if row.raw.index < 0:
-            raise DataError(shown(files[row.file].path), row.raw.problem)
+            raise DataError(format_path(files[row.file].path), row.raw.problem)
     if not rows:
-        raise DataError(join_names([shown(file.path) for file in files]), "has no rows.")
+        raise DataError(join_names([format_path(file.path) for file in files]), "has no rows.")
     count = min(limit or len(rows), len(rows))
     return [rows[place * len(rows) // count] for place in range(count)]
 
@@ -209,7 +209,7 @@ def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequ
     if skipped and not questions:
         raise skipped[0]
     if skipped:
-        logger.warning("Skipped %s. The first: %s", counted(len(skipped), "recorded question"), skipped[0])
+        logger.warning("Skipped %s. The first: %s", format_count(len(skipped), "recorded question"), skipped[0])
     return questions
 
 

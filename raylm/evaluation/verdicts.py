@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, Line, mcnemar
-from raylm.utils.formatting import counted, join_names
+from raylm.utils.formatting import format_count, join_names
 
 Verdict = Literal["better", "worse", "within noise", "cannot tell"]
 
@@ -36,7 +36,7 @@ class UnusedRows:
     def describe(self, noun: str) -> str:
         """Returns a line for a terminal. noun: the word for a row."""
         ids = join_names([str(row) for row in self.ids])
-        return f"{counted(len(self.ids), noun)} not used, {self.kind} (id {ids}): {self.problem}"
+        return f"{format_count(len(self.ids), noun)} not used, {self.kind} (id {ids}): {self.problem}"
 
 
 def decide_verdict(p_value: float, *, is_better: bool, num_rows: int, num_tests: int = 1) -> Verdict:

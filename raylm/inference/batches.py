@@ -15,7 +15,7 @@ import pyarrow as pa
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile
 from raylm.inference.result_log import ResultLog
-from raylm.utils.filesystem import shown
+from raylm.utils.filesystem import format_path
 
 logger = logging.getLogger(__name__)
 
@@ -131,5 +131,5 @@ def read_files(
 def _read(file: SourceFile) -> Iterator[RawRow]:
     for row in read_rows(file.path, file.options):
         if row.unread:
-            logger.warning("%s: %s The next start reads its other rows.", shown(file.path), row.problem)
+            logger.warning("%s: %s The next start reads its other rows.", format_path(file.path), row.problem)
         yield row

@@ -12,7 +12,7 @@ from typing import Any
 from raylm.config.base import BaseConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_templates
-from raylm.utils.filesystem import shown
+from raylm.utils.filesystem import format_path
 from raylm.utils.urls import hide_secrets
 
 RULES_VERSION = 3
@@ -65,7 +65,7 @@ def describe(
     inputs: dict[str, str] = {"prompts": _digest(prompts)} if prompts else {}
     file_versions = {}
     for file in files:
-        name = shown(file.path)
+        name = format_path(file.path)
         while name in inputs:  # splits of one hub dataset
             name += "+"
         inputs[name] = _digest({**file.get_row_settings(), "path": ""})

@@ -38,9 +38,9 @@ from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support
 from raylm.models.rope import check_lengths
 from raylm.models.tokenizer import load_tokenizer
-from raylm.utils.cluster import ray_session
-from raylm.utils.filesystem import scheme_of
-from raylm.utils.formatting import counted
+from raylm.utils.cluster import connect_to_ray
+from raylm.utils.filesystem import get_scheme
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
     if str(output) in [file.path for file in files]:
         raise ConfigError("output", f"{config.output} is an input file.", "Choose another.")
     for source in config.data:
-        if not scheme_of(source.path) and Path(source.path).expanduser().resolve() in output.parents:
+        if not get_scheme(source.path) and Path(source.path).expanduser().resolve() in output.parents:
             raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another.")
 
 
@@ -138,7 +138,7 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
     progress = Progress(None, rows=totals.rows, tokens=totals.tokens)
     threading.Thread(target=_count_rows, args=(config, files, progress), daemon=True).start()
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
-    with ray_session(config.cluster_address, num_cpus=cpus) as ray:
+    with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
         for batch in _explain_dead_engines(_answer_batches(ray, config, folder, files, answers), ray, config.model):
             if "stopped" in batch:
                 name, *parts = batch["stopped"]
@@ -208,7 +208,7 @@ def has_gpus(available: float, config: GenerateConfig) -> bool:
     if 0 < available < needed:
         raise ConfigError(
             "num_replicas",
-            f"{counted(config.num_replicas, 'engine')} with {counted(each, 'GPU')} each need {needed}, "
+            f"{format_count(config.num_replicas, 'engine')} with {format_count(each, 'GPU')} each need {needed}, "
             f"but the cluster has {available:g}.",
             "Lower num_replicas or engine.tensor_parallel_size.",
         )
@@ -266,7 +266,7 @@ def _count_rows(config: GenerateConfig, files: Sequence[SourceFile], progress: P
 
 def _cheap_count(file: SourceFile) -> int | None:
     """Returns the number of rows of a local Parquet file, or of lines of a local text file that is not compressed."""
-    if scheme_of(file.path):
+    if get_scheme(file.path):
         return None
     try:
         if get_suffix(file.path) == ".parquet":

@@ -31,7 +31,7 @@ from raylm.errors import ConfigError, ModelError, RaylmError, first_line
 from raylm.inference.batches import from_table, to_table
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.models.tokenizer import load_tokenizer
-from raylm.utils.filesystem import shown
+from raylm.utils.filesystem import format_path
 
 PROMPTS = -1
 """File number of `config.prompts`, which are not in a file."""
@@ -156,7 +156,7 @@ class Answerer:
         if file == PROMPTS:
             row = _Row(place, place, f"prompt {place}", {})
         else:
-            path = shown(self._files[file].path)
+            path = format_path(self._files[file].path)
             name, number = (path, raw.index) if raw.index >= 0 else (path, None)
             row = _Row(
                 f"{path}:{raw.index}" if raw.index >= 0 else path,

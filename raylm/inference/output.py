@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from raylm.errors import DataError
-from raylm.utils.filesystem import scheme_of, shown
+from raylm.utils.filesystem import format_path, get_scheme
 
 
 def check_output(output: str) -> None:
     """Raises DataError if answers cannot be written to this path."""
-    if scheme_of(output):
+    if get_scheme(output):
         raise DataError(
-            shown(output),
+            format_path(output),
             "is a remote address, but answers are written to local paths.",
             "Write to a local file, and copy it.",
         )

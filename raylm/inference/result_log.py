@@ -18,8 +18,8 @@ from typing import IO, Any
 from raylm.errors import DataError, RunDirError
 from raylm.inference.fingerprint import RULES_VERSION, differences
 from raylm.inference.output import check_output, write_answers
-from raylm.utils.files import write_whole
-from raylm.utils.formatting import counted
+from raylm.utils.files import write_atomically
+from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
 
 logger = logging.getLogger(__name__)
@@ -129,7 +129,9 @@ class ResultLog:
         """Writes the output. Raises RunDirError if rows are missing."""
         if missing := self.unfinished(files):
             raise RunDirError(
-                str(self.work), f"rows of {counted(len(missing), 'file')} are missing.", "Run the same command again."
+                str(self.work),
+                f"rows of {format_count(len(missing), 'file')} are missing.",
+                "Run the same command again.",
             )
         write_answers(self._path, self._rows())
         self._save({**asdict(self.totals), "num_bytes": self._num_bytes()})
@@ -178,7 +180,7 @@ class ResultLog:
             raise RunDirError(str(path), "is damaged.", "Start again with overwrite=true.") from None
 
     def _save(self, result: dict[str, Any] | None) -> None:
-        write_whole(self.work / "run.json", json.dumps({"run": self._run, "result": result}, indent=1))
+        write_atomically(self.work / "run.json", json.dumps({"run": self._run, "result": result}, indent=1))
 
     def _read(self) -> int:
         """Reads the batches of earlier starts. Returns the size of the complete lines."""

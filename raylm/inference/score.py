@@ -31,7 +31,7 @@ from raylm.inference.output import check_output
 from raylm.inference.progress import Progress
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
-from raylm.utils.cluster import ray_session
+from raylm.utils.cluster import connect_to_ray
 
 logger = logging.getLogger(__name__)
 
@@ -88,7 +88,7 @@ def _score_all(
     totals = answers.totals
     progress = Progress(None, rows=totals.rows, tokens=totals.prompt_tokens)
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
-    with ray_session(config.cluster_address, num_cpus=cpus) as ray:
+    with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
         use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
         dataset = read_unfinished(files, answers, batch_size=config.batch_size, max_rows=config.max_rows).map_batches(
             ScoreStage,

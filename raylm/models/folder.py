@@ -23,7 +23,7 @@ from typing import Any, Literal
 
 from raylm.errors import ModelError
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
-from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_whole
+from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_atomically
 from raylm.utils.locks import lock_file, work_folder
 
 logger = logging.getLogger(__name__)
@@ -370,7 +370,7 @@ def digest_file(file: Path) -> str:
         digest = hashlib.file_digest(handle, "sha256").hexdigest()
     with contextlib.suppress(OSError):  # the cache may be read-only
         stored.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(stored, digest)
+        write_atomically(stored, digest)
     return digest
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from raylm.config.trainer import OptimizerConfig
-from raylm.errors import ConfigError, nearest
+from raylm.errors import ConfigError, suggest_name
 from raylm.optim.registry import get_optimizer_spec
 from raylm.optim.step_counts import count_per_parameter
 
@@ -19,7 +19,9 @@ def check_optimizer(section: OptimizerConfig) -> None:
     known = list_option_names(section.name)
     for option in section.options:
         if option not in known:
-            raise ConfigError("optimizer.options", f"{section.name} has no option {option}.", nearest(option, known))
+            raise ConfigError(
+                "optimizer.options", f"{section.name} has no option {option}.", suggest_name(option, known)
+            )
     if section.options:
         import torch
 

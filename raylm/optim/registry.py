@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from raylm.errors import ConfigError, nearest
+from raylm.errors import ConfigError, suggest_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,7 +322,7 @@ for _name in ("adamw_8bit", "lion_8bit"):
 def get_optimizer_spec(name: str) -> OptimizerSpec:
     """Returns the row of an optimizer. Raises ConfigError for an unknown name."""
     if name not in OPTIMIZERS:
-        raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", nearest(name, OPTIMIZERS))
+        raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", suggest_name(name, OPTIMIZERS))
     return OPTIMIZERS[name]
 
 

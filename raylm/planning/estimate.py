@@ -17,7 +17,7 @@ from raylm.planning.memory import Memory, estimate_memory_by_strategy, format_st
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.checks import check_device
 from raylm.training.datasets import evaluation_plan, expected_steps, warn_of_length
-from raylm.utils.device import matmul_peak_flops, resolve_precision
+from raylm.utils.device import measure_peak_flops, resolve_precision
 
 PROGRAM_BYTES = 600 * 2**20
 """Host memory of a worker before it loads the model: Python, PyTorch, transformers and Ray."""
@@ -118,7 +118,7 @@ def plan_training(
     rate = tokens_per_second
     rate_source = "given"
     if rate is None:
-        peak = matmul_peak_flops(precision, device) * (workers if device.type == "cuda" else 1)
+        peak = measure_peak_flops(precision, device) * (workers if device.type == "cuda" else 1)
         rate = utilization * peak / flops
         rate_source = f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
     limit, limit_source = _limit(device, workers, memory_gib)

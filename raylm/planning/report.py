@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from raylm.planning.estimate import Plan
 from raylm.planning.memory import Memory
-from raylm.utils.formatting import counted
+from raylm.utils.formatting import format_count
 
 GIB = 2**30
 _TOTALS = ("peak", "host")
@@ -15,9 +15,9 @@ _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communica
 
 def format_plan(plan: Plan) -> list[str]:
     """Returns the output of `raylm plan`."""
-    sequences = counted(plan.sequences, "sequence")
-    rows = counted(plan.rows_per_step, "packed row")
-    examples = counted(round(plan.sequences / max(1, plan.steps_per_epoch[0])), "sequence")
+    sequences = format_count(plan.sequences, "sequence")
+    rows = format_count(plan.rows_per_step, "packed row")
+    examples = format_count(round(plan.sequences / max(1, plan.steps_per_epoch[0])), "sequence")
     share = 100 * plan.trainable_parameters / plan.parameters
     accuracy, source = {
         "cache": ("", "from the cache of tokenized rows"),
@@ -44,7 +44,7 @@ def format_plan(plan: Plan) -> list[str]:
         *_format_totals(plan.memory),
         f"parts of {plan.chosen.name}:",
         *_format_parts(plan.chosen),
-        f"a node with {counted(plan.node_workers, 'worker')} needs {_amount(plan.node_bytes)} GiB of host memory"
+        f"a node with {format_count(plan.node_workers, 'worker')} needs {_amount(plan.node_bytes)} GiB of host memory"
         + (f", {_amount(plan.node_limit_bytes)} available" if plan.node_limit_bytes else ""),
     ]
     if not plan.fits:

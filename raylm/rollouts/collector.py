@@ -42,8 +42,8 @@ from raylm.rollouts.agents.server import RolloutSequence
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest
 from raylm.rollouts.rewards import CombinedRewards, CombinedScore, RolloutGroup, TrainerState, score_outcome
 from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_rewards
-from raylm.utils.files import write_whole
-from raylm.utils.formatting import counted
+from raylm.utils.files import write_atomically
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -158,7 +158,7 @@ class RolloutCollector:
             )
             raise CheckpointError(
                 self._section.replay,
-                f"has the answers of {counted(count, 'step')}, fewer than this run.",
+                f"has the answers of {format_count(count, 'step')}, fewer than this run.",
                 f"Set training.max_steps={count}, and continue with training.resume=auto.",
             )
         with self._timed("weights"):
@@ -184,7 +184,7 @@ class RolloutCollector:
         table = pa.concat_tables([known, pa.Table.from_pylist(rows, ROUND_SCHEMA)])
         sink = pa.BufferOutputStream()
         feather.write_feather(table, sink, compression="zstd")
-        write_whole(self._folder / _file_name(number), sink.getvalue().to_pybytes())
+        write_atomically(self._folder / _file_name(number), sink.getvalue().to_pybytes())
         for path in self._folder.glob(f"answers-{number:06d}-*"):
             path.unlink()
         return table

@@ -19,7 +19,7 @@ from raylm.engines.vllm_engine import engine_environment, load_engine, model_opt
 from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, AgentOutcome, AgentRunner, Seeds
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
-from raylm.utils.cluster import results_of
+from raylm.utils.cluster import get_results
 
 logger = logging.getLogger(__name__)
 
@@ -130,15 +130,15 @@ class EnginePool:
 
     def start(self) -> Any:
         """See RolloutEngine."""
-        return results_of([actor.start.remote() for actor in self._actors])[0]
+        return get_results([actor.start.remote() for actor in self._actors])[0]
 
     def load(self, weights: PolicyWeights) -> None:
         """See RolloutEngine."""
-        results_of([actor.load.remote(weights) for actor in self._actors])
+        get_results([actor.load.remote(weights) for actor in self._actors])
 
     def rest(self) -> None:
         """See RolloutEngine."""
-        results_of([actor.rest.remote() for actor in self._actors])
+        get_results([actor.rest.remote() for actor in self._actors])
 
     def answer(self, weights: PolicyWeights, requests: Sequence[RolloutRequest]) -> Iterator[tuple[int, list[Rollout]]]:
         """Yields the place of each request and its answers as soon as they are complete. Answers to the same prompt
@@ -152,7 +152,7 @@ class EnginePool:
             pending[actor.answer.remote(weights, request)] = place
         while pending:
             (reference,), _ = ray.wait(list(pending))
-            yield pending.pop(reference), results_of([reference])[0]
+            yield pending.pop(reference), get_results([reference])[0]
 
 
 class RolloutEngine:

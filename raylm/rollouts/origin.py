@@ -16,8 +16,8 @@ from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, check_fingerprint
 from raylm.runs.run_dir import RunDir
-from raylm.utils.files import write_whole
-from raylm.utils.formatting import counted
+from raylm.utils.files import write_atomically
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ def set_stale_rounds_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Att
             file.replace(folder / file.name)
     if num_steps:
         cause = "other code" if has_new_code else "the weights of other optimizer settings"
-        steps = counted(num_steps, "step")
+        steps = format_count(num_steps, "step")
         logger.warning("The answers of %s come from %s, so they are made again. They move to %s.", steps, cause, folder)
 
 
@@ -111,12 +111,12 @@ def _remove_stale_steps(file: Path, folder: Path, first_step: int, *, has_new_co
         return 0
     first_stale = max(first_step, int(stale.min()))
     folder.mkdir(exist_ok=True)
-    write_whole(folder / file.name, file.read_bytes())
+    write_atomically(folder / file.name, file.read_bytes())
     kept = table.filter(pc.less(table["step"], first_stale))
     if kept.num_rows:
         sink = pa.BufferOutputStream()
         feather.write_feather(kept, sink, compression="zstd")
-        write_whole(file, sink.getvalue().to_pybytes())
+        write_atomically(file, sink.getvalue().to_pybytes())
     else:
         file.unlink()
     return len(set(steps[steps >= first_stale].tolist()))

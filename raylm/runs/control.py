@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def pause_at_step(run_dir: Path, step: int | None) -> None:
     if step is None:
         (run_dir / PAUSE_FILE).unlink(missing_ok=True)
     else:
-        write_whole(run_dir / PAUSE_FILE, str(step))
+        write_atomically(run_dir / PAUSE_FILE, str(step))
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 FOLDER = "hosts"
 PACKAGES = ("raylm", "torch", "transformers", "ray", "peft", "deepspeed", "pyarrow", "numpy")
@@ -19,7 +19,7 @@ def write_host(run_dir: Path) -> None:
     """Writes a description of this machine to `run_dir`/hosts/NAME.json."""
     target = run_dir / FOLDER / f"{re.sub(r'[^A-Za-z0-9.-]', '_', platform.node())}.json"
     target.parent.mkdir(exist_ok=True)
-    write_whole(target, json.dumps(describe_host(), indent=1))
+    write_atomically(target, json.dumps(describe_host(), indent=1))
 
 
 def read_hosts(run_dir: Path) -> list[dict[str, Any]]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.train import TrainConfig
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
@@ -82,7 +82,7 @@ class MetricsWriter:
     def __init__(self, run_dir: Path, *, start_step: int) -> None:
         path = run_dir / METRICS_FILE
         kept = [line for line in read_metrics(run_dir) if start_step and line["step"] <= start_step]
-        write_whole(path, "".join(json.dumps(line) + "\n" for line in kept))
+        write_atomically(path, "".join(json.dumps(line) + "\n" for line in kept))
         self._file = path.open("a", buffering=1)
 
     def write(self, step: int, metrics: Mapping[str, float | int]) -> None:

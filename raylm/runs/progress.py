@@ -17,7 +17,7 @@ from typing import Any, TextIO
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
-from raylm.utils.formatting import clock
+from raylm.utils.formatting import format_duration
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ def show_phases(first: str) -> Iterator[Callable[[str], None]]:
         nonlocal phase
         phase = name
 
-    with show_progress(lambda: [f"{phase}  {clock(time.monotonic() - began)} elapsed"], max_interval_s=15):
+    with show_progress(lambda: [f"{phase}  {format_duration(time.monotonic() - began)} elapsed"], max_interval_s=15):
         yield begin
 
 
@@ -123,11 +123,11 @@ class _RunProgress:
                 values = {name: line.get(f"eval/{key}") for name, key in names.items()}
                 shown = [f"{name} {value:.4g}" for name, value in values.items() if value is not None]
                 logger.info("step %d: %s", line["step"], ", ".join(shown))
-        elapsed = f"{clock((self._ended or time.monotonic()) - self._started)} elapsed"
+        elapsed = f"{format_duration((self._ended or time.monotonic()) - self._started)} elapsed"
         if not self._newest:
             return [f"{self._phase}  {elapsed}"]
         step = self._newest["step"]
-        left = [f"{clock((self._num_steps - step) * self._newest['train/step_s'])} left"]
+        left = [f"{format_duration((self._num_steps - step) * self._newest['train/step_s'])} left"]
         total, left = (f"/{self._num_steps}", left) if self._num_steps < OPEN_END else ("", [])
         values = {name: self._newest.get(f"train/{name}") for name in ("loss", "accuracy")}
         if self._reward is not None:  # the loss of a policy gradient says nothing

@@ -27,9 +27,9 @@ from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.checkpoints.mirror import check_unused, check_writable, is_stored
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
-from raylm.utils.cluster import inside_ray_job
-from raylm.utils.files import write_whole
-from raylm.utils.filesystem import join_address, scheme_of, shown
+from raylm.utils.cluster import is_ray_job
+from raylm.utils.files import write_atomically
+from raylm.utils.filesystem import format_path, get_scheme, join_url
 from raylm.utils.locks import lock_file
 from raylm.utils.urls import hide_secrets
 
@@ -174,7 +174,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
     path = Path(config.run.dir).expanduser()
     if path.is_absolute():
         return path
-    if config.run.storage_path and scheme_of(config.run.storage_path):
+    if config.run.storage_path and get_scheme(config.run.storage_path):
         return _local_base(config.run.storage_path) / path
     if config.run.storage_path:
         base = Path(config.run.storage_path).expanduser()
@@ -183,7 +183,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
                 "run.storage_path", f"{config.run.storage_path} is not absolute.", "Use an absolute path."
             )
         return base / path
-    if inside_ray_job():
+    if is_ray_job():
         raise RunDirError(
             "run.dir",
             f"{config.run.dir} is a relative path, but a Ray job runs in a temporary folder.",
@@ -196,15 +196,17 @@ def resolve_storage_uri(config: TrainConfig) -> str | None:
     """Returns the address of the results in object storage, or None if `run.storage_path` is no address. Raises
     RunDirError if `run.dir` is not relative to it."""
     storage = config.run.storage_path
-    if not storage or not scheme_of(storage):
+    if not storage or not get_scheme(storage):
         return None
     path = locate_run_dir(config)
     base = _local_base(storage)
     if not path.is_relative_to(base):
         raise RunDirError(
-            "run.dir", f"{config.run.dir} is not relative to {shown(storage)}.", "Set run.dir to a name, such as run-1."
+            "run.dir",
+            f"{config.run.dir} is not relative to {format_path(storage)}.",
+            "Set run.dir to a name, such as run-1.",
         )
-    return join_address(storage, path.relative_to(base).as_posix())
+    return join_url(storage, path.relative_to(base).as_posix())
 
 
 def _local_base(storage: str) -> Path:
@@ -221,7 +223,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
     run = RunDir(locate_run_dir(config))
     path = run.path
     mirror = config.checkpoint.mirror or ""
-    if mirror and not scheme_of(mirror) and Path(mirror).expanduser().resolve().is_relative_to(path.resolve()):
+    if mirror and not get_scheme(mirror) and Path(mirror).expanduser().resolve().is_relative_to(path.resolve()):
         raise RunDirError("checkpoint.mirror", f"{mirror} is inside run.dir.", "Use a folder on another disk.")
     if path.exists() and not path.is_dir():
         raise RunDirError(str(path), "is a file.", "Choose another run.dir.")
@@ -268,7 +270,7 @@ def describe_existing_result(run: RunDir) -> str | None:
     results = {"export/config.json": "an exported model", "adapter/adapter_config.json": "an exported adapter"}
     if run.address:  # the folder of a node can be that of an older run
         results[METRICS_FILE] = "metrics"  # which are copied at the end
-        return next((text for name, text in results.items() if is_stored(join_address(run.address, name))), None)
+        return next((text for name, text in results.items() if is_stored(join_url(run.address, name))), None)
     if run.saved_step.is_file():
         results[run.saved_step.name] = f"trained at least up to step {run.saved_step.read_text()}"
     return next((text for name, text in results.items() if (run.path / name).is_file()), None)
@@ -292,7 +294,7 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
                 check_unused(config.checkpoint.mirror)
         if run.address and not (config.training.resume or config.run.overwrite) and describe_existing_result(run):
             remedy = "Choose another run.dir, or replace it with run.overwrite=true."
-            raise RunDirError(shown(run.address), "contains another run.", remedy)
+            raise RunDirError(format_path(run.address), "contains another run.", remedy)
         _delete([run.start, *run.ranks.glob("session-*")])
         run.start.mkdir()
         run.ranks.mkdir(exist_ok=True)
@@ -311,7 +313,7 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
         with (run.path / file.name).open("ab" if file.name == EVENTS_FILE else "wb") as target:
             target.write(file.read_bytes())
     _delete([run.start])
-    write_whole(run.path / CONFIG_FILE, to_yaml(dump_stored_settings(config)))
+    write_atomically(run.path / CONFIG_FILE, to_yaml(dump_stored_settings(config)))
 
 
 def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from raylm.errors import ClusterError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_config_json
 from raylm.models.rope import check_lengths
 from raylm.serving.engine_check import template_warning
-from raylm.utils.formatting import counted
+from raylm.utils.formatting import format_count
 from raylm.utils.imports import load_function
 
 logger = logging.getLogger(__name__)
@@ -88,11 +88,11 @@ def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Map
         total = sum(sizes_of_nodes)
         largest = max(sizes_of_nodes)
         if needed > total:
-            problem = f"the replicas need {counted(needed, kind)}, but the cluster has {total:g}."
+            problem = f"the replicas need {format_count(needed, kind)}, but the cluster has {total:g}."
             raise ClusterError("num_replicas", problem, f"Use fewer replicas, or set num_{kind.lower()}s.")
         for args, size in sizes:
             if size > largest and not (kind == "GPU" and spans_nodes(args.engine)):
-                problem = f"a replica needs {counted(size, kind)}, but no node has more than {largest:g}."
+                problem = f"a replica needs {format_count(size, kind)}, but no node has more than {largest:g}."
                 remedy = "Set engine.distributed_executor_backend=ray, which spreads the engine's ranks over nodes."
                 raise ClusterError(f"num_{kind.lower()}s", problem, remedy if kind == "GPU" else "Lower it.")
 

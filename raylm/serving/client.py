@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from raylm.errors import ServingError, nearest
+from raylm.errors import ServingError, suggest_name
 from raylm.utils.urls import LOOPBACK, hide_secrets
 
 
@@ -34,5 +34,5 @@ def connect(url: str, api_key: str | None, wanted: str | None) -> tuple[Any, str
     exact = [name for name in served if wanted in (None, name)]
     matches = exact or [name for name in served if name.endswith(f":{wanted}")]
     if not matches:
-        raise ServingError(where, f"does not serve {wanted}.", nearest(str(wanted), served))
+        raise ServingError(where, f"does not serve {wanted}.", suggest_name(str(wanted), served))
     return client, matches[0]

@@ -24,7 +24,7 @@ from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
 from raylm.serving.status import APP_NAME, find_application, hide_serve_log, loading_phase, run_application
 from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
-from raylm.utils.cluster import call_on_nodes, other_nodes, ray_session
+from raylm.utils.cluster import call_on_nodes, connect_to_ray, list_other_nodes
 from raylm.utils.code_files import find_code_files
 from raylm.utils.formatting import join_names
 from raylm.utils.ray_internals import read_started_cluster_address
@@ -191,7 +191,7 @@ def _check_code_on_nodes(plan: ServePlan) -> None:
     if not paths:
         return
     expected = _identify_files(paths)
-    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in other_nodes()}
+    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in list_other_nodes()}
     for node, identities in call_on_nodes(addresses, _identify_files, paths).items():
         for path, identity in identities.items():
             if identity != expected[path]:
@@ -236,7 +236,7 @@ def _cluster(address: str | None) -> Iterator[None]:
     if not target and not ray.is_initialized():
         remedy = "Start one: ray start --head, or set cluster_address."
         raise ClusterError("raylm deploy", "found no running Ray cluster.", remedy)
-    with ray_session(target, num_cpus=0):
+    with connect_to_ray(target, num_cpus=0):
         hide_serve_log()
         yield
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.checks import check_port
-from raylm.utils.cluster import call_on_nodes, other_nodes
+from raylm.utils.cluster import call_on_nodes, list_other_nodes
 from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options, shut_down_serve
 from raylm.utils.urls import LOOPBACK
 
@@ -84,7 +84,7 @@ def start_proxy(config: ServeConfig, *, lasting: bool) -> HttpProxy:
     proxy = choose_proxy(config, num_nodes=sum(node["Alive"] for node in ray.nodes()))
     # Mode 700, because HAProxy's admin socket has no access control. TMPDIR can be too long for the path of a socket.
     scratch = tempfile.mkdtemp(prefix="raylm-serve-", dir="/tmp")
-    call_on_nodes([node["NodeID"] for node in other_nodes()], make_private, scratch)
+    call_on_nodes([node["NodeID"] for node in list_other_nodes()], make_private, scratch)
     drains = lasting or any(model.is_autoscaled for model in (config, *config.models))
     variables = controller_environment(proxy, scratch, port=config.port, drains=drains)
     tls = {"ssl_certfile": config.tls_cert_file, "ssl_keyfile": config.tls_key_file}

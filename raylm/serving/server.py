@@ -18,7 +18,7 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import Descendants, no_process_left
 from raylm.serving.proxy import http_proxy
 from raylm.serving.status import APP_NAME, find_application, hide_serve_log, is_ready, loading_phase, run_application
-from raylm.utils.cluster import is_local, ray_session
+from raylm.utils.cluster import connect_to_ray, is_local
 from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ class Endpoint:
 def plan_endpoint(config: ServeConfig) -> ServePlan:
     """Returns the plan that `serve` would run, without starting anything. Raises RaylmError."""
     address = config.cluster_address
-    with nullcontext() if is_local(address) else ray_session(address, num_cpus=0):
+    with nullcontext() if is_local(address) else connect_to_ray(address, num_cpus=0):
         return plan_server(config)
 
 
@@ -78,7 +78,7 @@ def serve(config: ServeConfig) -> Iterator[Endpoint]:
     with (
         startup,  # ends the progress if Ray does not start
         no_process_left(has_own_ray=has_own_ray) as descendants,
-        ray_session(config.cluster_address, num_cpus=os.cpu_count() or 1),
+        connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1),
     ):
         begin("starting Ray Serve")
         hide_serve_log()

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from raylm.config.deepspeed import deepspeed_config
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, DataError, nearest
+from raylm.errors import ConfigError, DataError, suggest_name
 from raylm.runs.run_dir import check_run_dir
 from raylm.training.resolve import ResolvedRun, resolve
 from raylm.utils.cluster import check_address
@@ -60,7 +60,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     if config.data.chat_template_kwargs:
         template = load_chat_template(config.data.template, tokenizer, section.path)
         for name in config.data.chat_template_kwargs.keys() - template.variables:
-            remedy = nearest(name, sorted(template.variables)) if template.variables else "Remove it."
+            remedy = suggest_name(name, sorted(template.variables)) if template.variables else "Remove it."
             raise DataError("data.chat_template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
     check_tokenizers(config, model_config, tokenizer, resolved.train_files)
     tokenizer, _ = tokenizer_and_end(config, tokenizer)

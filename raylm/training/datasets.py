@@ -25,9 +25,9 @@ from raylm.runs.fingerprint import Model, fingerprint_content
 from raylm.runs.run_dir import RunDir
 from raylm.training.fingerprint import reference_adapter
 from raylm.training.resolve import ResolvedRun
-from raylm.utils.files import write_whole
-from raylm.utils.filesystem import shown
-from raylm.utils.formatting import counted
+from raylm.utils.files import write_atomically
+from raylm.utils.filesystem import format_path
+from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from raylm.data.batching.streaming import WindowedData
@@ -74,7 +74,7 @@ def prepare_data(resolved: ResolvedRun, folder: Path) -> PreparedData:
         if chosen.all():
             raise DataError("data.eval_ratio", "leaves no row to train on.", "Lower it, or add data.")
         num_rows = len(np.unique(store.rows[chosen]))
-        logger.info("data.eval_ratio: %s for evaluation", counted(num_rows, "row"))
+        logger.info("data.eval_ratio: %s for evaluation", format_count(num_rows, "row"))
         if config.objective.spec.row_kind == SUPERVISED:
             write_held_out(store.take(chosen), folder)
         sets = np.zeros(int(chosen.sum()), np.int32)
@@ -141,7 +141,7 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
     assert training.max_steps is not None
     steps_per_epoch, _, _ = expected_steps(config, sample)
     is_known = sample.source != "beginning"
-    about = f"about {counted(steps_per_epoch[0], 'step')}" if is_known else "an unknown number of steps"
+    about = f"about {format_count(steps_per_epoch[0], 'step')}" if is_known else "an unknown number of steps"
     logger.info("data.train: an epoch has %s, the run has %s", about, f"{training.max_steps:,}")
     windows = WindowedData(
         files=list(resolved.train_files),
@@ -167,7 +167,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
     if not resolved.eval_files:
         return data
     eval_store, eval_report = _tokenize(resolved, "data.eval", folder / "rejected-eval.jsonl")
-    write_whole(folder / "data-eval.json", json.dumps(eval_report.summarize(), indent=1))
+    write_atomically(folder / "data-eval.json", json.dumps(eval_report.summarize(), indent=1))
     # A labeled answer is stored with the answer of another row, so its copies differ.
     ours, known = (
         t.digests if config.objective.spec.row_kind == SUPERVISED else t.prompts for t in (eval_store, training)
@@ -217,7 +217,7 @@ def evaluation_plan(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
     for number in range(len(section.eval) or 1):
         sequences = np.flatnonzero(sets == number)
         if not len(sequences):
-            where = f"data.eval: {shown(section.eval[number].path)}"
+            where = f"data.eval: {format_path(section.eval[number].path)}"
             raise DataError(where, "no row can be used.", "Remove it, or check data.max_rows.")
         epoch = plan_epoch(
             lengths[sequences],
@@ -250,15 +250,15 @@ def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights)
 def describe_steps(plan: BatchOrder) -> str:
     """Returns the number of steps of an epoch and of the run, and of examples (sequences or pairs) in a step."""
     steps = plan.count_steps_in_epoch(0)
-    examples = counted(round(len(plan.epochs[0].sequences) / max(1, steps)), "example")
-    return f"an epoch has {counted(steps, 'step')} of about {examples}, the run has {counted(plan.num_steps, 'step')}"
+    examples = format_count(round(len(plan.epochs[0].sequences) / max(1, steps)), "example")
+    return f"an epoch has {format_count(steps, 'step')} of about {examples}, the run has {format_count(plan.num_steps, 'step')}"
 
 
 def warn_of_length(config: TrainConfig, num_steps: int) -> None:
     """Warns if the run has few steps, or a longer warm-up."""
     training = config.training
     warmup = config.schedule.warmup_steps
-    steps = counted(num_steps, "step")
+    steps = format_count(num_steps, "step")
     if num_steps < (training.max_steps or 0):
         logger.warning(
             "The run has only %s, not training.max_steps=%d, because of training.num_epochs=%d. Remove num_epochs to "

@@ -25,7 +25,7 @@ from raylm.models.load import build_meta_model
 from raylm.models.output_embeddings import read_output_embeddings
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
-from raylm.utils.filesystem import scheme_of
+from raylm.utils.filesystem import get_scheme
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +104,7 @@ def _trained_ends(
 ) -> list[int]:
     """Returns the end tokens of templates that the training rows can contain. Plain text ends with the tokenizer's own
     end token, unless it is a rendered conversation. Sessions, remote files and many files count as conversations."""
-    if not 0 < len(files) <= _MAX_FILES or any(scheme_of(file.path) for file in files):
+    if not 0 < len(files) <= _MAX_FILES or any(get_scheme(file.path) for file in files):
         return end_ids
     used_ids = {tokenizer.eos_token_id}
     tokens = dict(zip(end_ids, tokenizer.convert_ids_to_tokens(end_ids), strict=True))

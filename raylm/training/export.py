@@ -43,7 +43,7 @@ from raylm.training.callbacks.ema import read_trained_weight, restore_averages, 
 from raylm.training.fingerprint import check_checkpoint
 from raylm.training.job import WorkerJob
 from raylm.training.strategies.base import Strategy
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -182,7 +182,7 @@ def export(
             setting="export.dtype=",
             end_tokens=find_end_tokens,
         )
-        write_whole(run.exported_step, str(meta.step))
+        write_atomically(run.exported_step, str(meta.step))
     write_model_card(config, run, run.export, meta)
     adapter_dir = str(run.adapter) if config.method.adapter else None
     return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_share)

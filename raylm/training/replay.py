@@ -27,7 +27,7 @@ from raylm.training.checks import check_run
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_workers
 from raylm.training.start import start_run
-from raylm.utils.formatting import counted
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,9 @@ def replay(
     stages = _find_stages(run, start, step)
     resume = checkpoints.get(start, stages[0].attempt.origin)
     start = max(start, stages[0].first_step)
-    logger.info("repeating %s from %s", counted(step - start, "step"), f"step {start}" if start else "the beginning")
+    logger.info(
+        "repeating %s from %s", format_count(step - start, "step"), f"step {start}" if start else "the beginning"
+    )
     with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
         for stage in stages:
             original = _redirect(stage.attempt.load_config(), run, Path(folder) / "run", resume)

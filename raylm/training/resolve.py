@@ -21,7 +21,7 @@ from raylm.config.trainer import CheckpointConfig
 from raylm.data.sources.feedback import resolve_recorded_format
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
-from raylm.errors import ConfigError, nearest
+from raylm.errors import ConfigError, suggest_name
 from raylm.models.folder import find_exported_model, locate_model, resolve_commit, resolve_model_folder
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.optim.checks import check_optimizer_use
@@ -32,7 +32,7 @@ from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
 from raylm.training.fingerprint import keep_time
 from raylm.training.resume import find_origin, read_earlier_identity
-from raylm.utils.filesystem import join_address, scheme_of
+from raylm.utils.filesystem import get_scheme, join_url
 from raylm.utils.imports import load_function
 from raylm.utils.urls import has_hidden_argument
 
@@ -90,7 +90,7 @@ def with_absolute_paths(config: TrainConfig) -> TrainConfig:
     """Returns the configuration for workers on any node: `with_absolute_inputs`, and the locations of the run directory
     and of its checkpoints. Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
     address = resolve_storage_uri(config)
-    mirror = join_address(address, "checkpoints") if address else _absolute_location(config.checkpoint.mirror)
+    mirror = join_url(address, "checkpoints") if address else _absolute_location(config.checkpoint.mirror)
     sections = {
         "run": config.run.model_copy(update={"dir": str(locate_run_dir(config))}),
         "checkpoint": config.checkpoint.model_copy(update={"mirror": mirror}),
@@ -154,7 +154,7 @@ def _at_absolute_path(source: SourceConfig) -> SourceConfig:
     """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
     path = source.path
     local = Path(source.path).expanduser()
-    is_local = not scheme_of(path) and (local.exists() or any(sign in path for sign in "*?["))
+    is_local = not get_scheme(path) and (local.exists() or any(sign in path for sign in "*?["))
     template = source.template and _absolute_yaml(source.template)
     return source.model_copy(update={"path": os.path.abspath(local) if is_local else path, "template": template})
 
@@ -183,7 +183,7 @@ def _with_commit(source: RewardConfig) -> RewardConfig:
 
 def _absolute_location(location: str | None) -> str | None:
     """Makes a path absolute, also one that does not exist. Does not change an address."""
-    return str(Path(location).expanduser().resolve()) if location and not scheme_of(location) else location
+    return str(Path(location).expanduser().resolve()) if location and not get_scheme(location) else location
 
 
 def _check_settings(config: TrainConfig) -> None:
@@ -193,7 +193,7 @@ def _check_settings(config: TrainConfig) -> None:
     known = list_run_metrics(config)
     is_default = metric == CheckpointConfig().metric
     if not is_default and metric not in known and not (config.evaluation and re.fullmatch("eval/.+/accuracy", metric)):
-        raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", nearest(metric, known))
+        raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", suggest_name(metric, known))
     for name in config.training.callbacks:
         load_callback(name).check(config)
     if config.evaluation:

@@ -18,7 +18,7 @@ from raylm.runs.checkpoints.layout import check_fingerprint, find_newest_checkpo
 from raylm.runs.checkpoints.mirror import check_unused, fetch_checkpoint, find_newest_in_mirror, read_mirrored_meta
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir, describe_existing_result
-from raylm.utils.filesystem import scheme_of, shown
+from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ def read_earlier_identity(config: TrainConfig, run: RunDir) -> dict[str, Any]:
     if location is None:
         unsaved = _find_unsaved(run) if config.training.resume else None
         return dict(unsaved.identity) if unsaved else {}
-    meta = read_mirrored_meta(location) if scheme_of(location) else read_meta(Path(location))
+    meta = read_mirrored_meta(location) if get_scheme(location) else read_meta(Path(location))
     identities = [*(attempt.identity for attempt in meta.attempts), meta.identity]
     return {key: value for identity in identities for key, value in identity.items()}
 
@@ -98,7 +98,7 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
         return _at_checkpoint(newest)
     if newest:
         raise CheckpointError(
-            shown(str(location)),
+            format_path(str(location)),
             f"{run.path} contains its own checkpoints, the newest {newest.name}, which this run would mix with.",
             "Choose a new run.dir, or set training.resume=auto to resume from the newest one.",
         )
@@ -109,14 +109,14 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
         return ResumePoint(unsaved=unsaved)
     if config.checkpoint.mirror:
         check_unused(config.checkpoint.mirror)
-    checkpoint = fetch_checkpoint(location, run.fetched) if scheme_of(location) else Path(location)
+    checkpoint = fetch_checkpoint(location, run.fetched) if get_scheme(location) else Path(location)
     return _at_checkpoint(checkpoint, origin=origin, unsaved=unsaved)
 
 
 def _fetch_own(location: str, run: RunDir) -> Path:
     if Path(location).parent == run.checkpoints:
         return Path(location)
-    logger.info("%s has no checkpoint: downloading %s", run.path, shown(location))
+    logger.info("%s has no checkpoint: downloading %s", run.path, format_path(location))
     return fetch_checkpoint(location, run.checkpoints)
 
 
@@ -131,7 +131,9 @@ def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None
         raise CheckpointError(str(run.checkpoints), "contains no complete checkpoint.", _START_AGAIN)
     if result := describe_existing_result(run):
         problem = f"has {result}, but no checkpoint to continue from. Starting again would replace its results."
-        raise RunDirError(shown(run.address or str(run.path)), problem, f"Restore the checkpoint. Or: {_START_AGAIN}")
+        raise RunDirError(
+            format_path(run.address or str(run.path)), problem, f"Restore the checkpoint. Or: {_START_AGAIN}"
+        )
     unsaved = _find_unsaved(run)
     if unsaved and unsaved.origin != origin:
         problem = f"contains a run that has started from {unsaved.origin or 'the base model'}."

@@ -20,7 +20,7 @@ from raylm.training.callbacks.load import pickle_callbacks
 from raylm.training.checks import check_run
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.start import StartedRun, start_run
-from raylm.utils.filesystem import join_address
+from raylm.utils.filesystem import join_url
 
 if TYPE_CHECKING:
     from raylm.training.callbacks import Callback
@@ -126,7 +126,7 @@ def write_end(run: RunDir, outcome: WorkerResult, *, model: str | None = None) -
 
 def _place(run: RunDir, folder: Path) -> str:
     """Returns the path of an exported folder, or its address in object storage."""
-    return join_address(run.address, folder.name) if run.address else str(folder)
+    return join_url(run.address, folder.name) if run.address else str(folder)
 
 
 def check_results(job: WorkerJob, outcome: WorkerResult) -> None:

@@ -44,7 +44,7 @@ from raylm.training.checks import check_run
 from raylm.training.job import WorkerResult
 from raylm.training.run import write_end
 from raylm.training.start import StartedRun, start_run
-from raylm.utils.cluster import results_of, start_actor
+from raylm.utils.cluster import get_results, start_actor
 from raylm.utils.formatting import join_names
 from raylm.utils.imports import pickle_for_workers
 
@@ -294,7 +294,7 @@ class Session:
             try:
                 while not self._workers.done():
                     if ray.wait([pending], timeout=1)[0]:
-                        [results] = results_of([pending])
+                        [results] = get_results([pending])
                         if error := next((one for one in results if isinstance(one, Exception)), None):
                             self._gradients = None
                             raise error

@@ -46,8 +46,8 @@ from raylm.training.job import WorkerJob
 from raylm.training.launch.nodes import Resources, find_resources
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
-from raylm.utils.cluster import ray_session
-from raylm.utils.files import write_whole
+from raylm.utils.cluster import connect_to_ray
+from raylm.utils.files import write_atomically
 from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class PlannedData:
 
     def write_summary(self, run: RunDir, summary: Mapping[str, Any]) -> None:
         """Writes data.json: the counts of the training rows, and the number of steps."""
-        write_whole(run.path / DATA_FILE, json.dumps({**summary, "num_steps": self.order.num_steps}, indent=1))
+        write_atomically(run.path / DATA_FILE, json.dumps({**summary, "num_steps": self.order.num_steps}, indent=1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,10 @@ def start_run(
         events = EventsWriter(run.start)
         events.write("starting Ray")
         needed_cpus = config.cluster.max_workers * (config.cluster.cpus_per_worker or 1) + 1
-        with watch_run(run.path), ray_session(config.cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)):
+        with (
+            watch_run(run.path),
+            connect_to_ray(config.cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)),
+        ):
             with_engines = config.model_copy(update={"rollout": engines or config.rollout})
             resources = resources or find_resources(with_engines, run)
             check_device(config, on_gpu=resources.use_gpu)

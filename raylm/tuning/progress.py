@@ -10,7 +10,7 @@ from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, JsonlTail, read_events
 from raylm.runs.worker_log import WorkerLog
 from raylm.tuning.journal import SweepState, Trial
 from raylm.tuning.space import format_settings
-from raylm.utils.formatting import align_columns, clock, counted
+from raylm.utils.formatting import align_columns, format_count, format_duration
 
 if TYPE_CHECKING:
     from raylm.tuning.controller import SweepController
@@ -65,7 +65,7 @@ class SweepProgress:
             if not step:
                 state = next((event["phase"] for event in reversed(read_events(run_dir))), "starting its workers")
             elif trial.last and "train/step_s" in newest:
-                left = clock((trial.last.num_steps - step) * newest["train/step_s"])
+                left = format_duration((trial.last.num_steps - step) * newest["train/step_s"])
         steps = f"{step}/{trial.last.num_steps}" if trial.last else str(step)
         return [
             str(trial.number),
@@ -81,7 +81,9 @@ class SweepProgress:
         total = self._session.num_trials
         states = sorted(trial.state for trial in state.trials.values())
         parts = ", ".join(f"{states.count(name)} {name}" for name in dict.fromkeys(states)) or "none yet"
-        text = f"{len(states)} of {counted(total, 'trial')}: {parts}" if total else f"{len(states)} trials: {parts}"
+        text = (
+            f"{len(states)} of {format_count(total, 'trial')}: {parts}" if total else f"{len(states)} trials: {parts}"
+        )
         if best := state.best(self._session.config.mode):
             text += f"; best {best[1].value:.4g} (trial {best[0].number}, step {best[1].step})"
         return text

@@ -13,11 +13,11 @@ from ray.tune.search import Searcher
 from raylm.config.sweep import SchedulerConfig
 from raylm.errors import last_line
 from raylm.runs.run_dir import RunDir
-from raylm.training.launch.ray_train import free_group
+from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.controller import SweepController
 from raylm.tuning.journal import SweepState, TrialReport
 from raylm.tuning.trainable import SweepTrial
-from raylm.utils.cluster import environment_variables
+from raylm.utils.cluster import set_default_variables
 
 HEAD = "node:__internal_head__"
 """Resource of the head node of every Ray cluster, with an amount of 1. The processes of trials run there, because they
@@ -35,7 +35,7 @@ _TUNE_ENVIRONMENT = {
 def run_on_tune(session: SweepController, data: Mapping[str, Any], *, concurrency: int) -> None:
     """Runs trials until the session has no more. data: prepared datasets by `data_key`."""
     resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
-    with environment_variables(_TUNE_ENVIRONMENT):
+    with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
             tune.with_resources(tune.with_parameters(SweepTrial, data=dict(data)), resources),
             tune_config=tune.TuneConfig(
@@ -65,7 +65,7 @@ def run_on_tune(session: SweepController, data: Mapping[str, Any], *, concurrenc
             raise
     for trial in session.state.trials.values():
         if trial.state == "running":  # stopped by the budget or a signal, and possibly killed
-            free_group(RunDir(session.trial_dir(trial.number)))
+            free_placement_group(RunDir(session.trial_dir(trial.number)))
 
 
 def make_scheduler(section: SchedulerConfig, mode: str, state: SweepState) -> TrialScheduler:
@@ -143,7 +143,7 @@ class _JournalCallback(tune.Callback):
 
     def on_trial_error(self, iteration: int, trials: list[Any], trial: Any, **_: Any) -> None:
         number = trial.config["trial"].number
-        free_group(RunDir(self._session.trial_dir(number)))
+        free_placement_group(RunDir(self._session.trial_dir(number)))
         self._session.record_end(number, "failed", last_line(trial.get_error() or "its process was lost"), is_lost=True)
 
 

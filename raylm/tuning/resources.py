@@ -7,8 +7,8 @@ from typing import Literal
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
-from raylm.training.launch.nodes import Resources, worker_slots
-from raylm.utils.formatting import counted
+from raylm.training.launch.nodes import Resources, count_worker_slots
+from raylm.utils.formatting import format_count
 
 DATA_CPUS = 1
 """CPUs that each trial needs to tokenize its data, unless the sweep has prepared them."""
@@ -24,7 +24,7 @@ def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal[
     if workers * cpus > cores:
         raise ClusterError(
             "resources",
-            f"a trial needs {counted(workers * cpus, 'CPU')} ({cpus} per worker), but this machine has {cores}.",
+            f"a trial needs {format_count(workers * cpus, 'CPU')} ({cpus} per worker), but this machine has {cores}.",
             "Use fewer workers or CPUs, or set cluster.address in the base.",
         )
     trials = max(1, cores // (workers * cpus)) if concurrency == "auto" else concurrency
@@ -50,20 +50,20 @@ def plan_resources(
     gpus = default if section.gpus_per_worker is None else section.gpus_per_worker
     needed = workers * cpus + DATA_CPUS
     # A worker runs on one node, and a fraction of a GPU is on one GPU.
-    slots = sum(worker_slots(node, cpus, gpus) for node in nodes)
+    slots = sum(count_worker_slots(node, cpus, gpus) for node in nodes)
     max_trials = min(total_cpus // needed, slots // workers)
     if max_trials < 1:
         raise ClusterError(
             "resources",
-            f"a trial needs {DATA_CPUS} CPU for its data and {counted(workers, 'worker')} with {counted(cpus, 'CPU')} "
-            f"and {counted(gpus, 'GPU')} each. The cluster has {counted(total_cpus, 'CPU')} and "
-            f"{counted(total_gpus, 'GPU')}, and its nodes can run {counted(slots, 'such worker')}.",
+            f"a trial needs {DATA_CPUS} CPU for its data and {format_count(workers, 'worker')} with {format_count(cpus, 'CPU')} "
+            f"and {format_count(gpus, 'GPU')} each. The cluster has {format_count(total_cpus, 'CPU')} and "
+            f"{format_count(total_gpus, 'GPU')}, and its nodes can run {format_count(slots, 'such worker')}.",
             "Use fewer workers, CPUs or GPUs, or another cluster: set cluster.address or RAY_ADDRESS.",
         )
     if concurrency != "auto" and concurrency > max_trials:
         raise ClusterError(
             "concurrency",
-            f"the cluster can only run {counted(max_trials, 'trial')} at a time, not {concurrency}.",
+            f"the cluster can only run {format_count(max_trials, 'trial')} at a time, not {concurrency}.",
             f"Set concurrency={max_trials}, or lower resources.",
         )
     resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=cpus)

@@ -19,7 +19,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.resolve import with_absolute_inputs
 from raylm.tuning.journal import SweepState, Trial, TrialReport
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ def finish_sweep(candidates: TrialConfigs, state: SweepState, *, interrupted: bo
     writer.writeheader()
     writer.writerows(rows)
     results = candidates.sweep_dir / RESULTS_FILE
-    write_whole(results, text.getvalue())  # first, so that the table exists even if the export fails
+    write_atomically(results, text.getvalue())  # first, so that the table exists even if the export fails
     trial, report = state.best(candidates.config.mode) or (None, None)
     config, checkpoint, export_dir = _keep_best(candidates, trial, report) if trial and report else (None,) * 3
     return SweepResult(
@@ -82,7 +82,7 @@ def _keep_best(candidates: TrialConfigs, trial: Trial, report: TrialReport) -> t
     path = candidates.sweep_dir / BEST_FILE
     link = candidates.sweep_dir / BEST_LINK
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
-    write_whole(path, heading + dump_yaml(with_absolute_inputs(candidates.merge(trial.settings))))
+    write_atomically(path, heading + dump_yaml(with_absolute_inputs(candidates.merge(trial.settings))))
     link.unlink(missing_ok=True)
     link.symlink_to(candidates.trial_dir(trial.number).relative_to(candidates.sweep_dir))
     run = RunDir(link)

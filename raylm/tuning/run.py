@@ -22,8 +22,8 @@ from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.search import Search
 from raylm.tuning.trial_configs import TrialConfigs, compute_data_key
-from raylm.utils.cluster import inside_ray_job, is_local, ray_session
-from raylm.utils.files import write_whole
+from raylm.utils.cluster import connect_to_ray, is_local, is_ray_job
+from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file
 from raylm.utils.urls import hide_secrets
 
@@ -121,12 +121,12 @@ def resume_sweep(sweep_dir: str | Path, overrides: Any = (), *, retry_failed: bo
 
 def _write_config(sweep_dir: Path, config: SweepConfig) -> None:
     tree = config.model_dump(mode="json", exclude_unset=True)
-    write_whole(sweep_dir / SWEEP_FILE, to_yaml(tree))
+    write_atomically(sweep_dir / SWEEP_FILE, to_yaml(tree))
 
 
 def _locate(config: SweepConfig) -> Path:
     path = Path(config.dir).expanduser()
-    if not path.is_absolute() and inside_ray_job():
+    if not path.is_absolute() and is_ray_job():
         raise RunDirError(
             "dir", f"{config.dir} is relative, and a Ray job runs in a temporary folder.", "Give a full path."
         )
@@ -173,7 +173,7 @@ def _run(
     address = built[0].cluster.address
     num_cpus = count_local_cpus(built, config.concurrency) if is_local(address) else 1
     with closing(Journal(candidates.sweep_dir)) as journal:
-        with ray_session(address, num_cpus=num_cpus) as ray:
+        with connect_to_ray(address, num_cpus=num_cpus) as ray:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             with _name_file_in_errors(source):
                 resources, concurrency = plan_resources(built, config.resources, config.concurrency, nodes)

@@ -17,7 +17,7 @@ from raylm.config.migration import refuse_other_tool
 from raylm.config.search_space import flat_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, RaylmError, nearest
+from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
 from raylm.training.checks import check_before_start
@@ -26,7 +26,7 @@ from raylm.tuning.journal import read_journal
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
 from raylm.utils.cluster import is_local
-from raylm.utils.filesystem import join_address
+from raylm.utils.filesystem import join_url
 
 logger = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ class TrialConfigs:
                 for value in wanted if isinstance(wanted, list | tuple) else [wanted]:
                     check_key(TrainConfig, name, where, value)
                     if name == OPTIMIZER_KEY and value not in OPTIMIZERS:
-                        raise ConfigError(where, f"{name} is never {value!r}.", nearest(str(value), OPTIMIZERS))
+                        raise ConfigError(where, f"{name} is never {value!r}.", suggest_name(str(value), OPTIMIZERS))
 
     def _first(self) -> TrainConfig:
         """Returns the configuration of a point of the space. Its conditions refer to the unchecked base, which may need
@@ -143,7 +143,7 @@ class TrialConfigs:
             "run.overwrite": False,
             "export.enabled": False,
             # One mirror per trial, because a mirror holds the checkpoints of one run only.
-            "checkpoint.mirror": merged.checkpoint.mirror and join_address(merged.checkpoint.mirror, f"{number:04d}"),
+            "checkpoint.mirror": merged.checkpoint.mirror and join_url(merged.checkpoint.mirror, f"{number:04d}"),
             **({"checkpoint.saves_per_epoch": None, "checkpoint.interval_minutes": None} if interval else {}),
             "checkpoint.interval_steps": interval or merged.checkpoint.interval_steps,
             "checkpoint.keep_best": True,
@@ -261,7 +261,7 @@ def _check_metric(metric: str, config: TrainConfig) -> None:
         if metric in METRIC_NAMES and metric.startswith("eval/") and not config.data.has_evaluation:
             remedy = "Set data.eval or data.eval_ratio, or choose another metric."
             raise ConfigError("metric", f"{metric} needs data.eval.", remedy)
-        raise ConfigError("metric", f"{metric!r} is not a metric of a run.", nearest(metric, known))
+        raise ConfigError("metric", f"{metric!r} is not a metric of a run.", suggest_name(metric, known))
 
 
 def _check_optimizer(config: TrainConfig, settings: Mapping[str, Any]) -> None:

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import Any, NoReturn
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
-from raylm.utils.formatting import counted
+from raylm.utils.formatting import format_count
 from raylm.utils.ray_internals import hide_authentication_log, init_local_ray, keep_sigterm_handler
 from raylm.utils.sockets import shorten_for_socket
 
@@ -49,7 +49,9 @@ _GRACE_S = 10
 
 
 @contextmanager
-def ray_session(address: str | None, *, num_cpus: int, environment: Mapping[str, str] | None = None) -> Iterator[Any]:
+def connect_to_ray(
+    address: str | None, *, num_cpus: int, environment: Mapping[str, str] | None = None
+) -> Iterator[Any]:
     """Yields the connected `ray` module.
 
     Uses the open connection if there is one, else the cluster at `address`, RAY_ADDRESS or that of this job. Without a
@@ -101,11 +103,11 @@ def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[
             raise _connection_error(remote, error) from None
         logger.info("connected to the Ray cluster at %s", remote)
     else:
-        with environment_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
+        with set_default_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
             _start_local(ray, num_cpus)
         cores = os.cpu_count() or 1
-        machine = "" if num_cpus == cores else f" on a machine with {counted(cores, 'core')}"
-        logger.info("started a local Ray with %s%s", counted(num_cpus, "logical CPU"), machine)
+        machine = "" if num_cpus == cores else f" on a machine with {format_count(cores, 'core')}"
+        logger.info("started a local Ray with %s%s", format_count(num_cpus, "logical CPU"), machine)
     # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
     variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
     is_over = threading.Event()
@@ -113,7 +115,7 @@ def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[
     if not remote:
         threading.Thread(target=_exit_after_ray, args=(ray, gcs_address, is_over), daemon=True).start()
     try:
-        with environment_variables(variables):
+        with set_default_variables(variables):
             yield
     except ray.exceptions.RayError:
         if not remote and has_died(gcs_address):
@@ -205,7 +207,7 @@ def start_actor(node: str, kind: type, *arguments: Any) -> Any:
     return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=there).remote(*arguments)
 
 
-def results_of(references: Iterable[Any]) -> list[Any]:
+def get_results(references: Iterable[Any]) -> list[Any]:
     """Returns the results of Ray tasks. Raises their own errors, without Ray's wrapper."""
     import ray
 
@@ -215,7 +217,7 @@ def results_of(references: Iterable[Any]) -> list[Any]:
         raise (error.cause if isinstance(error.cause, Exception) else error) from None
 
 
-def other_nodes() -> list[dict[str, Any]]:
+def list_other_nodes() -> list[dict[str, Any]]:
     """Returns Ray's descriptions of the nodes of the cluster, without the node of this process."""
     import ray
 
@@ -240,13 +242,13 @@ def _connection_error(address: str, error: BaseException) -> ClusterError:
 
 
 def is_local(address: str | None) -> bool:
-    """Returns whether `ray_session` would start a local Ray."""
+    """Returns whether `connect_to_ray` would start a local Ray."""
     ray = sys.modules.get("ray")  # if it is not imported, it is not connected
     return not ((ray and ray.is_initialized()) or address or os.environ.get("RAY_ADDRESS"))
 
 
 def uses_local_ray() -> bool:
-    """Returns whether this process uses a local Ray that `ray_session` has started. It has no dashboard."""
+    """Returns whether this process uses a local Ray that `connect_to_ray` has started. It has no dashboard."""
     return os.environ.get(_OWN_RAY) == "1"
 
 
@@ -267,7 +269,7 @@ def _start_local(ray: Any, num_cpus: int) -> None:
             logger.warning("The local Ray did not start in time, retrying: %s", error)
 
 
-def inside_ray_job() -> bool:
+def is_ray_job() -> bool:
     """Returns whether this process is the driver of `ray job submit`."""
     return "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
 
@@ -282,7 +284,7 @@ def _quiet_ray() -> None:
 
 
 @contextmanager
-def environment_variables(values: Mapping[str, str]) -> Iterator[None]:
+def set_default_variables(values: Mapping[str, str]) -> Iterator[None]:
     """Sets environment variables within the block, except those that are already set."""
     added = [name for name in values if name not in os.environ]
     os.environ.update({name: values[name] for name in added})

@@ -52,7 +52,7 @@ def check_fp16(*, on_gpu: bool) -> None:
 
 @functools.cache
 @torch.no_grad()
-def matmul_peak_flops(precision: str, device: torch.device) -> float:
+def measure_peak_flops(precision: str, device: torch.device) -> float:
     """Measures the floating-point operations per second of a square matrix product, the peak for MFU.
 
     Returns the maximum over several sizes and repetitions. On a CPU, the best size depends on the caches and the number
@@ -93,7 +93,7 @@ def keep_freed_memory() -> None:
             mallopt(parameter, value)
 
 
-def memory_gib(device: torch.device) -> dict[str, float]:
+def measure_memory(device: torch.device) -> dict[str, float]:
     """Returns the memory of this process in GiB. On a GPU, also the memory of tensors, its maximum since the last call,
     and the memory that the allocator has reserved."""
     import psutil

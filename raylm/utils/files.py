@@ -17,7 +17,7 @@ def is_lfs_pointer(start: bytes) -> bool:
     return start.startswith(LFS_START)
 
 
-def write_whole(path: Path, data: str | bytes) -> None:
+def write_atomically(path: Path, data: str | bytes) -> None:
     """Writes a temporary file and renames it, so that other processes read either the old or the complete new content.
 
     Several threads, processes and nodes may write the same file. Text is encoded as UTF-8. Raises OSError.

@@ -26,36 +26,36 @@ _GOOGLE_RETRIES_S = 30
 _S3_OPTIONS = ("endpoint_override", "region", "scheme")
 
 
-def scheme_of(path: str) -> str:
+def get_scheme(path: str) -> str:
     """Returns the scheme of an address, such as `s3`, `https` or `hf`; empty for a local path."""
     scheme, separator, _ = path.partition("://")
     return scheme.lower() if separator else ""
 
 
-def shown(path: str) -> str:
+def format_path(path: str) -> str:
     """Returns a path or address for messages, without options, signatures and passwords."""
-    return str(hide_secrets(path)).partition("?")[0] if scheme_of(path) else path
+    return str(hide_secrets(path)).partition("?")[0] if get_scheme(path) else path
 
 
-def check_address(path: str) -> None:
+def check_url(path: str) -> None:
     """Raises DataError if an address contains a password, or was written by raylm without its query."""
     if has_hidden_part(path):
         raise DataError(
-            shown(path),
+            format_path(path),
             "has no query, because raylm removes queries (possible signatures) from the addresses that it writes.",
             "Set the full address again, for example data.train='https://host/file.jsonl?signature=…'.",
         )
     if ":" in _parts(path)[0].rpartition("@")[0]:
         raise DataError(
-            shown(path),
+            format_path(path),
             "contains a password, which would appear in logs and run directories.",
             "Remove it: credentials come from the environment (docs/data.md).",
         )
 
 
-def key_of(path: str) -> str:
+def get_object_key(path: str) -> str:
     """Returns the part of an address after the bucket or host, without options. Local paths are returned unchanged."""
-    return _parts(path)[1] if scheme_of(path) else path
+    return _parts(path)[1] if get_scheme(path) else path
 
 
 def _parts(path: str) -> tuple[str, str, str]:
@@ -68,25 +68,25 @@ def _parts(path: str) -> tuple[str, str, str]:
 def with_key(path: str, key: str) -> str:
     """Returns the address of another key in the same bucket, with the same options."""
     bucket, _, options = _parts(path)
-    return f"{scheme_of(path)}://{bucket}/{key}" + (f"?{options}" if options else "")
+    return f"{get_scheme(path)}://{bucket}/{key}" + (f"?{options}" if options else "")
 
 
-def inner_path(path: str) -> tuple[Any, str]:
+def resolve_filesystem(path: str) -> tuple[Any, str]:
     """Returns the Arrow file system of a local path or an address, and the path in it. Raises DataError."""
     from pyarrow import fs
 
-    if not scheme_of(path):
+    if not get_scheme(path):
         return fs.LocalFileSystem(), path
-    check_address(path)
+    check_url(path)
     bucket, key, options = _parts(path)
-    if scheme_of(path) in ("gs", "gcs") and "retry_limit_seconds" not in options:  # Arrow's default is 15 minutes
+    if get_scheme(path) in ("gs", "gcs") and "retry_limit_seconds" not in options:  # Arrow's default is 15 minutes
         options = f"{options}&retry_limit_seconds={_GOOGLE_RETRIES_S}".lstrip("&")
-    address = f"{scheme_of(path)}://{bucket}" + (f"?{options}" if options else "")
+    address = f"{get_scheme(path)}://{bucket}" + (f"?{options}" if options else "")
     try:
-        system, root = (_s3(bucket, options), bucket) if scheme_of(path) == "s3" else fs.FileSystem.from_uri(address)
+        system, root = (_s3(bucket, options), bucket) if get_scheme(path) == "s3" else fs.FileSystem.from_uri(address)
     except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
-        problem = reason(error).replace(address, shown(address))
-        raise DataError(shown(path), f"cannot be reached: {problem}.", "Check the address.") from None
+        problem = describe_io_error(error).replace(address, format_path(address))
+        raise DataError(format_path(path), f"cannot be reached: {problem}.", "Check the address.") from None
     return system, f"{root.rstrip('/')}/{key}".rstrip("/")
 
 
@@ -114,13 +114,13 @@ def _s3(bucket: str, options: str) -> Any:
 
 def open_object(path: str) -> Any:
     """Opens a local file, an object or a web file for reading, unbuffered. Raises OSError and DataError."""
-    if not scheme_of(path):
+    if not get_scheme(path):
         return open(path, "rb", buffering=0)
-    check_address(path)
+    check_url(path)
     with as_os_error():
-        if scheme_of(path) in WEB_SCHEMES:
+        if get_scheme(path) in WEB_SCHEMES:
             return _web(path).open(path, "rb", block_size=0)
-        system, inner = inner_path(path)
+        system, inner = resolve_filesystem(path)
         return system.open_input_stream(inner, compression=None)
 
 
@@ -131,8 +131,8 @@ def open_random_access(path: str) -> Any:
     """
     import shutil
 
-    if scheme_of(path) not in WEB_SCHEMES:
-        system, inner = inner_path(path)
+    if get_scheme(path) not in WEB_SCHEMES:
+        system, inner = resolve_filesystem(path)
         return system.open_input_file(inner)
     copy = tempfile.TemporaryFile()  # noqa: SIM115  (the reader closes it)
     with open_object(path) as stream:
@@ -141,17 +141,17 @@ def open_random_access(path: str) -> Any:
     return copy
 
 
-def version_of(path: str) -> str:
+def read_version(path: str) -> str:
     """Returns a string that changes when the object or file changes; empty if a web server sends no such information.
 
     Raises OSError and DataError.
     """
     with as_os_error():
-        if scheme_of(path) in WEB_SCHEMES:
+        if get_scheme(path) in WEB_SCHEMES:
             info = _web(path).info(path)
             marks = [str(info[name]) for name in ("ETag", "Last-Modified", "Content-MD5", "Digest") if info.get(name)]
             return ":".join([str(info.get("size")), *marks]) if marks else ""
-        system, inner = inner_path(path)
+        system, inner = resolve_filesystem(path)
         info = system.get_file_info(inner)
         # Times have a resolution of one second; the etag distinguishes two writes within it.
         metadata = system.open_input_stream(inner, compression=None).metadata() or {}
@@ -165,13 +165,13 @@ def _web(path: str) -> Any:
 
     # By default, aiohttp limits a download to five minutes, and decompresses .gz files with a Content-Encoding.
     timeout = ClientTimeout(total=None, sock_connect=_CONNECT_S, sock_read=_WEB_SILENCE_S)
-    is_packed = key_of(path).lower().endswith((".gz", ".zst", ".bz2"))
-    return fsspec.filesystem(scheme_of(path), client_kwargs={"timeout": timeout, "auto_decompress": not is_packed})
+    is_packed = get_object_key(path).lower().endswith((".gz", ".zst", ".bz2"))
+    return fsspec.filesystem(get_scheme(path), client_kwargs={"timeout": timeout, "auto_decompress": not is_packed})
 
 
 @contextmanager
 def as_os_error() -> Iterator[None]:
-    """Converts errors of Arrow and of web servers to OSError, with `reason` as the message."""
+    """Converts errors of Arrow and of web servers to OSError, with `describe_io_error` as the message."""
     import pyarrow as pa
     from aiohttp import ClientError
 
@@ -181,15 +181,15 @@ def as_os_error() -> Iterator[None]:
         # fsspec raises FileNotFoundError for every error status, with the response as its cause.
         cause = (isinstance(error, FileNotFoundError) and error.__cause__) or error
         if isinstance(cause, TimeoutError):
-            raise TimeoutError(reason(cause)) from None
+            raise TimeoutError(describe_io_error(cause)) from None
         if isinstance(cause, ClientError):
-            raise ConnectionError(reason(cause)) from None
+            raise ConnectionError(describe_io_error(cause)) from None
         if isinstance(cause, OSError) and cause.errno is not None:
-            raise OSError(cause.errno, reason(cause)) from None
-        raise OSError(reason(cause)) from None
+            raise OSError(cause.errno, describe_io_error(cause)) from None
+        raise OSError(describe_io_error(cause)) from None
 
 
-def reason(error: BaseException) -> str:
+def describe_io_error(error: BaseException) -> str:
     """Returns why a file cannot be read, in one line without a full stop.
 
     Messages of aiohttp and fsspec that contain the address are not used, because it may have a signature.
@@ -210,12 +210,12 @@ def reason(error: BaseException) -> str:
     return (text or first_line(error)).rstrip(".")
 
 
-def join_address(address: str, name: str) -> str:
+def join_url(address: str, name: str) -> str:
     """Returns the address of a file in a folder. Options after `?` in the address of the folder are kept."""
     path, question, options = address.partition("?")
     return f"{path.rstrip('/')}/{name}{question}{options}"
 
 
-def name_in(address: str) -> str:
+def get_basename(address: str) -> str:
     """Returns the last part of an address."""
     return address.partition("?")[0].rstrip("/").rpartition("/")[2]

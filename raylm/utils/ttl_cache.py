@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 T = TypeVar("T")
 
 
-class Cached(Generic[T]):
+class TtlCache(Generic[T]):
     """Caches the result or error of an asynchronous call for some seconds.
 
     Requests that arrive during a call wait for the same call. It continues if one of them is cancelled.

@@ -30,7 +30,7 @@ from raylm.models.load import load_as_stored, load_model_config
 from raylm.models.rope import get_max_positions
 from raylm.models.tokenizer import load_tokenizer
 from raylm.training.run import run_training
-from raylm.utils.cluster import ray_session
+from raylm.utils.cluster import connect_to_ray
 from raylm.utils.locks import lock_file
 from raylm.weights.draft_model import keep_layers, select_evenly
 
@@ -80,7 +80,7 @@ def run_distillation(config: DistillConfig) -> DistillResult:
         raise ModelError(config.model, "its tokenizer has no chat template.", "Use a chat model.")
     untrained = work / "untrained"
     num_cpus = max(os.cpu_count() or 1, config.num_replicas) + 1
-    with lock_file(work / "lock"), ray_session(config.cluster_address, num_cpus=num_cpus) as ray:
+    with lock_file(work / "lock"), connect_to_ray(config.cluster_address, num_cpus=num_cpus) as ray:
         parameters, target_parameters = _write_untrained(section, layers, untrained)
         rows = _generate_rows(config, work)
         train, held_out = split_held_out(rows, eval_rows=config.eval_rows, max_tokens=config.max_tokens)

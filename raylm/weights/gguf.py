@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raylm.config.shared import ModelConfig
-from raylm.errors import ModelError, first_line, nearest
+from raylm.errors import ModelError, first_line, suggest_name
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
 from raylm.models.export.shards import list_weight_files
@@ -173,7 +173,7 @@ def _ends(folder: Path) -> list[int]:
 def check_gguf_target(file: Path, kind: str) -> None:
     """Raises ModelError if the file exists, or its folder or the type does not."""
     if kind not in GGUF_TYPES:
-        raise ModelError(f"type={kind}", "is not a type of GGUF exports.", nearest(kind, GGUF_TYPES))
+        raise ModelError(f"type={kind}", "is not a type of GGUF exports.", suggest_name(kind, GGUF_TYPES))
     if file.exists():
         raise ModelError(str(file), "exists.", "Delete it, or choose another name.")
     if not file.parent.is_dir():

@@ -31,7 +31,7 @@ from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
 from raylm.engines.vllm_engine import cpu_lacks
 from raylm.errors import RaylmError
-from raylm.utils.cluster import ray_session
+from raylm.utils.cluster import connect_to_ray
 from tests import in_driver
 from tests.ports import free_port
 from tests.serving.servers import KEY, PLAIN
@@ -134,7 +134,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> It
         pictures.append({"prompt": f"<image>{ABOUT_PICTURE}", "completion": color, "images": [f"{color}.png"]})
     (folder / "privacy.py").write_text(FILTER)
     (folder / "key").write_text(KEY)
-    with ray_session(None, num_cpus=8):
+    with connect_to_ray(None, num_cpus=8):
         train(folder, "full", base, [])
         train(folder, "lora", folder / "full/export", [], method="lora")
         train(folder, "vision", vision_model_dir, pictures, vision_tower=True)

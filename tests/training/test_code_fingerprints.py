@@ -8,7 +8,7 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.training.code_fingerprints import digest_code
-from raylm.training.launch.nodes import inputs_of_workers
+from raylm.training.launch.nodes import list_worker_inputs
 from tests.tiny import build_tiny_model
 
 FILES = {
@@ -81,7 +81,7 @@ def test_a_reward_model_that_was_trained_again_has_another_digest(tmp_path: Path
 def test_other_nodes_need_the_code_and_all_models(folder: Path, tiny_model_dir: Path) -> None:
     settings = {"objective.teacher": str(tiny_model_dir), "objective.kl_weight": 0.1, "rollout.rewards": str(folder)}
     config = load_config(TrainConfig, config_with("rollout.agent", f"{folder}/main.py:run"), settings)
-    assert set(inputs_of_workers(config)) == {
+    assert set(list_worker_inputs(config)) == {
         str(tiny_model_dir),
         str(folder),
         *(str(folder / name) for name in IMPORTED),

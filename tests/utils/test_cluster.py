@@ -20,16 +20,16 @@ from raylm.utils import cluster as ray_session
 
 ray_session._GRACE_S = 1
 signal.signal(signal.SIGTERM, lambda *_: None)
-with ray_session.ray_session(None, num_cpus=1) as ray:
+with ray_session.connect_to_ray(None, num_cpus=1) as ray:
     os.killpg(0, signal.SIGTERM)
     time.sleep(2)
     print("Ray has ended" if ray_session.has_died(ray.get_runtime_context().gcs_address) else "Ray runs", flush=True)
     ray.shutdown()
     time.sleep(3)
 print("continues", flush=True)
-first = ray_session.ray_session(None, num_cpus=1)
+first = ray_session.connect_to_ray(None, num_cpus=1)
 first.__enter__()
-with ray_session.ray_session(None, num_cpus=1):
+with ray_session.connect_to_ray(None, num_cpus=1):
     first.__exit__(None, None, None)  # as the older one of two sessions: Ray stays for the other
     next(child for child in psutil.Process().children(recursive=True) if "gcs_server" in child.name()).kill()
     time.sleep(30)

@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 
 def test_a_reader_keeps_the_former_content_and_no_temporary_file_stays(tmp_path: Path) -> None:
     path = tmp_path / "plan.json"
-    write_whole(path, "former")
+    write_atomically(path, "former")
     with path.open() as reader:
-        write_whole(path, "néw")
+        write_atomically(path, "néw")
         assert reader.read() == "former"
     assert path.read_bytes() == "néw".encode()
     assert list(tmp_path.iterdir()) == [path]
@@ -20,5 +20,5 @@ def test_a_reader_keeps_the_former_content_and_no_temporary_file_stays(tmp_path:
 def test_a_failed_write_leaves_no_temporary_file(tmp_path: Path) -> None:
     (tmp_path / "report").mkdir()
     with pytest.raises(IsADirectoryError):
-        write_whole(tmp_path / "report", b"a folder has this name")
+        write_atomically(tmp_path / "report", b"a folder has this name")
     assert [path.name for path in tmp_path.iterdir()] == ["report"]

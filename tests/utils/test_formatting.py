@@ -1,12 +1,21 @@
 """Formatting of counts and lists."""
 
-from raylm.utils.formatting import align_columns, clock, counted, join_names
+from raylm.utils.formatting import align_columns, format_count, format_duration, join_names
 
 
 def test_one_is_no_plural() -> None:
-    found = [counted(1, "trial"), counted(2, "trial"), counted(1, "micro-batch"), counted(3, "micro-batch")]
+    found = [
+        format_count(1, "trial"),
+        format_count(2, "trial"),
+        format_count(1, "micro-batch"),
+        format_count(3, "micro-batch"),
+    ]
     assert found == ["1 trial", "2 trials", "1 micro-batch", "3 micro-batches"]
-    assert [counted(0.5, "GPU"), counted(1.0, "GPU"), counted(1156, "token")] == ["0.5 GPUs", "1 GPU", "1,156 tokens"]
+    assert [format_count(0.5, "GPU"), format_count(1.0, "GPU"), format_count(1156, "token")] == [
+        "0.5 GPUs",
+        "1 GPU",
+        "1,156 tokens",
+    ]
 
 
 def test_a_long_list_ends_with_how_many_more_there_are() -> None:
@@ -17,5 +26,10 @@ def test_a_long_list_ends_with_how_many_more_there_are() -> None:
 
 
 def test_times_and_tables() -> None:
-    assert [clock(8.9), clock(94), clock(7384), clock(-1)] == ["0:08", "1:34", "2:03:04", "0:00"]
+    assert [format_duration(8.9), format_duration(94), format_duration(7384), format_duration(-1)] == [
+        "0:08",
+        "1:34",
+        "2:03:04",
+        "0:00",
+    ]
     assert align_columns([["a", "bcd", ""], ["ef", "g", "h"]]) == ["a   bcd", "ef  g    h"]

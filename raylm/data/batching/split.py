@@ -11,7 +11,7 @@ import numpy as np
 
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.table import TokenTable, gather_sequences
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 HELD_OUT = "held-out.jsonl"
 """File in the run directory with evaluation rows, for `raylm evaluate`."""
@@ -44,4 +44,4 @@ def write_held_out(table: TokenTable, folder: Path) -> None:
     file = folder / HELD_OUT
     text = "".join(json.dumps(row) + "\n" for row in rows)
     if not file.is_file() or file.read_text() != text:  # `raylm evaluate` would take a new file for other data
-        write_whole(file, text)
+        write_atomically(file, text)

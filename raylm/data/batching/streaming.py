@@ -32,7 +32,7 @@ from raylm.data.tokenization.report import DataReport, describe_bad_share, make_
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
-from raylm.utils.cluster import results_of
+from raylm.utils.cluster import get_results
 
 WINDOWS_FILE = "windows.jsonl"
 REJECTED_FILE = "rejected.jsonl"
@@ -129,7 +129,7 @@ def iter_windowed_batches(reader: Any, size: int, *, num_steps: int, start_step:
     """Same as `iter_planned_batches`, with the windows of a WindowReader. Raises its errors, such as DataError."""
     step = start_step
     while step < num_steps:
-        (window,) = results_of([reader.find.remote(step)])
+        (window,) = get_results([reader.find.remote(step)])
         first = window.start.step
         for batch in iter_planned_batches(window.table, window.plan, size, start_step=step - first):
             step = first + batch.step

@@ -27,8 +27,8 @@ from raylm.data.schema import IMAGE_MARK, Message, RowProblem, parse_image_refer
 from raylm.data.templates.segments import Segment
 from raylm.errors import ModelError, RaylmError, first_line
 from raylm.utils.files import LFS_POINTER, is_lfs_pointer
-from raylm.utils.filesystem import key_of, open_object, reason, scheme_of, shown, with_key
-from raylm.utils.formatting import counted
+from raylm.utils.filesystem import describe_io_error, format_path, get_object_key, get_scheme, open_object, with_key
+from raylm.utils.formatting import format_count
 
 IMAGE_FORMATS = ("BMP", "GIF", "JPEG", "JPEG2000", "PNG", "PPM", "TIFF", "WEBP")
 MAX_BYTES = 64 * 2**20
@@ -61,7 +61,7 @@ def place_images(messages: Sequence[Message], images: Sequence[Any]) -> list[Mes
             missing += references.count(None)
             message["images"] = [image or (remaining.pop(0) if remaining else None) for image in references]
     if missing != len(images):
-        problem = f"has {counted(missing, 'position')} for images, but {counted(len(images), 'image')}."
+        problem = f"has {format_count(missing, 'position')} for images, but {format_count(len(images), 'image')}."
         raise RowProblem(problem, "Write <image> once for each image.")
     return placed
 
@@ -158,10 +158,10 @@ def get_placeholder_token(processor: Any) -> str:
 
 def locate_image(reference: str, dataset: str) -> str:
     """Returns the absolute path or the address of an image. dataset: path or address of the dataset file."""
-    if reference.startswith("data:") or scheme_of(reference):
+    if reference.startswith("data:") or get_scheme(reference):
         return reference
-    if scheme_of(dataset):
-        return with_key(dataset, posixpath.join(posixpath.dirname(key_of(dataset)), reference))
+    if get_scheme(dataset):
+        return with_key(dataset, posixpath.join(posixpath.dirname(get_object_key(dataset)), reference))
     return os.path.abspath(os.path.join(os.path.dirname(dataset), os.path.expanduser(reference)))
 
 
@@ -220,8 +220,8 @@ def _naming(location: str) -> Iterator[None]:
     except RowProblem as problem:
         raise RowProblem(f"image {describe_image(location)} {problem.problem}", problem.remedy) from None
     except Exception as error:  # each format has its own decoder
-        reason = first_line(error).rstrip(".")
-        raise RowProblem(f"image {describe_image(location)} cannot be decoded: {reason}.") from None
+        describe_io_error = first_line(error).rstrip(".")
+        raise RowProblem(f"image {describe_image(location)} cannot be decoded: {describe_io_error}.") from None
 
 
 def _as_rgb(image: Any) -> Any:
@@ -269,7 +269,7 @@ def _read(location: str) -> bytes:
     except RaylmError as error:
         raise RowProblem(error.problem) from None
     except OSError as error:
-        raise RowProblem(f"cannot be read: {reason(error)}.") from None
+        raise RowProblem(f"cannot be read: {describe_io_error(error)}.") from None
     if is_lfs_pointer(data):
         raise RowProblem(*LFS_POINTER)
     if len(data) > MAX_BYTES:
@@ -283,4 +283,4 @@ def _digest(data: bytes) -> str:
 
 def describe_image(location: str) -> str:
     """Returns the path or address of an image for messages."""
-    return f"{location[:30]}…" if location.startswith("data:") else shown(location)
+    return f"{location[:30]}…" if location.startswith("data:") else format_path(location)

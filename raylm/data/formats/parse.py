@@ -56,7 +56,7 @@ from raylm.data.schema import (
     parse_conversation,
     parse_messages,
 )
-from raylm.errors import DataError, nearest
+from raylm.errors import DataError, suggest_name
 
 Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]
 
@@ -243,7 +243,7 @@ def _with_keys(keys: tuple[str, ...]) -> str:
 def check_format(name: str, where: str) -> None:
     """Raises DataError for a format that is not in the table."""
     if name != "auto" and name not in FORMATS:
-        raise DataError(where, f"unknown format {name!r}.", nearest(name, ("auto", *FORMATS)))
+        raise DataError(where, f"unknown format {name!r}.", suggest_name(name, ("auto", *FORMATS)))
 
 
 def _conversation(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:

@@ -25,8 +25,8 @@ from raylm.data.schema import ROLE_ALIASES, ROLES, LayoutProblem, RowProblem, gu
 from raylm.data.sources.readers import format_position, read_rows
 from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, list_files
 from raylm.errors import DataError
-from raylm.utils.filesystem import scheme_of, shown
-from raylm.utils.formatting import counted, join_names
+from raylm.utils.filesystem import format_path, get_scheme
+from raylm.utils.formatting import format_count, join_names
 
 _MAX_ROWS = 20_000
 _MAX_FILES = 20
@@ -68,7 +68,9 @@ class UnusedContent:
         format_name = next((detect(rename_columns(row, self.file.columns)) for row in first_rows), "NAME")
         names = join_names(self.columns)
         subject = f"the column {names}, which has" if len(self.columns) == 1 else f"the columns {names}, which have"
-        problem = f"the detected format {format_name} does not use {subject} content ({counted(self.num_rows, 'row')})."
+        problem = (
+            f"the detected format {format_name} does not use {subject} content ({format_count(self.num_rows, 'row')})."
+        )
         setting = _suggest_setting(examples, self.file.dataset, self.prompts)
         ignore = f"set `format: {format_name}` for this dataset" if self.file.dataset else "remove it from the rows"
         ignore = f"If this content is not meant for {'the prompt' if self.prompts else 'training'}, {ignore}."
@@ -110,7 +112,7 @@ def add_advice(
 ) -> LayoutProblem:
     """Returns the problem of a row with the `columns` that its dataset needs. prompts: set if it needs no answer."""
     if file and file.dataset:
-        modified_ns = 0 if scheme_of(file.path) else Path(file.path).stat().st_mtime_ns
+        modified_ns = 0 if get_scheme(file.path) else Path(file.path).stat().st_mtime_ns
         setting = _suggest_for_dataset(file.dataset.model_dump_json(), type(file.dataset), modified_ns, prompts)
     else:
         setting = _suggest_setting([row], None, prompts)
@@ -214,9 +216,9 @@ def _choose_examples(rows: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any
 
 
 def _short_path(path: str) -> str:
-    if not scheme_of(path) and Path(path).is_relative_to(Path.cwd()):
+    if not get_scheme(path) and Path(path).is_relative_to(Path.cwd()):
         return str(Path(path).relative_to(Path.cwd()))
-    return shown(path)
+    return format_path(path)
 
 
 def _as_yaml(value: Any) -> str:

@@ -33,7 +33,7 @@ from raylm.data.sources.records import (
     read_lines,
 )
 from raylm.errors import DataError
-from raylm.utils.filesystem import scheme_of
+from raylm.utils.filesystem import get_scheme
 
 _FORMATS = {SUPERVISED: "tokens", PAIRS: "preference", LABELED: "kto"}
 _NEEDED = {
@@ -72,7 +72,7 @@ class RecordedRow:
 def is_recorded(source: SourceConfig) -> bool:
     """Returns whether a dataset is a folder of recorded answers. Raises DataError if its settings do not fit."""
     folder = Path(source.path).expanduser()
-    if not scheme_of(source.path) and folder.is_dir() and list_record_files(folder):
+    if not get_scheme(source.path) and folder.is_dir() and list_record_files(folder):
         if source.format in _NEEDED:
             return True
         problem = f"recorded answers cannot be read as format {source.format}."

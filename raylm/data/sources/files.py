@@ -17,13 +17,13 @@ from raylm.utils.filesystem import (
     BUFFER_BYTES,
     WEB_SCHEMES,
     as_os_error,
-    inner_path,
-    key_of,
+    describe_io_error,
+    format_path,
+    get_object_key,
+    get_scheme,
     open_object,
-    reason,
-    scheme_of,
-    shown,
-    version_of,
+    read_version,
+    resolve_filesystem,
     with_key,
 )
 
@@ -35,7 +35,7 @@ _UNPACKED_BYTES = 2**20
 
 def get_suffix(path: str) -> str:
     """Returns the ending without compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
-    suffixes = [suffix.lower() for suffix in Path(key_of(path)).suffixes]
+    suffixes = [suffix.lower() for suffix in Path(get_object_key(path)).suffixes]
     return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
 
 
@@ -45,18 +45,18 @@ def expand_path(path: str, endings: tuple[str, ...], setting: str) -> list[str]:
 
     Hidden files are omitted. Raises DataError, which mentions the setting, if there are no files.
     """
-    scheme = scheme_of(path)
+    scheme = get_scheme(path)
     if scheme in WEB_SCHEMES:
         return [path]
     if scheme and scheme not in ARROW_SCHEMES:
         known = ", ".join(f"{name}://" for name in (HUB_SCHEME, *ARROW_SCHEMES, *WEB_SCHEMES))
-        raise DataError(shown(path), f"addresses with {scheme}:// are not supported.", f"Supported: {known}.")
+        raise DataError(format_path(path), f"addresses with {scheme}:// are not supported.", f"Supported: {known}.")
     try:
         with as_os_error():
             files = _expand_remote(path, endings) if scheme else _expand_local(path, endings)
     except (OSError, ValueError) as error:  # ValueError: a pattern such as a**.json
         raise DataError(
-            shown(path), f"cannot be listed: {reason(error)}.", "Check the address and credentials."
+            format_path(path), f"cannot be listed: {describe_io_error(error)}.", "Check the address and credentials."
         ) from None
     if not files:
         kinds = f"dataset files ({', '.join(endings)})"
@@ -66,7 +66,7 @@ def expand_path(path: str, endings: tuple[str, ...], setting: str) -> list[str]:
             problem = f"the folder contains no {kinds}"
         else:
             problem = "there is no such file or folder"
-        raise DataError(shown(path), f"{problem}.", f"Check {setting}.")
+        raise DataError(format_path(path), f"{problem}.", f"Check {setting}.")
     return files
 
 
@@ -85,7 +85,7 @@ def _expand_remote(path: str, endings: tuple[str, ...]) -> list[str]:
     from fsspec.utils import glob_translate
     from pyarrow import fs
 
-    system, inner = inner_path(path)
+    system, inner = resolve_filesystem(path)
     if system.get_file_info(inner).type == fs.FileType.File:
         return [path]
     folder = re.split(r"[^/]*[*\[]", inner, maxsplit=1)[0].rstrip("/")  # the part before the first wildcard
@@ -115,24 +115,26 @@ def open_bytes(path: str) -> io.BufferedReader:
     except BaseException:
         stream.close()
         raise
-    compression = COMPRESSIONS.get(Path(key_of(path)).suffix.lower())
+    compression = COMPRESSIONS.get(Path(get_object_key(path)).suffix.lower())
     return io.BufferedReader(pa.CompressedInputStream(stream, compression), _UNPACKED_BYTES) if compression else stream
 
 
 def check_readable(path: str) -> None:
     """Raises DataError if a file cannot be opened."""
-    if scheme_of(path) == HUB_SCHEME:
+    if get_scheme(path) == HUB_SCHEME:
         return
     try:
         open_object(path).close()
     except OSError as error:
-        raise DataError(shown(path), f"cannot be read: {reason(error)}.", "Check the path and permissions.") from None
+        raise DataError(
+            format_path(path), f"cannot be read: {describe_io_error(error)}.", "Check the path and permissions."
+        ) from None
 
 
 def get_file_size(path: str) -> int | None:
     """Returns the size of a local file. None for other files and compressed ones, whose uncompressed size is
     unknown."""
-    if scheme_of(path) or Path(path).suffix.lower() in (*COMPRESSIONS, ".parquet"):
+    if get_scheme(path) or Path(path).suffix.lower() in (*COMPRESSIONS, ".parquet"):
         return None
     return Path(path).stat().st_size
 
@@ -141,13 +143,15 @@ def fingerprint_file(path: str) -> str:
     """Returns a string that changes when the file changes. Raises DataError.
 
     For local files it consists of size, modification time, and a digest of the beginning and end; for others see
-    `version_of`.
+    `read_version`.
     """
-    if scheme_of(path):
+    if get_scheme(path):
         try:
-            return version_of(path)
+            return read_version(path)
         except OSError as error:
-            raise DataError(shown(path), f"cannot be read: {reason(error)}.", "Check the address.") from None
+            raise DataError(
+                format_path(path), f"cannot be read: {describe_io_error(error)}.", "Check the address."
+            ) from None
     status = Path(path).stat()
     digest = hashlib.sha256()
     with open(path, "rb") as file:

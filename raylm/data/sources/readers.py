@@ -20,9 +20,9 @@ from raylm.data.formats.parse import LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.data.sources.feedback import RecordReader
 from raylm.data.sources.files import get_suffix, open_bytes
-from raylm.errors import first_line, nearest
+from raylm.errors import first_line, suggest_name
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.utils.filesystem import as_os_error, open_random_access, reason, scheme_of, shown
+from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, get_scheme, open_random_access
 
 MAX_ROW_BYTES = 64 * 2**20
 _PARQUET_ROWS = 16
@@ -69,7 +69,7 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
     """Yields the rows of a dataset file in order, including those with problems."""
     try:
         with as_os_error():
-            if scheme_of(path) == "hf":
+            if get_scheme(path) == "hf":
                 yield from _read_hub(path, options or ReadOptions())
             elif options and options.recorded:
                 rows = enumerate(RecordReader(path, options.recorded).rows())
@@ -85,13 +85,13 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
         yield RawRow(-1, 0, None, f"is not UTF-8 text (byte {error.start}). Save it as UTF-8.{how}")
     except OSError as error:  # errors of damaged content have no errno
         unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
-        yield RawRow(-1, 0, None, f"cannot be read: {reason(error)}.", unread=unread)
+        yield RawRow(-1, 0, None, f"cannot be read: {describe_io_error(error)}.", unread=unread)
 
 
 def format_position(path: str, index: int, line: int) -> str:
     """Returns the position of a row for messages: `a.jsonl: line 3`, `a.json: instance 2 (line 9)`, `a.parquet: row
     5`."""
-    path = shown(path)
+    path = format_path(path)
     if index < 0:
         return path
     if line <= 0:
@@ -133,7 +133,7 @@ def _read_json(path: str) -> Iterator[RawRow]:
             if kind is None:
                 raise RowProblem("has instances before type.", "Put type first, as LMFlow does.")
             if kind[1] not in LMFLOW_TYPES:
-                raise RowProblem(f"unknown type {kind[1]!r}.", nearest(kind[1], LMFLOW_TYPES))
+                raise RowProblem(f"unknown type {kind[1]!r}.", suggest_name(kind[1], LMFLOW_TYPES))
             yield from _json_rows(text, lmflow.end(), _LMFLOW_END, LMFLOW_TYPES[kind[1]])
         elif start := _LIST.match(text):
             yield from _json_rows(text, start.end(), _LIST_END, "")

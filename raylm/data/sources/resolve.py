@@ -20,8 +20,8 @@ from raylm.data.schema import RowProblem, parse_if_json
 from raylm.data.sources.feedback import RecordReader, describe_counts, is_recorded
 from raylm.data.sources.files import HUB_SCHEME, check_readable, expand_path, fingerprint_file
 from raylm.data.sources.readers import READERS, ReadOptions, read_rows
-from raylm.errors import DataError, nearest
-from raylm.utils.filesystem import scheme_of, shown
+from raylm.errors import DataError, suggest_name
+from raylm.utils.filesystem import format_path, get_scheme
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
     """
     files: list[SourceFile] = []
     for number, source in enumerate(sources):
-        check_format(source.format, shown(source.path))
+        check_format(source.format, format_path(source.path))
         recorded = source if is_recorded(source) else None
         options = ReadOptions(source.config, source.split, source.revision, source.streaming, recorded)
         form = "auto" if recorded else source.format  # each recorded row has its format
@@ -77,10 +77,12 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
             files.append(file)
     seen: set[tuple[str, Any]] = set()
     for file in files:
-        key = (file.path, file.options if scheme_of(file.path) == HUB_SCHEME else None)
+        key = (file.path, file.options if get_scheme(file.path) == HUB_SCHEME else None)
         if key in seen:
             raise DataError(
-                shown(file.path), "is listed twice.", "List each file once. To repeat its rows, set a weight above 1."
+                format_path(file.path),
+                "is listed twice.",
+                "List each file once. To repeat its rows, set a weight above 1.",
             )
         seen.add(key)
         if not file.options.recorded:
@@ -115,7 +117,7 @@ def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
     """Returns the first local file of each dataset."""
     first_files: dict[int, SourceFile] = {}
     for file in files:
-        if not scheme_of(file.path):
+        if not get_scheme(file.path):
             first_files.setdefault(file.source, file)
     return list(first_files.values())
 
@@ -125,7 +127,7 @@ def name_files(files: Sequence[SourceFile]) -> list[str]:
     two splits of a hub dataset."""
     counts = Counter[str]()
     names = []
-    for path in (shown(file.path) for file in files):
+    for path in (format_path(file.path) for file in files):
         counts[path] += 1
         names.append(path if counts[path] == 1 else f"{path}#{counts[path]}")
     return names
@@ -133,7 +135,7 @@ def name_files(files: Sequence[SourceFile]) -> list[str]:
 
 def fingerprint_rows(file: SourceFile) -> str:
     """Returns a string that changes when the rows of a file change; empty if changes cannot be detected."""
-    if scheme_of(file.path) == HUB_SCHEME:
+    if get_scheme(file.path) == HUB_SCHEME:
         return _find_hub_commit(file)
     if file.options.recorded:  # the server may still write to the folder
         return hashlib.sha256(
@@ -177,12 +179,12 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
     name = next(name for name in listed if name not in present)
     if next(raw_rows, None) is None or get_close_matches(name, present - get_mapped_columns(source.columns)):
         problem = f"no row has the column {name!r}, which is set in columns."
-        raise DataError(shown(source.path), problem, nearest(name, sorted(present)))
-    logger.warning("%s: the first %d rows have no column %r", shown(source.path), _MAX_SEARCHED_ROWS, name)
+        raise DataError(format_path(source.path), problem, suggest_name(name, sorted(present)))
+    logger.warning("%s: the first %d rows have no column %r", format_path(source.path), _MAX_SEARCHED_ROWS, name)
 
 
 def _paths(path: str, setting: str) -> list[str]:
-    if scheme_of(path) == HUB_SCHEME:
+    if get_scheme(path) == HUB_SCHEME:
         return [path]
     saved = Path(path).expanduser()
     if (saved / "state.json").is_file():  # written by datasets.save_to_disk

@@ -13,7 +13,7 @@ from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig
 from raylm.config.load import load_config
-from raylm.errors import DataError, nearest
+from raylm.errors import DataError, suggest_name
 
 WithContent = Annotated[str, Field(pattern=r"\{content\}")]
 
@@ -94,7 +94,7 @@ class Preset(BaseConfig):
 def get_preset(name: str) -> Preset:
     """Returns a preset. Raises DataError for an unknown name."""
     if name not in PRESETS:
-        raise DataError("data.template", f"unknown template {name!r}.", nearest(name, PRESETS))
+        raise DataError("data.template", f"unknown template {name!r}.", suggest_name(name, PRESETS))
     return PRESETS[name]
 
 

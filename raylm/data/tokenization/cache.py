@@ -16,8 +16,8 @@ from typing import Any
 import pyarrow as pa
 
 from raylm.errors import DataError
-from raylm.utils.files import write_whole
-from raylm.utils.filesystem import as_os_error, inner_path, scheme_of, shown
+from raylm.utils.files import write_atomically
+from raylm.utils.filesystem import as_os_error, format_path, get_scheme, resolve_filesystem
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class Cache:
     @property
     def where(self) -> str:
         """Location of the entry, for messages."""
-        return f"{shown(self.root).rstrip('/')}/{self.key}"
+        return f"{format_path(self.root).rstrip('/')}/{self.key}"
 
     def create(self) -> None:
         """Creates the folder. Raises DataError."""
@@ -50,7 +50,7 @@ class Cache:
                 system.create_dir(folder, recursive=True)
         except OSError as error:
             remedy = "Set data.cache to another folder, or to false."
-            raise DataError(shown(self.root), f"cannot be used for the cache: {error}.", remedy) from None
+            raise DataError(format_path(self.root), f"cannot be used for the cache: {error}.", remedy) from None
 
     def list_shards(self) -> list[str] | None:
         """Returns the names of the shards; None if the entry is absent. Raises OSError and ValueError."""
@@ -83,15 +83,15 @@ class Cache:
         """Makes the entry complete. Raises OSError."""
         system, folder = self._open()
         manifest = json.dumps({"shards": shards})
-        if not scheme_of(self.root):
-            write_whole(Path(folder) / MANIFEST, manifest)
+        if not get_scheme(self.root):
+            write_atomically(Path(folder) / MANIFEST, manifest)
             return
         with system.open_output_stream(f"{folder}/{MANIFEST}") as stream:
             stream.write(manifest.encode())
 
     def _open(self) -> tuple[Any, str]:
         """Returns the file system, and the folder of the entry in it."""
-        system, folder = inner_path(self.root)
+        system, folder = resolve_filesystem(self.root)
         return system, f"{folder.rstrip('/')}/{self.key}"
 
 
@@ -101,7 +101,7 @@ def resolve_cache_root(setting: bool | str, *, num_nodes: int) -> str | None:
     if setting is False:
         return None
     if isinstance(setting, str):
-        return setting if scheme_of(setting) else str(Path(setting).expanduser().resolve())
+        return setting if get_scheme(setting) else str(Path(setting).expanduser().resolve())
     if num_nodes > 1:
         logger.info("tokenized rows are not cached: on several nodes, data.cache must be a shared folder")
         return None

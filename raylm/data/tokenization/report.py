@@ -27,8 +27,8 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError
-from raylm.utils.filesystem import shown
-from raylm.utils.formatting import counted, join_names
+from raylm.utils.filesystem import format_path
+from raylm.utils.formatting import format_count, join_names
 
 logger = logging.getLogger(__name__)
 
@@ -106,12 +106,12 @@ class DataReport:
         if problem := describe_bad_share(self.used, self.rejected_by_reason, max_bad_ratio):
             raise DataError(where, problem, first)
         if skipped := [row for row in bad_rows if row.reason.startswith(RECORDED)]:
-            count_text = counted(len(skipped), "recorded row")
+            count_text = format_count(len(skipped), "recorded row")
             logger.warning("%s: %s skipped. The first: %s %s", where, count_text, skipped[0].where, skipped[0].problem)
         if self.omitted:
             count = self.omitted.__getitem__
             groups = groupby(sorted(self.omitted, key=count, reverse=True), count)
-            parts = [f"{join_names([*names])} ({counted(rows, 'row')})" for rows, names in groups]
+            parts = [f"{join_names([*names])} ({format_count(rows, 'row')})" for rows, names in groups]
             logger.warning("%s: not used for training: %s", where, join_names(parts))
 
     def check_malformed(self, on_bad_row: Literal["error", "quarantine"]) -> None:
@@ -142,8 +142,8 @@ class DataReport:
     def describe(self) -> str:
         """Returns all counts in one line, and each dataset's share of the tokens if there are several."""
         line = (
-            f"{counted(self.rows, 'row')}, {self.used:,} used, rejected: {self.describe_rejected()}; "
-            f"{counted(self.tokens, 'token')}"
+            f"{format_count(self.rows, 'row')}, {self.used:,} used, rejected: {self.describe_rejected()}; "
+            f"{format_count(self.tokens, 'token')}"
         )
         if self.loss_tokens:  # else they are prompts
             line += f", {self.loss_tokens:,} carry loss"
@@ -166,7 +166,7 @@ class DataReport:
     def write_rejected(self, path: Path, *, append: bool = False) -> None:
         """Writes each rejected row that is not blank as a line of JSON. Creates no file if there are none."""
         if bad_rows := [row for row in self.rejected if row.reason != BLANK]:
-            rows = ({**asdict(row), "file": shown(row.file)} for row in bad_rows)
+            rows = ({**asdict(row), "file": format_path(row.file)} for row in bad_rows)
             with path.open("a" if append else "w", encoding="utf-8") as file:
                 file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
@@ -225,7 +225,7 @@ def make_table(
         loss_tokens=int(loss_tokens.sum()),
         sequences=len(table.lengths),
         sources=tuple(
-            SourceReport(shown(source.path), used + num_unused[number], used, round(tokens * source.weight))
+            SourceReport(format_path(source.path), used + num_unused[number], used, round(tokens * source.weight))
             for number, (source, used, tokens) in enumerate(zip(sources, num_used, num_tokens, strict=True))
         ),
         omitted={one["values"]: one["counts"] for one in pc.value_counts(pc.list_flatten(rows["omitted"])).to_pylist()},

@@ -12,7 +12,7 @@ from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import Any
 
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 PROBE_FILE = "verify.json"
 VERSION = 2
@@ -99,7 +99,7 @@ class Probe:
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""
-        write_whole(folder / PROBE_FILE, json.dumps(asdict(self)))
+        write_atomically(folder / PROBE_FILE, json.dumps(asdict(self)))
 
     def explain_unusable(self) -> str | None:
         """Returns why no engine can be compared with this probe, or None."""

@@ -29,7 +29,7 @@ from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import read_peft_config
 from raylm.models.vision import accepts_images
 from raylm.utils.dtypes import DTYPES
-from raylm.utils.formatting import format_share
+from raylm.utils.formatting import format_percent
 
 logger = logging.getLogger(__name__)
 
@@ -283,4 +283,4 @@ def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
 
 
 def _describe(share: float) -> str:
-    return f"{format_share(share)} of the training's change"
+    return f"{format_percent(share)} of the training's change"

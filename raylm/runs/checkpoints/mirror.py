@@ -24,7 +24,7 @@ from raylm.runs.checkpoints.layout import (
     read_meta,
     remove_checkpoint,
 )
-from raylm.utils.filesystem import inner_path, join_address, name_in, scheme_of, shown
+from raylm.utils.filesystem import format_path, get_basename, get_scheme, join_url, resolve_filesystem
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ def check_unused(address: str) -> None:
     """Raises CheckpointError if a mirror already has checkpoints, because a new run would mix with them."""
     if (newest := find_newest_in_mirror(address)) is not None:
         raise CheckpointError(
-            shown(address),
+            format_path(address),
             f"contains checkpoints of another run, the newest {Path(newest).name.partition('?')[0]}.",
             "Choose another checkpoint.mirror, delete them, or continue their run with training.resume=auto.",
         )
@@ -52,7 +52,7 @@ def check_writable(address: str) -> None:
         system.open_output_stream(probe).close()
         system.delete_file(probe)
     except OSError as error:
-        raise CheckpointError(shown(address), f"cannot be written: {error}.", _CHECK_ACCESS) from None
+        raise CheckpointError(format_path(address), f"cannot be written: {error}.", _CHECK_ACCESS) from None
 
 
 class Mirror:
@@ -75,7 +75,7 @@ class Mirror:
             self._copy_all(path)
         except (OSError, RaylmError) as error:
             self._problem = str(error)
-            logger.warning("%s is not in %s yet: %s", path.name, shown(self._address), error)
+            logger.warning("%s is not in %s yet: %s", path.name, format_path(self._address), error)
 
     def close(self) -> None:
         """Called at the end of the run. Raises CheckpointError if the newest checkpoint could not be copied."""
@@ -83,7 +83,7 @@ class Mirror:
             self.update(self._newest)
         if self._newest is not None and self._problem:
             raise CheckpointError(
-                shown(self._address),
+                format_path(self._address),
                 f"does not hold the newest checkpoint: {self._problem}.",
                 f"It is stored in {self._newest} on {socket.gethostname()}: copy it, unless nodes share the folder.",
             )
@@ -97,7 +97,7 @@ class Mirror:
                 there = _complete(system, base)
                 # A run that continues from an earlier step writes the later checkpoints again.
                 for name in {name for name in there if name >= newest.name}:
-                    if name != newest.name or not is_copy(newest, join_address(self._address, name)):
+                    if name != newest.name or not is_copy(newest, join_url(self._address, name)):
                         _delete(system, f"{base}/{name}")
                         there.remove(name)
                 for path in here:
@@ -118,8 +118,8 @@ def find_newest_in_mirror(address: str) -> str | None:
         system, base = _resolve(address)
         names = sorted(_complete(system, base))
     except OSError as error:
-        raise CheckpointError(shown(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
-    return join_address(address, names[-1]) if names else None
+        raise CheckpointError(format_path(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
+    return join_url(address, names[-1]) if names else None
 
 
 def is_copy(path: Path, address: str) -> bool:
@@ -138,11 +138,11 @@ def read_mirrored_meta(address: str) -> CheckpointMeta:
     try:
         system, base = _resolve(address)
         with system.open_input_stream(f"{base}/{META_FILE}") as source:
-            return parse_meta(source.read(), shown(address))
+            return parse_meta(source.read(), format_path(address))
     except FileNotFoundError:
-        raise CheckpointError(shown(address), "is not a complete checkpoint.", "Choose another one.") from None
+        raise CheckpointError(format_path(address), "is not a complete checkpoint.", "Choose another one.") from None
     except OSError as error:
-        raise CheckpointError(shown(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
+        raise CheckpointError(format_path(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
 
 
 def is_stored(address: str) -> bool:
@@ -153,28 +153,28 @@ def is_stored(address: str) -> bool:
         system, path = _resolve(address)
         return bool(system.get_file_info(path).type == fs.FileType.File)
     except OSError as error:
-        raise CheckpointError(shown(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
+        raise CheckpointError(format_path(address), f"cannot be read: {error}.", _CHECK_ACCESS) from None
 
 
 def fetch_checkpoint(address: str, root: Path) -> Path:
     """Copies a checkpoint from a mirror to `root` and verifies it. Raises CheckpointError."""
     from pyarrow import fs
 
-    name = name_in(address)
+    name = get_basename(address)
     target = root / name
     scratch = root / f".{name}.fetched"
     shutil.rmtree(scratch, ignore_errors=True)
     try:
         system, base = _resolve(address)
         if system.get_file_info(f"{base}/{META_FILE}").type != fs.FileType.File:
-            raise CheckpointError(shown(address), "is not a complete checkpoint.", "Choose another one.")
+            raise CheckpointError(format_path(address), "is not a complete checkpoint.", "Choose another one.")
         scratch.mkdir(parents=True)
         fs.copy_files(base, str(scratch), source_filesystem=system, destination_filesystem=fs.LocalFileSystem())
         open_state(scratch, read_meta(scratch))
         remove_checkpoint(target)
         scratch.rename(target)
     except OSError as error:
-        raise CheckpointError(shown(address), f"cannot be copied to {root}: {error}.") from None
+        raise CheckpointError(format_path(address), f"cannot be copied to {root}: {error}.") from None
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
     return target
@@ -191,14 +191,14 @@ def copy_results(folder: Path, address: str, *, only_files: bool = False) -> Non
                 shutil.copyfileobj(source, copy, _COPY_BYTES)
     except OSError as error:
         place = f"{folder} on {socket.gethostname()}."
-        raise RunDirError(shown(address), f"cannot be written: {error}.", f"The files are in {place}") from None
+        raise RunDirError(format_path(address), f"cannot be written: {error}.", f"The files are in {place}") from None
 
 
 def _resolve(address: str) -> tuple[Any, str]:
     from pyarrow import fs
 
-    if scheme_of(address):
-        return inner_path(address)
+    if get_scheme(address):
+        return resolve_filesystem(address)
     return fs.LocalFileSystem(), str(Path(address).expanduser().absolute())
 
 

@@ -31,7 +31,7 @@ from raylm.runs.checkpoints.layout import (
     remove_checkpoint,
 )
 from raylm.runs.checkpoints.mirror import Mirror
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -120,7 +120,7 @@ class CheckpointWriter:
             if self._rank == 0:
                 self._complete(scratch, target, meta)
                 if self._step_file is not None:
-                    write_whole(self._step_file, str(meta.step))
+                    write_atomically(self._step_file, str(meta.step))
                 if self._keep_last is not None:
                     prune_checkpoints(self._root, keep_last=self._keep_last, keep_best=self._keep_best)
                 if self._mirror is not None:
@@ -152,7 +152,7 @@ class CheckpointWriter:
             note = {"error": str(error)}
             raise
         finally:
-            write_whole(scratch / f"{name}.json", json.dumps(note))
+            write_atomically(scratch / f"{name}.json", json.dumps(note))
             if self._send:
                 for file in (scratch / name, scratch / f"{name}.json"):
                     if file.exists():

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 TEMPLATES = Path(__file__).parent
 
@@ -27,7 +27,7 @@ def write_page(folder: Path, template: Path, pictures: Mapping[str, Any], **fact
         if figure is not None:
             image = io.BytesIO()
             figure.savefig(image, format="png", metadata={"Software": None})
-            write_whole(folder / name, image.getvalue())
+            write_atomically(folder / name, image.getvalue())
             encoded[name] = base64.b64encode(image.getvalue()).decode()
     environment = Environment(
         loader=FileSystemLoader([TEMPLATES, template.parent]),
@@ -37,7 +37,7 @@ def write_page(folder: Path, template: Path, pictures: Mapping[str, Any], **fact
         undefined=ChainableUndefined,  # an unfinished run has no values for some variables
     )
     environment.filters["text"] = format_cell
-    write_whole(folder / "report.html", environment.get_template(template.name).render(pictures=encoded, **facts))
+    write_atomically(folder / "report.html", environment.get_template(template.name).render(pictures=encoded, **facts))
     return folder / "report.html"
 
 

@@ -22,8 +22,8 @@ from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
-from raylm.utils.files import write_whole
-from raylm.utils.formatting import counted, format_value
+from raylm.utils.files import write_atomically
+from raylm.utils.formatting import format_count, format_value
 from raylm.utils.urls import hide_arguments, hide_folders, hide_secrets
 
 _PACKAGES = ("raylm", "torch", "transformers", "peft")
@@ -57,13 +57,13 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
     name = config.metrics.run_name or run.path.name
     revision = f", revision {model.revision}" if model.revision else ""
     text = f"---\n{facts.to_yaml().strip()}\n---\n\n# {name}\n\n"
-    text += f"{hide_folders(model.path)}{revision}, after {counted(meta.step, 'step')}.\n"
+    text += f"{hide_folders(model.path)}{revision}, after {format_count(meta.step, 'step')}.\n"
     text += "".join(f"\n## {title}\n\n{chr(10).join(lines)}\n" for title, lines in sections.items() if lines)
-    write_whole(folder / "README.md", sign_card(text))
+    write_atomically(folder / "README.md", sign_card(text))
 
 
 def _describe_dataset(dataset: DatasetRecord) -> str:
-    rows = "read in windows" if dataset.num_rows is None else counted(dataset.num_rows, "row")
+    rows = "read in windows" if dataset.num_rows is None else format_count(dataset.num_rows, "row")
     version = f"digest `{dataset.digest}`" if dataset.digest else "version unknown"
     return f"- {hide_folders(dataset.path)}: {rows}, {version}"
 
@@ -73,7 +73,7 @@ def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:
     before them."""
     previous = None
     if attempts[0].first_step:
-        yield f"An older version of raylm has taken the first {counted(attempts[0].first_step, 'step')}. Then:"
+        yield f"An older version of raylm has taken the first {format_count(attempts[0].first_step, 'step')}. Then:"
     for attempt in attempts:
         if previous is None or not attempt.takes_same_steps(previous):
             yield from _describe_attempt(attempt, previous)

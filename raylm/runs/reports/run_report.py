@@ -24,7 +24,7 @@ from raylm.runs.metrics import list_dataset_losses, read_events, read_metrics
 from raylm.runs.reports.html import TEMPLATES, create_figure, write_page
 from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
 from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
-from raylm.utils.formatting import clock
+from raylm.utils.formatting import format_duration
 
 FIRST_PHASE = "starting Ray"
 LAST_PHASES = ("done", "stopped")
@@ -72,7 +72,7 @@ def write_run_report(run_dir: Path) -> Path:
         answers=_sample_answers(run),
         **(_conspicuous(run, metrics) if config and not config.objective.is_online else {}),
         data=data,
-        phases={phase: clock(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
+        phases={phase: format_duration(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
         checkpoints=_checkpoints(run),
         hosts=read_hosts(run_dir),
         exported_step=run.exported_step.read_text() if run.exported_step.is_file() else None,

@@ -25,7 +25,7 @@ from raylm.runs.metrics import METRICS_FILE, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.mlflow import resolve_tracking_uri
 from raylm.runs.trackers.secrets import redact_secrets
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -191,4 +191,4 @@ class Uploader(threading.Thread):
     def _save(self, **changes: Any) -> None:
         self._state |= changes
         self._file.parent.mkdir(exist_ok=True)
-        write_whole(self._file, json.dumps(self._state))
+        write_atomically(self._file, json.dumps(self._state))

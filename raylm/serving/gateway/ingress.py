@@ -29,7 +29,7 @@ from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
 from raylm.serving.middleware.metrics import request_counters
 from raylm.serving.recording.completion_ids import parse_id, tag_model
 from raylm.utils.formatting import join_names
-from raylm.utils.ttl_cache import Cached
+from raylm.utils.ttl_cache import TtlCache
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ class GatewayApp:
         self._by_tag = {tag_model(name): engine for name, engine in self._by_name.items()}
         self._default = next((engine for engine in engines if engine[0].records), engines[0])
         self._cors = CORSMiddleware(self, **cors)
-        self._are_up = Cached(self._check, _HEALTH_S)
+        self._are_up = TtlCache(self._check, _HEALTH_S)
 
     def starlette(self) -> Starlette:
         """Returns the app with its routes."""

@@ -19,7 +19,7 @@ from raylm.models.lora.files import (
 )
 from raylm.serving.engine_check import template_warning
 from raylm.serving.lora.store import AdapterRoot
-from raylm.utils.filesystem import reason, shown
+from raylm.utils.filesystem import describe_io_error, format_path
 
 logger = logging.getLogger(__name__)
 
@@ -83,13 +83,15 @@ def resolve_adapters(args: ModelArgs) -> Survey:
             probes = list(pool.map(root.probe, names))
     except (OSError, DataError) as error:
         remedy = "Use the folder of a PEFT adapter, or a folder of such folders."
-        raise ServingError(f"adapters {shown(address)}", f"cannot be read: {reason(error)}.", remedy) from None
+        raise ServingError(
+            f"adapters {format_path(address)}", f"cannot be read: {describe_io_error(error)}.", remedy
+        ) from None
     refused = [item for item in results if isinstance(item, ModelError)]
     if refused and args.adapter is not None:
         raise ModelError(args.adapter, refused[0].problem, refused[0].remedy)
     if refused and len(refused) == len(names) and any(isinstance(check(name, None), int) for name in names):
         problem = f"none of them fits {args.model}: {refused[0].where} {refused[0].problem}"
-        raise ModelError(f"adapters {shown(address)}", problem, "Serve the model that they were trained on.")
+        raise ModelError(f"adapters {format_path(address)}", problem, "Serve the model that they were trained on.")
     for name, probe in zip(names, probes, strict=True):
         warn_if_adapter_is_lost(f"adapter {name}", probe, args.dtype)
         if warning := template_warning(args, probe, f"adapter {name}"):

@@ -21,8 +21,8 @@ from typing import Any
 from raylm.errors import DataError, ModelError, ServingError
 from raylm.models.lora.files import WEIGHTS_FILE, Shape
 from raylm.serving.lora.store import AdapterRoot
-from raylm.utils.filesystem import reason
-from raylm.utils.ttl_cache import Cached
+from raylm.utils.filesystem import describe_io_error
+from raylm.utils.ttl_cache import TtlCache
 
 logger = logging.getLogger(__name__)
 
@@ -56,9 +56,9 @@ class AdapterPool:
         self._engine = engine
         self._folder = folder
         self._check = partial(root.check, linear=linear, max_rank=max_rank)
-        self.names = Cached(self._list, root.fresh_s)
+        self.names = TtlCache(self._list, root.fresh_s)
         """Returns the names of all adapters, sorted. Raises ServingError if the root does not answer."""
-        self._latest: dict[str, Cached[Any]] = {}
+        self._latest: dict[str, TtlCache[Any]] = {}
         self._loaded: dict[str, Any] = {}
         """Name -> vLLM's LoRARequest, with a unique name (NAME@VERSION), id and path."""
         self._next_id = 0
@@ -71,14 +71,16 @@ class AdapterPool:
         """
         if name not in self._loaded and name not in await self.names():
             raise UnknownAdapterError(f"adapter {name}", "does not exist.")
-        latest = self._latest.setdefault(name, Cached(partial(self._refresh, name), self._root.fresh_s))
+        latest = self._latest.setdefault(name, TtlCache(partial(self._refresh, name), self._root.fresh_s))
         return await latest()
 
     async def _list(self) -> list[str]:
         try:
             return await asyncio.to_thread(self._root.names)
         except (OSError, DataError) as error:
-            raise ServingError("the root of the adapters", f"does not answer: {reason(error)}.", "Try again.") from None
+            raise ServingError(
+                "the root of the adapters", f"does not answer: {describe_io_error(error)}.", "Try again."
+            ) from None
 
     async def _refresh(self, name: str) -> Any:
         """Returns the adapter in the current version of its files, or the loaded version if that fails."""
@@ -95,7 +97,7 @@ class AdapterPool:
             raise
         except (ModelError, ServingError, OSError, DataError) as error:
             if isinstance(error, OSError | DataError):
-                error = ServingError(f"adapter {name}", f"cannot be read: {reason(error)}.", "Try again.")
+                error = ServingError(f"adapter {name}", f"cannot be read: {describe_io_error(error)}.", "Try again.")
             if loaded is None:
                 raise error from None
             logger.warning("%s Still serving version %s.", error, loaded.lora_name)
@@ -141,7 +143,9 @@ class AdapterPool:
                 await self._engine.remove_lora(request.lora_int_id)
             if isinstance(error, ModelError):
                 raise
-            problem = f"vLLM refuses it: {reason(error).removeprefix('Call to add_lora method failed: ')[:300]}"
+            problem = (
+                f"vLLM refuses it: {describe_io_error(error).removeprefix('Call to add_lora method failed: ')[:300]}"
+            )
             remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
             raise ModelError(f"adapter {name}", problem, remedy) from None
         return request

@@ -20,7 +20,14 @@ from raylm.models.lora.files import (
     read_adapter_config,
     read_shapes,
 )
-from raylm.utils.filesystem import ARROW_SCHEMES, as_os_error, inner_path, key_of, scheme_of, shown
+from raylm.utils.filesystem import (
+    ARROW_SCHEMES,
+    as_os_error,
+    format_path,
+    get_object_key,
+    get_scheme,
+    resolve_filesystem,
+)
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _FILES = (CONFIG_FILE, WEIGHTS_FILE)
@@ -33,18 +40,20 @@ class AdapterRoot:
     def __init__(self, address: str, *, is_single: bool = False) -> None:
         """is_single: whether the address is that of one adapter, named by the address's last part. Raises
         ServingError."""
-        scheme = scheme_of(address)
+        scheme = get_scheme(address)
         if scheme and scheme not in ARROW_SCHEMES:
             remedy = f"Use a folder, or an address of {', '.join(ARROW_SCHEMES)}."
-            raise ServingError(shown(address), "adapters can only be read from folders and object storage.", remedy)
+            raise ServingError(
+                format_path(address), "adapters can only be read from folders and object storage.", remedy
+            )
         self._address = address if scheme else str(Path(address).expanduser().absolute())
-        self._single = (key_of(address) if scheme else self._address).rstrip("/").rpartition("/")[2] * is_single
+        self._single = (get_object_key(address) if scheme else self._address).rstrip("/").rpartition("/")[2] * is_single
         self._is_confined = not scheme and not is_single
         self.fresh_s = 5.0 if scheme else 1.0
         """Seconds for which results from the storage are reused."""
         if is_single and not _NAME.fullmatch(self._single):
             problem = "its folder's name may contain only letters, digits and . _ -, because clients send it."
-            raise ServingError(f"adapter {shown(address)}", problem, "Rename the folder.")
+            raise ServingError(f"adapter {format_path(address)}", problem, "Rename the folder.")
 
     def names(self) -> list[str]:
         """Returns the names of all adapters, sorted."""
@@ -113,7 +122,7 @@ class AdapterRoot:
         from pyarrow import fs
 
         system, folder = (
-            inner_path(self._address) if scheme_of(self._address) else (fs.LocalFileSystem(), self._address)
+            resolve_filesystem(self._address) if get_scheme(self._address) else (fs.LocalFileSystem(), self._address)
         )
         return system, folder.rpartition("/")[0] if self._single else folder
 

@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from raylm.training.callbacks.base import Callback, Run
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Heartbeat(Callback):
         self._moved_at = time.monotonic()
         run.job.run.ranks.mkdir(parents=True, exist_ok=True)
         group = run.strategy.broadcast(read_newest_group(run.job.run.ranks) + 1)
-        write_whole(run.job.run.ranks / GROUP_FILE, str(group))  # by all ranks, because nodes may share no folder
+        write_atomically(run.job.run.ranks / GROUP_FILE, str(group))  # by all ranks, because nodes may share no folder
         self._group = group
         self._write(run)
         run.beat = self._beat
@@ -97,7 +97,7 @@ class Heartbeat(Callback):
         rank = run.strategy.rank
         status = RankStatus(rank, self._progress, self._doing, time.time(), socket.gethostname(), os.getpid())
         with contextlib.suppress(OSError):  # a full disk is reported when a checkpoint is written
-            write_whole(run.job.run.ranks / f"{rank:05d}.json", json.dumps(asdict(status)))
+            write_atomically(run.job.run.ranks / f"{rank:05d}.json", json.dumps(asdict(status)))
 
 
 def read_newest_group(folder: Path) -> int:

@@ -15,7 +15,7 @@ from raylm.config.trainer import LisaConfig
 from raylm.errors import ConfigError
 from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks.base import Callback, Run
-from raylm.utils.formatting import counted
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -64,5 +64,5 @@ def check_lisa(section: LisaConfig, model_config: Any) -> None:
     """Raises ConfigError if the model has too few layers."""
     number = model_config.get_text_config().num_hidden_layers
     if section.num_active_layers > number:
-        problem = f"{section.num_active_layers} is more than the model's {counted(number, 'layer')}."
+        problem = f"{section.num_active_layers} is more than the model's {format_count(number, 'layer')}."
         raise ConfigError("lisa.num_active_layers", problem)

@@ -7,7 +7,7 @@ import torch
 
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.utils.device import matmul_peak_flops, memory_gib
+from raylm.utils.device import measure_memory, measure_peak_flops
 
 
 class Metrics(Callback):
@@ -19,7 +19,7 @@ class Metrics(Callback):
         if strategy.rank == 0:
             run.metrics_file = MetricsWriter(run.job.run.path, start_step=run.step)
             run.events_file = EventsWriter(run.job.run.path)
-        peak = torch.tensor(matmul_peak_flops(run.precision, strategy.device), device=strategy.device)
+        peak = torch.tensor(measure_peak_flops(run.precision, strategy.device), device=strategy.device)
         self._peak_flops = float(strategy.sum_over_ranks(peak))
         self._epoch_starts = np.cumsum([0, *run.job.steps_per_epoch])
         run.show("training", precision=run.precision, workers=strategy.world_size)
@@ -46,7 +46,7 @@ class Metrics(Callback):
             "train/mfu": flops / result.seconds / self._peak_flops,
             "train/step_s": result.seconds,
             "train/data_wait_s": result.data_seconds,
-            **{f"memory/{name}": value for name, value in memory_gib(run.strategy.device).items()},
+            **{f"memory/{name}": value for name, value in measure_memory(run.strategy.device).items()},
             **(run.scaler.metrics() if run.scaler else {}),
         }
         if math.isinf(result.grad_norm):  # a skipped step

@@ -22,7 +22,7 @@ from raylm.errors import last_line
 from raylm.objectives.base import compute_sequence_log_probs
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
-from raylm.utils.formatting import counted
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class Reference(Callback):
         run.show("computing reference log-probabilities")
         table = _join([known, *self._compute(run, known["digest"].to_numpy())])
         if computed := table.num_rows - known.num_rows:
-            logger.info("reference log-probabilities of %s computed", counted(computed, "row"))
+            logger.info("reference log-probabilities of %s computed", format_count(computed, "row"))
         if run.strategy.rank == 0:
             for cache, former in zip(caches, stored, strict=True):
                 _store_new_rows(cache, table, former)

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from raylm.errors import ConfigError, nearest
+from raylm.errors import ConfigError, suggest_name
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, find_stop_reason, is_paused
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
@@ -36,7 +36,7 @@ class EarlyStopping(Callback):
             has_all_metrics = "eval/loss" in run.metrics and run.metrics.get("eval/unscored") != 1  # else no reward
             if section.metric.startswith("eval/") and has_all_metrics and self._best == float("inf"):
                 problem = "is not a metric of this evaluation."
-                remedy = f"{nearest(section.metric, run.metrics)} Then continue with training.resume=auto."
+                remedy = f"{suggest_name(section.metric, run.metrics)} Then continue with training.resume=auto."
                 raise ConfigError(f"checkpoint.metric={section.metric}", problem, remedy)
             return
         worse = self.record(score)

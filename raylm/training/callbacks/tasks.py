@@ -6,7 +6,7 @@ import torch
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, nearest
+from raylm.errors import ConfigError, suggest_name
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.loglikelihood import Scorer
 from raylm.evaluation.tasks import Question, load_tasks
@@ -30,7 +30,7 @@ class TaskScores(Evaluation):
                 raise ConfigError("evaluation.tasks", problem, "Use `raylm evaluate` after the training.")
         known = [f"eval/{name}/accuracy" for name in tasks]
         if re.fullmatch("eval/.+/accuracy", metric) and metric not in known:
-            raise ConfigError("checkpoint.metric", f"{metric} is not measured.", nearest(metric, known))
+            raise ConfigError("checkpoint.metric", f"{metric} is not measured.", suggest_name(metric, known))
 
     def start(self, run: Run) -> None:
         """Loads the questions. Each rank answers a part of them if it has all weights, otherwise all of them."""

@@ -25,7 +25,7 @@ _PEER_OR_DEVICE = re.compile(
 wrong shapes, tensors on different devices, or a GPU for which there are no kernels."""
 
 
-def explain(error: Exception, job: WorkerJob, *, where: str) -> Exception:
+def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     """Returns a RaylmError if the user can fix the error, otherwise the error itself.
 
     where: the process that raised it, such as `rank 1 on node-2`.
@@ -55,7 +55,7 @@ def describe_loss(error: Exception) -> str:
     return reason[0].strip() if reason else first_line(error)
 
 
-def lasting_error(errors: Iterable[Exception]) -> Exception | None:
+def find_lasting_error(errors: Iterable[Exception]) -> Exception | None:
     """Returns the error that ends the run, or None if a restart can help. errors: those that workers raised at the same
     time."""
     lasting = [error for error in errors if not _is_temporary(error)]

@@ -20,7 +20,7 @@ from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.cluster import start_actor
-from raylm.utils.files import write_whole
+from raylm.utils.files import write_atomically
 
 _INTERVAL_S = 1.0
 _REQUESTS = (PAUSE_FILE, STOP_FILE)
@@ -44,7 +44,7 @@ class Receiver:
                 with file.open("ab") as target:
                     target.write(data)
             else:
-                write_whole(file, data)
+                write_atomically(file, data)
         return {name: (self._path / name).read_bytes() for name in _REQUESTS if (self._path / name).is_file()}
 
     def read(self, name: str) -> bytes:
@@ -72,10 +72,10 @@ def send_small_files(run: RunDir, driver: Any) -> Iterator[None]:
     stop = threading.Event()
 
     def exchange() -> None:
-        requests = ray.get(driver.write.remote(list(changed_files(run.path, sent))))
+        requests = ray.get(driver.write.remote(list(list_changes(run.path, sent))))
         for name in _REQUESTS:
             if name in requests:
-                write_whole(run.path / name, requests[name])
+                write_atomically(run.path / name, requests[name])
             else:
                 (run.path / name).unlink(missing_ok=True)
 
@@ -102,7 +102,7 @@ def _state(path: Path) -> tuple[int, int, int]:
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def changed_files(root: Path, sent: dict[str, tuple[int, int, int]]) -> Iterator[tuple[str, bool, bytes]]:
+def list_changes(root: Path, sent: dict[str, tuple[int, int, int]]) -> Iterator[tuple[str, bool, bytes]]:
     """Yields the files that have changed since the last call, as `Receiver.write` needs them. Updates `sent`."""
     for path in [*root.iterdir(), *root.glob("hosts/*"), *root.glob("ranks/*"), *root.glob("rows/*/*")]:
         if not path.is_file() or path.name.startswith(".") or path.name in _FILES_OF_DRIVER:

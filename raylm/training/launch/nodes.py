@@ -16,9 +16,9 @@ from raylm.errors import ClusterError, RaylmError, first_line
 from raylm.runs.checkpoints.mirror import check_writable
 from raylm.runs.run_dir import RunDir
 from raylm.training.code_fingerprints import list_code_files
-from raylm.utils.cluster import call_on_nodes, other_nodes, uses_local_ray
-from raylm.utils.filesystem import ARROW_SCHEMES, scheme_of
-from raylm.utils.formatting import counted, join_names
+from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
+from raylm.utils.filesystem import ARROW_SCHEMES, get_scheme
+from raylm.utils.formatting import format_count, join_names
 
 logger = logging.getLogger(__name__)
 
@@ -70,17 +70,17 @@ def find_resources(config: TrainConfig, run: RunDir) -> Resources:
     gpus = resources.gpus_per_worker if resources.use_gpu else 0
     if gpus and config.rollout:
         owner = "GPUs of their own" if gpus == 1 else f"{resources.engine_gpu_share:g} of a worker's GPU each"
-        logger.info("%s get %s", counted(config.rollout.num_engines, "engine"), owner)
+        logger.info("%s get %s", format_count(config.rollout.num_engines, "engine"), owner)
     hosts = {
         node["NodeID"]: node["NodeManagerHostname"]
-        for node in other_nodes()
-        if worker_slots(node["Resources"], resources.cpus_per_worker, gpus)
+        for node in list_other_nodes()
+        if count_worker_slots(node["Resources"], resources.cpus_per_worker, gpus)
     }
     check_nodes(config, hosts)
     # Nodes that join later are checked by their workers.
     if not run.address and (names := find_missing([str(run.session)], hosts, os.W_OK)):
-        raise not_shared(run, names[str(run.session)])
-    if missing := find_missing(inputs_of_workers(config), hosts):
+        raise make_unshared_error(run, names[str(run.session)])
+    if missing := find_missing(list_worker_inputs(config), hosts):
         file, found = next(iter(missing.items()))
         remedy = "Copy it to a folder that all nodes share."
         raise ClusterError(file, f"does not exist on {join_names(found)}, or cannot be read there.", remedy)
@@ -91,7 +91,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     """Raises ClusterError if nodes have other versions than this process, or cannot use the object storage of a run."""
     mirror = config.checkpoint.mirror or ""
     sources = (*config.data.train, *config.data.eval)
-    addresses = [source.path for source in sources if scheme_of(source.path) in ARROW_SCHEMES]
+    addresses = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
     variables = [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]
 
     def versions() -> set[str]:  # a nested function, because Ray sends its code, also to nodes without raylm
@@ -100,7 +100,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
 
     def storage_problem() -> str:
         try:
-            if scheme_of(mirror):
+            if get_scheme(mirror):
                 check_writable(mirror)
             for address in addresses:
                 expand_path(address, tuple(READERS), "data.train")
@@ -113,7 +113,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     nodes = call_on_nodes(hosts, versions).items()
     if others := [f"{hosts[node]} has {join_names(sorted(found))}" for node, found in nodes if found - here]:
         raise ClusterError("; ".join(others), f"the driver has {join_names(sorted(here))}.", "Use the same versions.")
-    for node, problem in call_on_nodes(hosts if scheme_of(mirror) or addresses else (), storage_problem).items():
+    for node, problem in call_on_nodes(hosts if get_scheme(mirror) or addresses else (), storage_problem).items():
         if problem:
             raise ClusterError(hosts[node], problem, "Set the credentials where Ray is started on each node.")
 
@@ -126,7 +126,7 @@ def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.
     return {file: found for file, found in names.items() if found}
 
 
-def inputs_of_workers(config: TrainConfig) -> list[str]:
+def list_worker_inputs(config: TrainConfig) -> list[str]:
     """Returns the local files and folders that a training reads on all nodes. Small datasets are read by the driver."""
     from raylm.data.tokenization.pipeline import SMALL_BYTES
 
@@ -155,7 +155,7 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Mapping[str, float]], *,
     if use_gpu and gpus < minimum and not can_grow:
         raise ClusterError(
             "cluster.num_workers",
-            f"{counted(minimum, 'worker')} with a GPU each: {counted(minimum, 'GPU')} needed, the cluster has {gpus}.",
+            f"{format_count(minimum, 'worker')} with a GPU each: {format_count(minimum, 'GPU')} needed, the cluster has {gpus}.",
             "Reduce the number of workers, or set cluster.use_gpu=false.",
         )
     worker_gpus, engine_share = _share_gpus(config, gpus, maximum) if use_gpu and config.rollout else (1.0, 1.0)
@@ -163,11 +163,11 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Mapping[str, float]], *,
     num_workers = (minimum, maximum) if section.is_elastic else maximum
     resources = Resources(num_workers, per_worker, use_gpu, gpus_per_worker=worker_gpus, engine_gpu_share=engine_share)
     needed = minimum * per_worker + 1
-    slots = sum(worker_slots(node, per_worker, worker_gpus if use_gpu else 0) for node in nodes)
+    slots = sum(count_worker_slots(node, per_worker, worker_gpus if use_gpu else 0) for node in nodes)
     if not can_grow and (needed > cpus or slots < minimum):
         raise ClusterError(
             "cluster.num_workers",
-            f"{counted(minimum, 'worker')} of {counted(per_worker, 'CPU')} and one CPU for the data need {needed} "
+            f"{format_count(minimum, 'worker')} of {format_count(per_worker, 'CPU')} and one CPU for the data need {needed} "
             f"CPUs, the cluster has {_describe_cpus(nodes)}.",
             "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
         )
@@ -190,16 +190,19 @@ def _share_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, fl
         return (1 - rewards) / 2, (1 - rewards) / 2
     if ranks == 1 and engines <= workers and gpus >= workers + math.ceil(rewards):
         return _WORKER_SHARE, round(1 - _WORKER_SHARE, 2)
-    needed = [counted(workers, "worker"), f"{counted(engines, 'engine')} with {counted(ranks, 'GPU')} each"]
+    needed = [
+        format_count(workers, "worker"),
+        f"{format_count(engines, 'engine')} with {format_count(ranks, 'GPU')} each",
+    ]
     needed += [f"reward models with {rewards:g}"] if rewards else []
     raise ClusterError(
         "cluster.num_workers",
-        f"{join_names(needed)} do not fit on {counted(gpus, 'GPU')}.",
+        f"{join_names(needed)} do not fit on {format_count(gpus, 'GPU')}.",
         "Use fewer workers, or engines with one GPU each, which can share that of a worker.",
     )
 
 
-def worker_slots(node: Mapping[str, float], cpus: int, gpus: float) -> int:
+def count_worker_slots(node: Mapping[str, float], cpus: int, gpus: float) -> int:
     """Returns the number of workers that a node can run."""
     by_cpus = int(node.get("CPU", 0)) // cpus
     if not gpus:
@@ -225,7 +228,7 @@ def _describe_cpus(nodes: Sequence[Mapping[str, float]]) -> str:
     return str(sum(sizes)) + (f" on nodes with {join_names(list(map(str, sizes)))}" if len(sizes) > 1 else "")
 
 
-def not_shared(run: RunDir, hosts: Sequence[str]) -> ClusterError:
+def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
     """Returns the error for nodes that do not see the run directory."""
     return ClusterError(
         "run.dir",

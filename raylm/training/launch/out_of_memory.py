@@ -30,7 +30,7 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
     if phase == "exporting":
         remedy = "The checkpoint is complete: run `raylm export` on a machine with more memory."
     else:
-        settings = memory_saving_settings(config, phase=phase, on_gpu=kind == "GPU")
+        settings = list_memory_settings(config, phase=phase, on_gpu=kind == "GPU")
         remedy = _describe_settings(settings) if settings else f"Use more {kind} memory."
         remedy += " `raylm plan` estimates the memory of a configuration."
     return TrainingError(where, f"out of {kind} memory while {phase}: {amounts}.", remedy)
@@ -45,7 +45,7 @@ def _describe_settings(settings: list[str]) -> str:
     return f"Settings that need less: {'; '.join(parts)}."
 
 
-def memory_saving_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> list[str]:
+def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> list[str]:
     """Returns settings that would reduce the memory of a phase before the export."""
     training = config.training
     fsdp = config.fsdp_or_default

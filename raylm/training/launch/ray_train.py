@@ -20,19 +20,19 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
 from raylm.training.job import SessionCalls, WorkerData, WorkerJob, WorkerResult
-from raylm.training.launch.failures import describe_loss, explain, lasting_error
+from raylm.training.launch.failures import describe_loss, explain_error, find_lasting_error
 from raylm.training.launch.file_sync import send_files_to, send_small_files, start_receiver
 from raylm.training.launch.nodes import (
     Resources,
     check_connections,
     choose_interface,
     count_cpus,
-    not_shared,
+    make_unshared_error,
     open_port,
 )
 from raylm.utils.cluster import WORKER_ENVIRONMENT, start_actor, uses_local_ray
-from raylm.utils.filesystem import join_address, name_in
-from raylm.utils.formatting import counted
+from raylm.utils.filesystem import get_basename, join_url
+from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
 from raylm.utils.ray_internals import (
     is_preempted,
@@ -133,8 +133,8 @@ def _stop_on_lasting_errors(job: WorkerJob) -> "UserCallback":
     class StopOnLastingErrors(UserCallback):
         def after_exception(self, run_context: Any, worker_exceptions: dict[int, Exception]) -> None:
             """Ray Train does not restart workers after an error that a callback raises (ControllerError)."""
-            errors = [explain(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
-            error = lasting_error(errors)
+            errors = [explain_error(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
+            error = find_lasting_error(errors)
             if error is not None:
                 raise error
             warning = f"The workers were lost and start again: {describe_loss(errors[0])}"
@@ -149,8 +149,8 @@ class _StartTimeout:
 
     def __init__(self, job: WorkerJob, resources: Resources) -> None:
         cluster = job.config.cluster
-        size = " and ".join(counted(amount, name) for name, amount in resources.per_worker.items())
-        self._needed = f"{counted(cluster.min_workers, 'worker')} with {size} each"
+        size = " and ".join(format_count(amount, name) for name, amount in resources.per_worker.items())
+        self._needed = f"{format_count(cluster.min_workers, 'worker')} with {size} each"
         self._timeout_s = cluster.start_timeout_s
         self._run_dir = job.run.path
         self._is_reported = False
@@ -196,7 +196,7 @@ def _build_trainer_class() -> "type[TorchTrainer]":
 
     DatasetsCallback starts an actor that splits datasets; each worker of raylm reads its own micro-batches.
     PlacementGroupCleanerCallback starts one that asks Ray's state API for dead controllers. A local Ray has no state
-    API, so `free_group` is used.
+    API, so `free_placement_group` is used.
     """
     unneeded = ["DatasetsCallback"]
     if uses_local_ray():
@@ -204,7 +204,7 @@ def _build_trainer_class() -> "type[TorchTrainer]":
     return make_trainer_class(without_callbacks=unneeded)
 
 
-def free_group(run: RunDir) -> None:
+def free_placement_group(run: RunDir) -> None:
     """Removes the placement group of a run on a local Ray whose process was lost. Does nothing if it is already
     removed."""
     if run.placement_group.is_file():
@@ -212,12 +212,12 @@ def free_group(run: RunDir) -> None:
         run.placement_group.unlink()
 
 
-def start_point(job: WorkerJob) -> Path | None:
+def find_start_checkpoint(job: WorkerJob) -> Path | None:
     """Returns the newest checkpoint of the run, else the one that the run resumes from, else None."""
     if not job.run.address:
         return find_newest_checkpoint(job.run.checkpoints) or job.start_from
     mirrored = find_newest_in_mirror(job.config.checkpoint.mirror or "")
-    return job.run.checkpoints / name_in(mirrored) if mirrored else job.start_from
+    return job.run.checkpoints / get_basename(mirrored) if mirrored else job.start_from
 
 
 def update_checkpoints(job: WorkerJob, start_from: Path | None) -> None:
@@ -226,11 +226,11 @@ def update_checkpoints(job: WorkerJob, start_from: Path | None) -> None:
     mirror = job.config.checkpoint.mirror or ""
     with lock_file(job.run.ranks / "lock", wait_s=_FETCH_TIMEOUT_S):  # the ranks of a node share its folder
         for path in list_checkpoints(job.run.checkpoints):
-            if not is_copy(path, join_address(mirror, path.name)):
+            if not is_copy(path, join_url(mirror, path.name)):
                 remove_checkpoint(path)
         if start_from is not None:
             is_own = start_from.parent == job.run.checkpoints
-            source = join_address(mirror, start_from.name) if is_own else job.config.training.resume or ""
+            source = join_url(mirror, start_from.name) if is_own else job.config.training.resume or ""
             if not is_copy(start_from, source):
                 fetch_checkpoint(source, start_from.parent)
 
@@ -254,7 +254,7 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
     rank = context.get_world_rank()
     world_size = context.get_world_size()
     if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
-        job.run.placement_group.write_text(group.id.hex())  # for `free_group`
+        job.run.placement_group.write_text(group.id.hex())  # for `free_placement_group`
     with (
         _explain_errors(job, f"rank {rank} on {socket.gethostname()}"),
         _share_files(job, data.driver),
@@ -370,7 +370,7 @@ def _share_files(job: WorkerJob, driver: Any) -> AbstractContextManager[None]:
     if job.run.session.is_file():
         return contextlib.nullcontext()
     if driver is None:
-        raise not_shared(job.run, [socket.gethostname()])
+        raise make_unshared_error(job.run, [socket.gethostname()])
     is_first = ray.train.get_context().get_local_rank() == 0
     return send_small_files(job.run, driver) if is_first else contextlib.nullcontext()
 
@@ -384,7 +384,7 @@ def _explain_errors(job: WorkerJob, where: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        explained = explain(error, job, where=where)
+        explained = explain_error(error, job, where=where)
         if explained is error:
             error.add_note(f"Raised by {where}:\n{traceback.format_exc()}")  # the driver does not get the traceback
         raise explained from None
@@ -404,7 +404,7 @@ def _agree_on_start(
     send = None
     windows = None
     if rank == 0:
-        start_from = start_point(job)
+        start_from = find_start_checkpoint(job)
         if job.run.address:
             update_checkpoints(job, start_from)
         if job.config.data.window_tokens:
@@ -432,7 +432,7 @@ def _find_cause(error: Exception, job: WorkerJob) -> Exception:
     if not failures:
         failure = getattr(error, "controller_failure", error)
         # A RayTaskError: a worker could not start, for example because raylm is not installed there.
-        return explain(getattr(failure, "cause", failure), job, where="a worker")
+        return explain_error(getattr(failure, "cause", failure), job, where="a worker")
     signs = ("ActorDied", "WorkerDied", "WorkerHealthCheck")
     lost = [failure for failure in failures.values() if any(sign in type(failure).__name__ for sign in signs)]
     if not lost:

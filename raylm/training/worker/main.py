@@ -41,8 +41,8 @@ from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.registry import get_strategy_class
 from raylm.training.worker.loop import run_loop
 from raylm.utils.device import resolve_precision
-from raylm.utils.files import write_whole
-from raylm.utils.filesystem import join_address
+from raylm.utils.files import write_atomically
+from raylm.utils.filesystem import join_url
 
 logger = logging.getLogger(__name__)
 
@@ -172,7 +172,7 @@ def run_worker(
         raise
     exported_step = None
     if events and run.stopped:
-        write_whole(job.run.stopped, run.stopped)
+        write_atomically(job.run.stopped, run.stopped)
     if events and config.export.enabled and run.stopped != REQUESTED and not job.replay:
         from raylm.training.export import export_at_end  # imports the chat templates, which takes long
 
@@ -181,7 +181,7 @@ def run_worker(
         exported_step = exported.step if exported.export_dir else None
         for folder in filter(None, (exported.adapter_dir, exported.export_dir)):
             if job.run.address:
-                copy_results(Path(folder), join_address(job.run.address, Path(folder).name))
+                copy_results(Path(folder), join_url(job.run.address, Path(folder).name))
     return WorkerResult(run.step, run.stopped, exported_step)
 
 

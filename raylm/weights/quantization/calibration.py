@@ -10,8 +10,8 @@ from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.errors import DataError, ModelError
-from raylm.utils.filesystem import shown
-from raylm.utils.formatting import counted
+from raylm.utils.filesystem import format_path
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
@@ -46,8 +46,8 @@ def read_dataset_rows(section: DataConfig, source: TokenizerSource) -> list[list
             sequences = prompts.tokenize(raw).select(["input_ids", "reason"]).to_pylist()
         usable = [row["input_ids"] for row in sequences if not row["reason"]]
         if 0 < len(usable) < len(sequences):
-            skipped = counted(len(sequences) - len(usable), "row")
-            logger.info("%s: the calibration cannot use %s", shown(files[number].path), skipped)
+            skipped = format_count(len(sequences) - len(usable), "row")
+            logger.info("%s: the calibration cannot use %s", format_path(files[number].path), skipped)
         rows += _spread(usable, CALIBRATION_TOKENS // len(numbers))
     if not rows:
         raise DataError(section.train[0].path, problem)

@@ -44,7 +44,7 @@ from raylm.models.load import check_not_quantized, load_for_sharding
 from raylm.models.quantized_layers import dequantize_weight, find_quantized_layers
 from raylm.models.rope import get_max_positions
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
-from raylm.utils.formatting import counted, format_share
+from raylm.utils.formatting import format_count, format_percent
 from raylm.utils.urls import hide_secrets
 from raylm.weights.hub import resolve_source_folder
 from raylm.weights.quantization.calibration import (
@@ -148,10 +148,10 @@ def calibrate(model: Any, layout: QuantizationLayout, rows: Sequence[Sequence[in
     give. Writes each to a file in `folder`, so that only one is in memory. rows: token ids."""
     image_token = getattr(model.config, "image_token_id", None)  # without pixels, it stands for nothing
     tokens = [token for row in rows for token in row if token != image_token]
-    logger.info("calibrating with %s of %s", counted(len(tokens), "token"), counted(len(rows), "row"))
+    logger.info("calibrating with %s of %s", format_count(len(tokens), "token"), format_count(len(rows), "row"))
     if len(tokens) < _FEW_TOKENS:
         advice = f"Add data=FILE with at least {_FEW_TOKENS:,} tokens, or use type=int8."
-        logger.warning("%s are too few for a good calibration. %s", counted(len(tokens), "token"), advice)
+        logger.warning("%s are too few for a good calibration. %s", format_count(len(tokens), "token"), advice)
     length = min(MAX_ROW_TOKENS, len(tokens), get_max_positions(model.config) or MAX_ROW_TOKENS)
     ids = torch.tensor(tokens[: len(tokens) // length * length]).view(-1, length)  # without padding
 
@@ -230,7 +230,7 @@ def _measure_baseline(folder: Path, section: DataConfig | None, data: str | None
         return _Baseline(f"{error.where}: {error.problem}")
     if not np.isfinite(loss.nll):
         return _Baseline(f"the original model has a loss of {loss.nll}.")
-    note = f"{counted(loss.num_rows, 'row')} of {hide_secrets(dataset.path)}"
+    note = f"{format_count(loss.num_rows, 'row')} of {hide_secrets(dataset.path)}"
     if loss.limit:
         note += f", limit={loss.limit}"
     if loss.num_skipped:
@@ -307,7 +307,7 @@ def _write_card(source: Path, folder: Path, result: QuantizeResult) -> None:
     if result.loss_before is not None:
         facts.append(f"The loss was {result.loss_before:.4g} nats per token before, and is {result.loss_after:.4g}.")
     if result.kept_share is not None:
-        facts.append(f"The model keeps {format_share(result.kept_share)} of the training's change.")
+        facts.append(f"The model keeps {format_percent(result.kept_share)} of the training's change.")
     text = f"{header[0]}# {Path(result.folder).name}\n\n{' '.join(facts)}\n"
     if original:
         text += f"\nThe rest of this card describes the model before quantization.\n\n{original[header.end() :]}"

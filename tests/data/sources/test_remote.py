@@ -14,7 +14,7 @@ from raylm.data.sources.files import fingerprint_file
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
-from raylm.utils.filesystem import inner_path, shown
+from raylm.utils.filesystem import format_path, resolve_filesystem
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, put, read, stopped_by, values_of
 
 
@@ -131,15 +131,15 @@ def test_passwords_stay_out_of_addresses_and_messages() -> None:
         with pytest.raises(DataError, match="contains a password") as fault:
             paths(path)
         assert ":pass" not in str(fault.value)
-    assert shown("https://host/a.jsonl?X-Amz-Signature=1") == "https://host/a.jsonl"
+    assert format_path("https://host/a.jsonl?X-Amz-Signature=1") == "https://host/a.jsonl"
     assert format_position("https://host/a.jsonl?sig=1", 0, 3) == "https://host/a.jsonl: line 3"
-    assert shown("data/what?.jsonl") == "data/what?.jsonl"
+    assert format_path("data/what?.jsonl") == "data/what?.jsonl"
 
 
 def test_google_and_azure_addresses_have_their_file_systems() -> None:
     """There is no server, so only the type of the file system is checked."""
-    assert inner_path("gs://box/a/b.jsonl")[0].type_name == "gcs"
-    assert inner_path("abfs://box@account.dfs.core.windows.net/a.jsonl")[0].type_name == "abfs"
+    assert resolve_filesystem("gs://box/a/b.jsonl")[0].type_name == "gcs"
+    assert resolve_filesystem("abfs://box@account.dfs.core.windows.net/a.jsonl")[0].type_name == "abfs"
     message = stopped_by("abfs://box@account.dfs.core.windows.net/a.jsonl")
     assert message.startswith("abfs://box@account.dfs.core.windows.net/a.jsonl: cannot be listed: ")
 

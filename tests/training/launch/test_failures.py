@@ -11,7 +11,7 @@ from raylm.errors import CheckpointError, ClusterError, RunDirError, TrainingErr
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
-from raylm.training.launch.failures import describe_loss, explain, lasting_error
+from raylm.training.launch.failures import describe_loss, explain_error, find_lasting_error
 from tests.training.support import make_config
 
 
@@ -22,11 +22,11 @@ def job(tmp_path: Path) -> WorkerJob:
 
 def test_a_restart_helps_after_lost_processes_and_connections() -> None:
     nccl = torch.distributed.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp:3690, remote process exited")
-    assert lasting_error([nccl]) is None
+    assert find_lasting_error([nccl]) is None
     gloo = RuntimeError("[gloo/transport/tcp/pair.cc:544] Connection closed by peer [127.0.0.1]:43210")
-    assert lasting_error([ActorDiedError(), gloo, ConnectionResetError(errno.ECONNRESET, "reset")]) is None
+    assert find_lasting_error([ActorDiedError(), gloo, ConnectionResetError(errno.ECONNRESET, "reset")]) is None
     damaged = CheckpointError("step-1", "is damaged.")
-    assert lasting_error([gloo, KeyError("x"), damaged]) is damaged
+    assert find_lasting_error([gloo, KeyError("x"), damaged]) is damaged
     for text in (
         "CUDA error: unspecified launch failure",
         "CUDA error: uncorrectable ECC error encountered",
@@ -34,7 +34,7 @@ def test_a_restart_helps_after_lost_processes_and_connections() -> None:
         "NCCL error: ncclRemoteError: A call failed possibly due to a network error or a remote process exiting",
         "NCCL error: unhandled system error",
     ):
-        assert lasting_error([RuntimeError(text)]) is None, text
+        assert find_lasting_error([RuntimeError(text)]) is None, text
     shapes = RuntimeError("mat1 and mat2 shapes cannot be multiplied (2x3 and 2x3)")
     for error in (
         shapes,
@@ -47,23 +47,25 @@ def test_a_restart_helps_after_lost_processes_and_connections() -> None:
         PermissionError(errno.EACCES, "no"),
         TrainingError("a", "b"),
     ):
-        assert lasting_error([gloo, error]) is error
+        assert find_lasting_error([gloo, error]) is error
 
 
 def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
-    full = explain(OSError(errno.ENOSPC, "No space left on device"), job, where="rank 1 on b")
+    full = explain_error(OSError(errno.ENOSPC, "No space left on device"), job, where="rank 1 on b")
     assert isinstance(full, RunDirError)
     assert "rank 1 on b: [Errno 28] No space left on device. Free space" in str(full)
-    missing = explain(ModuleNotFoundError("No module named 'peft'"), job, where="rank 1 on b")
+    missing = explain_error(ModuleNotFoundError("No module named 'peft'"), job, where="rank 1 on b")
     assert isinstance(missing, ClusterError)
     assert "No module named 'peft'. Install the same packages on all nodes" in str(missing)
     without_raylm = RaySystemError("System error", "Traceback\nModuleNotFoundError: No module named 'raylm.training'\n")
-    assert "a worker: No module named 'raylm.training'. Install" in str(explain(without_raylm, job, where="a worker"))
+    assert "a worker: No module named 'raylm.training'. Install" in str(
+        explain_error(without_raylm, job, where="a worker")
+    )
     EventsWriter(job.run.path).write("evaluating")
-    memory = explain(torch.OutOfMemoryError("CUDA out of memory."), job, where="rank 1 on b")
+    memory = explain_error(torch.OutOfMemoryError("CUDA out of memory."), job, where="rank 1 on b")
     assert "rank 1 on b: out of GPU memory while evaluating" in str(memory)
     unknown = ValueError("a shape")
-    assert explain(unknown, job, where="rank 1 on b") is unknown
+    assert explain_error(unknown, job, where="rank 1 on b") is unknown
 
 
 def test_the_reason_of_a_loss_is_one_line() -> None:

@@ -10,7 +10,7 @@ from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import EventsWriter, MetricsWriter, read_events, read_metrics
 from raylm.runs.run_dir import RunDir
-from raylm.training.launch.file_sync import Receiver, changed_files
+from raylm.training.launch.file_sync import Receiver, list_changes
 from raylm.training.launch.ray_train import update_checkpoints
 
 
@@ -22,18 +22,18 @@ def test_the_driver_gets_only_what_is_new(tmp_path: Path) -> None:
     driver = Receiver(there)
     (here / "events.jsonl").touch()
     sent: dict[str, tuple[int, int, int]] = {}
-    driver.write(list(changed_files(here, sent)))
+    driver.write(list(list_changes(here, sent)))
     metrics = MetricsWriter(here, start_step=0)
     metrics.write(1, {"train/loss": 3.0})
     (here / "ranks").mkdir()
     (here / "ranks" / "00000.json").write_text("{}")
     (here / "checkpoints").mkdir()
     (here / "checkpoints" / "large").write_text("weights")
-    driver.write(list(changed_files(here, sent)))
+    driver.write(list(list_changes(here, sent)))
     EventsWriter(there).write("waiting")
     EventsWriter(here).write("training")
     metrics.write(2, {"train/loss": 2.0})
-    changes = list(changed_files(here, sent))
+    changes = list(list_changes(here, sent))
     assert [(name, appends) for name, appends, _ in sorted(changes)] == [
         ("events.jsonl", True),
         ("metrics.jsonl", True),
@@ -42,7 +42,7 @@ def test_the_driver_gets_only_what_is_new(tmp_path: Path) -> None:
     assert [line["phase"] for line in read_events(there)] == ["waiting", "training"]
     assert [line["train/loss"] for line in read_metrics(there)] == [3.0, 2.0]
     assert {path.name for path in there.iterdir()} == {"events.jsonl", "metrics.jsonl", "ranks"}
-    assert not list(changed_files(here, sent))
+    assert not list(list_changes(here, sent))
 
 
 def test_ranks_without_a_shared_folder_write_one_checkpoint(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from raylm.training.launch.nodes import (
     choose_interface,
     find_missing,
     find_resources,
-    inputs_of_workers,
+    list_worker_inputs,
     open_port,
     plan_resources,
 )
@@ -114,7 +114,7 @@ def test_nodes_without_local_inputs_of_the_run_are_found(ray_cluster: Any, tmp_p
         Path(path).write_bytes(b" " * size)
     data = {"data.train": ["hf://some/data", small, large]}
     settings = {"model.path": model, **data, "training.callbacks": [f"{callback}:Mine"]}
-    assert inputs_of_workers(load_config(TrainConfig, settings)) == [model, large, callback]
+    assert list_worker_inputs(load_config(TrainConfig, settings)) == [model, large, callback]
     hosts = {ray_cluster.get_runtime_context().get_node_id(): "h1"}
     assert find_missing([model, "/missing"], hosts) == {"/missing": ["h1"]}
 

@@ -5,7 +5,7 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.training.launch.out_of_memory import explain_memory, memory_saving_settings
+from raylm.training.launch.out_of_memory import explain_memory, list_memory_settings
 
 GPU = (
     "CUDA out of memory. Tried to allocate 4.64 GiB. GPU 0 has a total capacity of 94.97 GiB of which 3.64 GiB is "
@@ -80,12 +80,12 @@ CONFIGURATIONS = [
 @pytest.mark.parametrize("on_gpu", [True, False])
 def test_each_setting_is_valid_and_new(overrides: tuple[str, ...], phase: str, on_gpu: bool) -> None:
     config = _config(*overrides)
-    for setting in memory_saving_settings(config, phase=phase, on_gpu=on_gpu):
+    for setting in list_memory_settings(config, phase=phase, on_gpu=on_gpu):
         if " below " not in setting:
             assert _config(*overrides, *setting.split()) != config, setting
 
 
 def test_nothing_is_left_at_the_limit() -> None:
     limit = ("training.method=qlora", "training.gradient_checkpointing=true", "training.global_batch_size=1")
-    assert memory_saving_settings(_config(*limit), phase="training", on_gpu=True) == ["data.max_seq_len below 4096"]
-    assert memory_saving_settings(_config(*limit), phase="loading the model", on_gpu=True) == []
+    assert list_memory_settings(_config(*limit), phase="training", on_gpu=True) == ["data.max_seq_len below 4096"]
+    assert list_memory_settings(_config(*limit), phase="loading the model", on_gpu=True) == []
