@@ -8,7 +8,7 @@ import tempfile
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.generate import GenerateConfig
 from raylm.config.shared import ModelConfig
@@ -17,6 +17,11 @@ from raylm.errors import ConfigError, ModelError, suggest_name
 from raylm.models.folder import read_config_json
 from raylm.models.rope import build_rope_overrides
 from raylm.utils.sockets import shorten_for_socket
+
+if TYPE_CHECKING:
+    from vllm import SamplingParams
+
+    from raylm.engines.vllm_types import LoRARequest
 
 logger = logging.getLogger(__name__)
 
@@ -194,6 +199,39 @@ def sampling_params(config: GenerateConfig, key: str | int = "", stop_token_ids:
         )
     except (ValueError, VLLMClientError) as error:
         raise ConfigError("sampling", f"vLLM refuses it: {_reason(error)}") from None
+
+
+def make_final_only_params(*, n: int, max_tokens: int | None) -> "SamplingParams":
+    """Returns parameters with which `generate` yields one output, at the end. vLLM does not export this option."""
+    from vllm.sampling_params import RequestOutputKind, SamplingParams
+
+    return SamplingParams(n=n, max_tokens=max_tokens, output_kind=RequestOutputKind.FINAL_ONLY)
+
+
+def copy_as_final_only(params: "SamplingParams") -> "SamplingParams":
+    """Returns a copy of parameters with which `generate` yields one output, at the end, also for a stream."""
+    from vllm.sampling_params import RequestOutputKind
+
+    params = params.clone()
+    params.output_kind = RequestOutputKind.FINAL_ONLY
+    return params
+
+
+def make_lora_request(name: str, lora_id: int, folder: str) -> "LoRARequest":
+    """Returns the `lora_request` with which an engine uses the adapter in a folder. vLLM does not export its class.
+
+    lora_id: positive, and different for each adapter of an engine.
+    """
+    from vllm.lora.request import LoRARequest
+
+    return LoRARequest(name, lora_id, folder)
+
+
+def is_cpu_platform() -> bool:
+    """Returns whether vLLM runs on the CPU in this process. This depends on its build, not only on the machine."""
+    from vllm.platforms import current_platform
+
+    return current_platform.is_cpu()
 
 
 def _reason(error: BaseException) -> str:

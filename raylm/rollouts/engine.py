@@ -15,7 +15,8 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.tokenization.prompts import collect_end_token_ids, collect_reasoning_markers
-from raylm.engines.vllm_engine import engine_environment, load_engine, model_options, row_seed
+from raylm.engines.vllm_engine import engine_environment, load_engine, make_final_only_params, model_options, row_seed
+from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
 from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, AgentOutcome, AgentRunner, Seeds
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
@@ -203,8 +204,6 @@ class RolloutEngine:
     async def load(self, weights: PolicyWeights) -> None:
         """Replaces the weights, if these are newer. Running requests continue with them: their states are computed
         again."""
-        from vllm.distributed.weight_transfer.base import WeightTransferInitRequest, WeightTransferUpdateRequest
-
         async with self._lock:
             if self._sleeps:
                 await self._engine.wake_up()
@@ -212,14 +211,9 @@ class RolloutEngine:
             if self._loaded is None:
                 # Only the model matters. A session has a section `rollout` without rewards, which is not valid.
                 config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveConfig()})
-                request = WeightTransferInitRequest({"config": config.model_dump_json()})
-                await self._engine.init_weight_transfer_engine(request)
+                await init_weight_transfer(self._engine, {"config": config.model_dump_json()})
             if self._loaded is None or weights.folder > self._loaded.folder:
-                await self._engine.pause_generation(mode="keep")
-                await self._engine.start_weight_update()
-                await self._engine.update_weights(WeightTransferUpdateRequest({"folder": str(weights.folder)}))
-                await self._engine.finish_weight_update(str(weights.step))
-                await self._engine.resume_generation()
+                await transfer_weights(self._engine, {"folder": str(weights.folder)}, version=str(weights.step))
                 self._loaded = weights
 
     async def rest(self) -> None:
@@ -247,10 +241,7 @@ class RolloutEngine:
         return CompletionReader(self._tokenizer, markers)
 
     async def _sample(self, request: RolloutRequest) -> list[Rollout]:
-        from vllm.sampling_params import RequestOutputKind, SamplingParams
-
-        limits: Any = {"n": request.samples, "max_tokens": request.max_tokens}
-        given = SamplingParams(**limits, output_kind=RequestOutputKind.FINAL_ONLY)
+        given = make_final_only_params(n=request.samples, max_tokens=request.max_tokens)
         prompt = {"prompt_token_ids": list(request.prompt.ids)}
         ids = request.prompt.ids
         outputs = [one async for one in self._engine.generate(prompt, self._sampling(given, request.key), uuid4().hex)]

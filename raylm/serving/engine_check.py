@@ -16,6 +16,7 @@ from raylm.config.serving import ModelArgs
 from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.tool_parsers import chat_template, tokenizer_folder
 from raylm.engines.vllm_engine import cpu_lacks
+from raylm.engines.vllm_errors import is_invalid_request
 from raylm.errors import ModelError, first_line
 from raylm.models.export.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
 from raylm.models.export.probe import PROBE_FILE, Probe, digest_template, read_probe
@@ -86,8 +87,6 @@ class EngineCheck:
         return probe.shorten(self._engine.model_config.max_model_len - 1)
 
     async def _compare(self, probe: Probe, expected: list[float], adapter: Any = None) -> Comparison:
-        from vllm.exceptions import VLLMClientError
-
         if max(map(max, probe.prompts)) >= self._engine.model_config.get_vocab_size():
             return Comparison("no", None, "its vocabulary is smaller")
         key = str(probe.prompts)
@@ -95,7 +94,9 @@ class EngineCheck:
             if adapter is None and key not in self._base_log_probs:
                 self._base_log_probs[key] = await self._ask(probe, None)
             log_probs = await self._ask(probe, adapter) if adapter else self._base_log_probs[key]
-        except (ValueError, VLLMClientError) as error:
+        except Exception as error:
+            if not is_invalid_request(error):
+                raise
             return Comparison("cannot tell", None, f"vLLM returns no log-probabilities: {first_line(error)}")
         return compare_with_files(probe, log_probs, expected, is_fp32=self._dtype() == "fp32")
 

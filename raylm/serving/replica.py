@@ -12,12 +12,24 @@ from argparse import Namespace
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from raylm.config.serving import ModelArgs
+from raylm.engines.engine_hooks import (
+    export_engine_metrics,
+    refuse_failed_structured_outputs,
+    refuse_tokens_without_embedding,
+)
+from raylm.engines.openai_app import (
+    build_openai_app,
+    open_engine,
+    parse_server_args,
+    remove_elastic_scaling_routes,
+    set_http_server,
+)
 from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import model_may_choose, tokenizer_folder
-from raylm.engines.vllm_engine import check_vllm, shorten_socket_paths
+from raylm.engines.vllm_engine import check_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.engine_args import command_line, model_name
@@ -26,19 +38,17 @@ from raylm.serving.lora.routes import check_bases, serve_adapters
 from raylm.serving.middleware.access_log import write_beside_the_replica_log
 from raylm.serving.middleware.admission import Guard, GuardSettings
 from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
-from raylm.serving.middleware.metrics import export_engine_metrics, request_counters
+from raylm.serving.middleware.metrics import request_counters
 from raylm.serving.middleware.usage import Metered, watch
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
 from raylm.serving.recording.feedback import add_feedback_route
 from raylm.serving.recording.recorder import Recorded, Recorder
-from raylm.serving.request_validation import check_requests, refuse_impossible_structures, refuse_tokens_without_rows
+from raylm.serving.request_validation import check_requests
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
 _ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w.]*(?:Error|Exception)\b.*)$", re.M)
-
-_CLOSED_ROUTES = ("/scale_elastic_ep", "/is_scaling_elastic_ep")
 
 
 class Replica:
@@ -74,15 +84,12 @@ class Replica:
         self._recorder = Recorder(args.record, args.record_filter) if args.record else None
         check_vllm(args.model)
         shorten_socket_paths()
-        from vllm.entrypoints.launchers.api_server.entry import build_async_engine_client
-
         folder = resolve_model_folder(args.model)
         tokenizer = tokenizer_folder(folder, args.engine)
         self._model_may_choose = model_may_choose(args.tool_call_parser, args.engine, tokenizer)
-        self._namespace = _parse(args, folder, tokenizer)
+        self._namespace = build_server_args(args, folder, tokenizer)
         try:
-            client = build_async_engine_client(self._namespace)
-            self._engine = await self._exit_stack.enter_async_context(client)
+            self._engine = await self._exit_stack.enter_async_context(open_engine(self._namespace))
             export_engine_metrics(self._engine)
             await self._answer_once()
             self._check = EngineCheck(self._engine, args)
@@ -98,25 +105,20 @@ class Replica:
         the recording (serving/recording/recorder.py), vLLM's middleware, and the checks of its content
         (serving/request_validation.py), which also load its adapter. Then it reaches vLLM's route.
         """
-        from vllm.entrypoints.launchers.api_server.app_state import init_app_state
-        from vllm.entrypoints.launchers.app import build_app
-
-        tasks = await self._engine.get_supported_tasks()
-        app = build_app(self._namespace, tasks, self._engine.model_config)
-        close_operators_routes(app)
-        await init_app_state(self._engine, app.state, self._namespace, tasks)
+        app = await build_openai_app(self._engine, self._namespace)
+        remove_elastic_scaling_routes(app)
         await check_bases(self._check, self._args, self._adapters)
         models = app.state.openai_serving_models
         load_adapter = await serve_adapters(
             models, self._engine, self._args, self._exit_stack, self._check, self._adapters
         )
         check_requests(app, model_may_choose=self._model_may_choose, load_adapter=load_adapter)
-        refuse_impossible_structures(self._engine)
-        refuse_tokens_without_rows(self._engine.renderer)
+        refuse_failed_structured_outputs(self._engine)
+        refuse_tokens_without_embedding(self._engine)
         watch(self._engine, share_prefix_cache=self._args.share_prefix_cache)
         name = model_name(self._args)
         add_feedback_route(app, self._recorder, [name, *self._args.aliases])
-        app.state.server = ReplicaProcess()
+        set_http_server(app, ReplicaProcess())
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
         vllm_app: Any = app.middleware_stack or app.build_middleware_stack()
         tokenizer = self._engine.output_processor.tokenizer
@@ -173,35 +175,16 @@ class ReplicaProcess:
         os._exit(1)
 
 
-def close_operators_routes(app: Any) -> None:
-    """Removes vLLM's routes that change the engine's processes. Ray Serve manages these, not the clients."""
-    app.router.routes[:] = [route for route in app.router.routes if getattr(route, "path", "") not in _CLOSED_ROUTES]
-
-
-def _parse(args: ModelArgs, folder: str, tokenizer: str | None = None) -> Namespace:
-    """Returns our arguments as parsed by vLLM. Raises ServingError if vLLM's parser refuses one."""
+def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None = None) -> Namespace:
+    """Returns the arguments of vLLM's server for this machine. Raises ServingError if vLLM's parser refuses one."""
     import torch
-    from vllm.entrypoints.launchers.cli_args import make_arg_parser, validate_parsed_serve_args
-    from vllm.platforms import current_platform
-    from vllm.utils.argparse_utils import FlexibleArgumentParser
 
     from raylm.utils.dtypes import has_native_bf16
 
-    parser = make_arg_parser(FlexibleArgumentParser())
-
-    def refuse(message: str) -> NoReturn:
-        raise ServingError("engine", message, "Use vLLM's argument names in `engine`.")
-
-    parser.error = refuse
+    on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
-    on_cpu = current_platform.is_cpu()
-    words = command_line(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer)
-    namespace = parser.parse_args(words)
-    try:
-        validate_parsed_serve_args(namespace)
-    except (TypeError, ValueError, KeyError) as error:
-        refuse(str(error))
-    return namespace
+    argv = command_line(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
+    return parse_server_args(argv)
 
 
 def _reason(error: Exception) -> str:

@@ -2,12 +2,17 @@
 
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from raylm.engines.openai_app import add_json_body_hook
+from raylm.engines.vllm_errors import make_validation_error
 from raylm.serving.recording.recorder import assign_id
+
+if TYPE_CHECKING:
+    from fastapi import FastAPI, Request
 
 MAX_ENTRIES = 2048
 """Maximum number of prompts in a request, as in OpenAI's API, and of answers to all of them together.
@@ -22,36 +27,25 @@ _PART_LISTS = ("content", "content_parts", "output")
 
 
 def check_requests(
-    app: Any, *, model_may_choose: bool, load_adapter: Callable[[Any], Awaitable[None]] | None = None
+    app: "FastAPI", *, model_may_choose: bool, load_adapter: Callable[[Any], Awaitable[None]] | None = None
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
 
-    app: vLLM's FastAPI app. All of its routes that accept JSON depend on `validate_json_request`, where the parsed body
-    is available. model_may_choose: False if only forced tool calls work. load_adapter: called with the `model` of each
-    request.
+    model_may_choose: False if only forced tool calls work.
+    load_adapter: called with the `model` of each request.
     """
-    from fastapi import Request
-    from vllm.entrypoints.serve.utils.api_utils import validate_json_request
-    from vllm.exceptions import VLLMValidationError
 
-    async def validated(raw_request: Request) -> None:
-        await validate_json_request(raw_request)
-        try:
-            content = await raw_request.json()
-        except ValueError:
-            return  # the route parses the body itself
-        if not isinstance(content, dict):
-            return  # every route refuses it
+    async def validate(raw_request: "Request", content: dict[str, Any]) -> None:
         may_choose = model_may_choose or raw_request.url.path not in _CHOICE_ROUTES  # others only count tokens
         if problem := too_many(content) or check_tools(content, may_choose) or costly_schema(content):
             parameter, message = problem
-            raise VLLMValidationError(message, parameter=parameter)
+            raise make_validation_error(message, parameter)
         remove_media_ids(content)
         assign_id(raw_request.scope, content)
         if load_adapter is not None:
             await load_adapter(content.get("model"))
 
-    app.dependency_overrides[validate_json_request] = validated
+    add_json_body_hook(app, validate)
 
 
 def remove_media_ids(content: Mapping[str, Any]) -> None:
@@ -67,55 +61,6 @@ def remove_media_ids(content: Mapping[str, Any]) -> None:
             for part in chain.from_iterable(part_lists):
                 if isinstance(part, dict):
                     part.pop("uuid", None)
-
-
-def refuse_impossible_structures(engine: Any) -> None:
-    """Makes the engine answer 400 instead of 500 if the grammar, regex or schema of a request fails.
-
-    vLLM accepts some that cannot be compiled or that no text can match, such as `root ::= root`. The engine then ends
-    the request with the reason "error". engine: an AsyncLLM.
-    """
-    from vllm.exceptions import VLLMValidationError
-
-    generate = engine.generate
-
-    async def checked(outputs: Any) -> AsyncIterator[Any]:
-        async with aclosing(outputs):
-            async for output in outputs:
-                if any(answer.finish_reason == "error" for answer in output.outputs):
-                    raise VLLMValidationError(
-                        "The grammar, regex or schema of the request is not supported, or no text can match it. For a "
-                        "tool, simplify its parameters or set strict to false.",
-                        parameter="structured_outputs",
-                    )
-                yield output
-
-    def generate_checked(prompt: Any, sampling_params: Any, *args: Any, **options: Any) -> AsyncIterator[Any]:
-        outputs: AsyncIterator[Any] = generate(prompt, sampling_params, *args, **options)
-        return checked(outputs) if sampling_params.structured_outputs is not None else outputs
-
-    engine.generate = generate_checked
-
-
-def refuse_tokens_without_rows(renderer: Any) -> None:
-    """Makes the engine answer 400 if a prompt has a token that the tokenizer knows and the model does not, such as
-    `<image_soft_token>` in Gemma 3 1B.
-
-    vLLM accepts these tokens because multimodal models replace them. In other models they kill the engine. renderer:
-    that of an AsyncLLM.
-    """
-    from vllm.exceptions import VLLMValidationError
-
-    num_rows = renderer.model_config.get_vocab_size()
-    validate = renderer.validate_token_ids
-
-    def validate_rows(token_ids: Sequence[int], *, parameter: str | None = None) -> None:
-        validate(token_ids, parameter=parameter)
-        if token_ids and max(token_ids) >= num_rows:
-            raise VLLMValidationError(f"Token id {max(token_ids)} is out of vocabulary", parameter=parameter)
-
-    if num_rows and not renderer.model_config.is_multimodal_model:
-        renderer.validate_token_ids = validate_rows
 
 
 def too_many(content: Mapping[str, Any]) -> tuple[str, str] | None:

@@ -10,7 +10,7 @@ import pytest
 
 from raylm.config.serving import ServeArgs
 from raylm.serving.application import replica_environment
-from raylm.serving.replica import _parse
+from raylm.serving.replica import build_server_args
 
 OPENED: list[str] = []
 
@@ -43,7 +43,7 @@ def fetch(kind: str, url: str, **engine: Any) -> str:
     """Returns the error of vLLM's media connector with these engine arguments."""
     from vllm.multimodal.media import MediaConnector
 
-    namespace = _parse(ServeArgs(model="a/b", engine=engine), "a/b")
+    namespace = build_server_args(ServeArgs(model="a/b", engine=engine), "a/b")
     connector = MediaConnector(
         allowed_media_domains=namespace.allowed_media_domains,
         allowed_local_media_path=namespace.allowed_local_media_path,

@@ -18,8 +18,12 @@ from typing import Any, NamedTuple
 from raylm.config.data import DataConfig
 from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion
 from raylm.data.templates.resolve import load_chat_template
+from raylm.engines.engine_hooks import Generate, wrap_generate
+from raylm.engines.openai_app import build_openai_app, make_default_server_args
+from raylm.engines.reasoning_parser import register_reasoning_parser
 from raylm.engines.tool_parsers import parser_of_template
-from raylm.rollouts.agents.reasoning_parser import register_parser
+from raylm.engines.vllm_engine import copy_as_final_only
+from raylm.engines.vllm_errors import make_validation_error
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL
 
 _MODEL = "policy"
@@ -125,20 +129,16 @@ class ConversationRecorder:
 
     async def ask(self, generate: Callable[..., Any], prompt: Any, params: Any, *args: Any, **options: Any) -> Any:
         """Does the same as `generate`, with the recorded tokens and the sampling parameters of the training."""
-        from vllm.exceptions import VLLMValidationError
-        from vllm.sampling_params import RequestOutputKind
-
         form = params.structured_outputs  # a structural tag is that of strict tools, which need not be called
         if params.n > 1 or (form and not form.structural_tag) or prompt.get("multi_modal_data"):
-            raise VLLMValidationError(
+            raise make_validation_error(
                 "Training supports requests with one answer, without images, a required format or a forced call."
             )
         number = self._num_calls
         self._num_calls = self._num_calls + 1
         before, tokens = self._begin(prompt["prompt_token_ids"])
         prompt_ids = tokens.prompt_ids + tokens.token_ids
-        sampling = self._sampling(params, number).clone()
-        sampling.output_kind = RequestOutputKind.FINAL_ONLY  # also for a stream: only a full completion can be split
+        sampling = copy_as_final_only(self._sampling(params, number))  # only a full completion can be split
         async for output in generate({**prompt, "prompt_token_ids": prompt_ids}, sampling, *args, **options):
             (answer,) = output.outputs
             if answer.finish_reason:
@@ -214,14 +214,13 @@ def _completion_of(text: str) -> ParsedCompletion:
 
 def record_calls(engine: Any) -> None:
     """Records what the HTTP requests of conversations ask an engine from now on. engine: an AsyncLLM."""
-    generate = engine.generate
 
-    def recorded(prompt: Any, params: Any, *args: Any, **options: Any) -> AsyncIterator[Any]:
+    def recorded(generate: Generate, prompt: Any, params: Any, *args: Any, **options: Any) -> AsyncIterator[Any]:
         conversation = _CURRENT.get()
         arguments = (prompt, params, *args)
         return conversation.ask(generate, *arguments, **options) if conversation else generate(*arguments, **options)
 
-    engine.generate = recorded
+    wrap_generate(engine, recorded)
 
 
 class AgentServer:
@@ -294,21 +293,15 @@ def resolve_template_and_parser(tokenizer: Any, data: DataConfig) -> tuple[str, 
 async def start_agent_server(engine: Any, tokenizer: Any, data: DataConfig) -> AgentServer:
     """Starts the endpoint in this event loop, with the chat template of the training."""
     import uvicorn
-    from vllm.entrypoints.launchers.api_server.app_state import init_app_state
-    from vllm.entrypoints.launchers.app import build_app
-    from vllm.entrypoints.launchers.cli_args import make_arg_parser
-    from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-    settings = make_arg_parser(FlexibleArgumentParser()).parse_args([])
+    settings = make_default_server_args()
     settings.served_model_name = [_MODEL]
     settings.chat_template, settings.tool_call_parser = resolve_template_and_parser(tokenizer, data)
     settings.enable_auto_tool_choice = settings.tool_call_parser is not None
     # vLLM sets its own parser for gpt-oss, and accepts no other one.
     engine_parser = engine.vllm_config.structured_outputs_config.reasoning_parser
-    settings.structured_outputs_config.reasoning_parser = engine_parser or register_parser(_completion_of)
-    tasks = await engine.get_supported_tasks()
-    app = build_app(settings, tasks, engine.model_config)
-    await init_app_state(engine, app.state, settings, tasks)
+    settings.structured_outputs_config.reasoning_parser = engine_parser or register_reasoning_parser(_completion_of)
+    app = await build_openai_app(engine, settings)
     record_calls(engine)
     listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
     endpoint = AgentServer(app, listener.getsockname()[1])

@@ -18,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from raylm.engines.vllm_engine import make_lora_request
+from raylm.engines.vllm_errors import is_engine_dead
 from raylm.errors import DataError, ModelError, ServingError
 from raylm.models.lora.files import WEIGHTS_FILE, Shape
 from raylm.serving.lora.store import AdapterRoot
@@ -127,18 +129,15 @@ class AdapterPool:
 
     async def _add(self, name: str, version: str, folder: Path) -> Any:
         """Loads a copy into the engine and returns its LoRARequest. Raises ModelError with vLLM's reason."""
-        from vllm.lora.request import LoRARequest
-        from vllm.v1.engine.exceptions import EngineDeadError
-
         self._next_id += 1
-        request = LoRARequest(f"{name}@{version}", self._next_id, str(folder))
+        request = make_lora_request(f"{name}@{version}", self._next_id, str(folder))
         try:
             await self._engine.add_lora(request)
             if self._verify:
                 await self._verify(name, request)
-        except EngineDeadError:
-            raise
         except Exception as error:  # vLLM reports the worker's error as a plain Exception with its text
+            if is_engine_dead(error):
+                raise
             with suppress(Exception):  # it may be partly loaded
                 await self._engine.remove_lora(request.lora_int_id)
             if isinstance(error, ModelError):

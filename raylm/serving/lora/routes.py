@@ -9,11 +9,15 @@ import asyncio
 import logging
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
+
+from pydantic import JsonValue
 
 from raylm.config.serving import ModelArgs
+from raylm.engines.openai_app import ServedModels
+from raylm.engines.vllm_errors import make_validation_error
 from raylm.errors import ModelError, RaylmError, ServingError
 from raylm.models.export.probe import Probe, digest_probe
 from raylm.models.folder import resolve_model_folder
@@ -21,6 +25,9 @@ from raylm.models.lora.files import read_linear_shapes
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import DEFAULT_RANK, open_adapters
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
+
+if TYPE_CHECKING:
+    from raylm.engines.vllm_types import AsyncLLM, OpenAIServingModels
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
@@ -48,16 +55,16 @@ def _is_replaced(name: str, probe: Probe | None, planned: Mapping[str, str]) -> 
 
 
 async def serve_adapters(
-    models: Any,
-    engine: Any,
+    models: "OpenAIServingModels",
+    engine: "AsyncLLM",
     args: ModelArgs,
     exit_stack: AsyncExitStack,
     check: EngineCheck,
     planned: Mapping[str, str],
-) -> Callable[[Any], Awaitable[None]] | None:
+) -> Callable[[JsonValue], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
 
-    models: vLLM's OpenAIServingModels. planned: see `check_bases`. A single `adapter` is loaded immediately. Raises
+    planned: see `check_bases`. A single `adapter` is loaded immediately. Raises
     ServingError if that fails, unless another export has replaced it.
     """
     root = open_adapters(args)
@@ -75,51 +82,43 @@ async def serve_adapters(
             if not _is_replaced(name, await asyncio.to_thread(root.probe, name), planned):
                 raise ServingError(args.model, f"the engine did not start: {error}") from None
             logger.warning("%s Only the base model is served until the adapter is replaced again.", error)
-    return AdapterModels(models, pool).resolve
+    return AdapterResolver(models, pool).resolve
 
 
-class AdapterModels:
-    """Makes vLLM's `OpenAIServingModels` name adapters BASE:NAME in responses and in the list of models."""
+class AdapterResolver:
+    """Makes the adapters of a pool available to vLLM's routes, as BASE:NAME and as NAME."""
 
-    def __init__(self, vllm_models: Any, pool: AdapterPool) -> None:
-        self._models = vllm_models
+    def __init__(self, vllm_models: "OpenAIServingModels", pool: AdapterPool) -> None:
         self._pool = pool
-        self._base = vllm_models.base_model_paths[0].name
-        vllm_models.model_name = self.model_name
-        vllm_models.show_available_models = self.show_available_models
+        self._models = ServedModels(vllm_models, self._list_adapters)
 
-    async def resolve(self, model: Any) -> None:
-        """Adds the adapter that `model` names (BASE:NAME or NAME) to vLLM's table. vLLM refuses unknown names."""
+    async def resolve(self, model: JsonValue) -> None:
+        """Loads the adapter that the `model` of a request names, and adds it to vLLM's table.
+
+        vLLM itself refuses unknown names.
+        """
         from fastapi import HTTPException
-        from vllm.exceptions import VLLMValidationError
 
         if not isinstance(model, str) or self._models.is_base_model(model):
             return
-        bases = [path.name for path in self._models.base_model_paths]
-        name = next((model.removeprefix(f"{base}:") for base in bases if model.startswith(f"{base}:")), model)
         try:
-            self._models.lora_requests[model] = await self._pool.get(name)
+            self._models.set_adapter(model, await self._pool.get(self._remove_base_name(model)))
         except UnknownAdapterError:
-            self._models.lora_requests.pop(model, None)
+            self._models.remove_adapter(model)
         except ModelError as error:
-            raise VLLMValidationError(str(error), parameter="model") from None
+            raise make_validation_error(str(error), "model") from None
         except ServingError as error:
             raise HTTPException(503, str(error)) from None
 
-    def model_name(self, lora_request: Any = None) -> str:
-        """Returns the model name for a response."""
-        return f"{self._base}:{lora_request.lora_name.rpartition('@')[0]}" if lora_request else str(self._base)
+    def _remove_base_name(self, model: str) -> str:
+        for base_name in self._models.base_names:
+            if model.startswith(f"{base_name}:"):
+                return model.removeprefix(f"{base_name}:")
+        return model
 
-    async def show_available_models(self) -> Any:
-        """Lists the base model's names, and BASE:NAME for each adapter. Does not read the adapters."""
-        from vllm.entrypoints.serve.engine.protocol import ModelCard, ModelPermission
-
-        models = await self._models.registry.show_available_models()
-        with suppress(ServingError):  # the base is served even if the root does not answer
-            for name in await self._pool.names():
-                card = ModelCard(
-                    id=f"{self._base}:{name}", root=name, parent=self._base, permission=[ModelPermission()]
-                )
-                card.max_model_len = self._models.model_config.max_model_len
-                models.data.append(card)
-        return models
+    async def _list_adapters(self) -> list[str]:
+        """Returns the names of the adapters, without reading their files."""
+        try:
+            return await self._pool.names()
+        except ServingError:  # the base model is served even if the storage does not respond
+            return []

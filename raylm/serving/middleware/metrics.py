@@ -23,21 +23,3 @@ def request_counters() -> Callable[[Mapping[str, Any]], None]:
                 tokens.inc(number, tags={"kind": kind, "key": key, "model": request["model"]})
 
     return count
-
-
-def export_engine_metrics(engine: Any) -> None:
-    """Exports the metrics of an AsyncLLM through Ray, in addition to vLLM's own `/metrics` page.
-
-    Must be called before the first request. In vLLM 0.32, creating a logger of either kind removes the metrics from the
-    page, so the page's logger is created again, last.
-    """
-    from vllm.v1.metrics.loggers import PrometheusStatLogger
-    from vllm.v1.metrics.ray_wrappers import RayPrometheusStatLogger
-
-    manager = engine.logger_manager
-    if manager is None:  # engine.disable_log_stats
-        return
-    others = [logger for logger in manager.stat_loggers if not isinstance(logger, PrometheusStatLogger)]
-    kinds = (RayPrometheusStatLogger, PrometheusStatLogger)
-    manager.stat_loggers = [*others, *(kind(engine.vllm_config, manager.engine_indexes) for kind in kinds)]
-    manager.log_engine_initialized()

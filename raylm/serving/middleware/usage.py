@@ -9,16 +9,20 @@ import asyncio
 import hashlib
 import json
 from contextvars import ContextVar
-from typing import Any
+from typing import TYPE_CHECKING
 
+from raylm.engines.engine_hooks import abort_unfinished, add_request_hooks
 from raylm.serving.middleware.asgi import KEY_NAME, USAGE, App, Message, Receive, Send
+
+if TYPE_CHECKING:
+    from raylm.engines.vllm_types import AsyncLLM, EngineCoreRequest, RequestState
 
 
 class RequestUsage:
     """The engine requests of one HTTP request, and the tokens reported so far."""
 
     def __init__(self, send: Send, base: str, key: str | None) -> None:
-        self.states: list[Any] = []
+        self.states: list[RequestState] = []
         self.key = key
         """Name of the API key; None if the server has no keys."""
         self.is_cancelled = False
@@ -48,35 +52,37 @@ class RequestUsage:
 _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", default=None)
 
 
-def engine_states() -> list[Any]:
+def engine_states() -> list["RequestState"]:
     """Returns the states of the engine requests of the current HTTP request, also of those that have ended."""
     current = _CURRENT.get()
     return current.states if current else []
 
 
-def watch(engine: Any, *, share_prefix_cache: bool = False) -> None:
-    """Records from now on which HTTP request has created each engine request. engine: an AsyncLLM.
+def watch(engine: "AsyncLLM", *, share_prefix_cache: bool = False) -> None:
+    """Records from now on which HTTP request has created each engine request.
 
     Unless share_prefix_cache is set, the `cache_salt` of a request is combined with the name of its API key. Every
     route passes here before the engine, so no client can reach the cached prefixes of another key.
     """
-    processor = engine.output_processor
-    add_request = processor.add_request
 
-    def add_and_record(request: Any, *args: Any, **options: Any) -> None:
-        current = _CURRENT.get()
-        if current is not None and current.is_cancelled:
+    def prepare(request: "EngineCoreRequest") -> None:
+        usage = _CURRENT.get()
+        if usage is None:
+            return
+        if usage.is_cancelled:
             raise asyncio.CancelledError  # a handler of vLLM that still runs after its request
-        if current is not None and current.key is not None and not share_prefix_cache:
-            request.cache_salt = hashlib.sha256(json.dumps([current.key, request.cache_salt]).encode()).hexdigest()
-        is_known = request.request_id in processor.request_states  # more input of a request that streams its input
-        add_request(request, *args, **options)
-        if current is not None and not is_known:
-            current.states.append(processor.request_states[request.request_id])
-            if len(current.states) == 1:  # counts the prompt even if the client disconnects before the response
-                current.first_report = asyncio.ensure_future(current.report())
+        if usage.key is not None and not share_prefix_cache:
+            request.cache_salt = hashlib.sha256(json.dumps([usage.key, request.cache_salt]).encode()).hexdigest()
 
-    processor.add_request = add_and_record
+    def record(state: "RequestState") -> None:
+        usage = _CURRENT.get()
+        if usage is None:
+            return
+        usage.states.append(state)
+        if len(usage.states) == 1:  # counts the prompt even if the client disconnects before the response
+            usage.first_report = asyncio.ensure_future(usage.report())
+
+    add_request_hooks(engine, before=prepare, after=record)
 
 
 class Metered:
@@ -89,7 +95,7 @@ class Metered:
     model: the served name, without an adapter.
     """
 
-    def __init__(self, app: App, engine: Any, model: str) -> None:
+    def __init__(self, app: App, engine: "AsyncLLM", model: str) -> None:
         self._app = app
         self._engine = engine
         self._model = model
@@ -110,11 +116,7 @@ class Metered:
             await self._app(scope, receive, report_and_send)
         except BaseException:
             current.is_cancelled = True
-            running = self._engine.output_processor.request_states
-            unfinished = [state for state in current.states if state.request_id in running]
-            # vLLM removes the parent request of several answers (n) only if it is aborted by its own id.
-            if ids := dict.fromkeys((state.parent_req or state).request_id for state in unfinished):
-                await self._engine.abort(list(ids), internal=True)
+            await abort_unfinished(self._engine, current.states)
             raise
         finally:
             _CURRENT.reset(token)

@@ -11,7 +11,7 @@ import pytest
 from raylm.errors import ModelError, ServingError
 from raylm.serving.lora import pool as pool_module
 from raylm.serving.lora.pool import UnknownAdapterError
-from raylm.serving.lora.routes import AdapterModels
+from raylm.serving.lora.routes import AdapterResolver
 from raylm.serving.lora.store import AdapterRoot
 from tests.serving.lora.support import edit_config, pool_of, replace_adapter
 
@@ -170,7 +170,7 @@ def test_the_list_of_models_reads_no_adapter(
     model_config = AsyncEngineArgs(model=str(served_model_dir)).create_model_config()
     client: Any = SimpleNamespace(model_config=model_config, renderer=None, input_processor=None)
     models = OpenAIServingModels(client, [BaseModelPath("base", "path")])
-    AdapterModels(models, pool)
+    AdapterResolver(models, pool)
     cards = asyncio.run(models.show_available_models()).data
     assert [(card.id, card.root, card.parent, card.max_model_len) for card in cards] == [
         ("base", "path", None, 256),

@@ -27,9 +27,9 @@ def vllm_app(
     """Returns vLLM's app as a replica builds it, and its arguments."""
     from vllm.entrypoints.launchers.app import build_app
 
-    from raylm.serving.replica import _parse
+    from raylm.serving.replica import build_server_args
 
-    namespace = _parse(ServeArgs(model=str(model), name="tiny", engine=engine), str(model))
+    namespace = build_server_args(ServeArgs(model=str(model), name="tiny", engine=engine), str(model))
     return build_app(namespace, tasks, model_config), namespace
 
 
@@ -54,11 +54,11 @@ def ask_renderer(model: Path, test: WithClient, *, limits: LimitsConfig | None =
 
 
 def test_no_client_changes_the_engines_processes(served_model_dir: Path) -> None:
-    from raylm.serving.replica import close_operators_routes
+    from raylm.engines.openai_app import remove_elastic_scaling_routes
 
     app, _ = vllm_app(served_model_dir, tasks=("generate",))
     before = {route.path for route in app.routes}
-    close_operators_routes(app)
+    remove_elastic_scaling_routes(app)
     assert before - {route.path for route in app.routes} == {"/scale_elastic_ep", "/is_scaling_elastic_ep"}
 
 

@@ -1,21 +1,24 @@
-"""A reasoning parser for vLLM's server, with which programs get `content` and `reasoning` separately.
+"""A reasoning parser for vLLM's server, with which agents get `content` and `reasoning` separately.
 
-It does not parse: the conversation has split the completion (server.py), with its tokens and its prompt, which vLLM
-does not give to parsers. A streamed completion arrives as one part.
+It does not parse: the server for agents (rollouts/agents/server.py) has split the completion, with its tokens and its
+prompt, which vLLM does not give to parsers. A streamed completion arrives as one part.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.data.templates.reasoning import ParsedCompletion
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
 
 _NAME = "raylm"
 
 
-def register_parser(completion_of: Callable[[str], ParsedCompletion]) -> str:
+def register_reasoning_parser(get_completion: Callable[[str], ParsedCompletion]) -> str:
     """Registers the parser in this process and returns its name.
 
-    completion_of: returns the completion for a text that the engine has returned.
+    get_completion: returns the completion for a text that the engine has returned.
     """
     from vllm.entrypoints.generate.base.protocol import DeltaMessage
     from vllm.reasoning import ReasoningParser, ReasoningParserManager
@@ -25,12 +28,14 @@ def register_parser(completion_of: Callable[[str], ParsedCompletion]) -> str:
 
         _has_reasoning = False
 
-        def extract_reasoning(self, model_output: str, request: Any) -> tuple[str | None, str | None]:
-            completion = completion_of(model_output)
+        def extract_reasoning(self, model_output: str, request: "BaseModel") -> tuple[str | None, str | None]:
+            completion = get_completion(model_output)
             return completion.reasoning or None, completion.answer
 
-        def extract_reasoning_streaming(self, previous_text: str, current_text: str, *_: Any, **__: Any) -> Any:
-            completion = completion_of(current_text)
+        def extract_reasoning_streaming(
+            self, previous_text: str, current_text: str, *_: Sequence[int], **__: Sequence[int]
+        ) -> DeltaMessage:
+            completion = get_completion(current_text)
             self._has_reasoning = completion.reasoning is not None
             return DeltaMessage(reasoning=completion.reasoning or None, content=completion.answer)
 
