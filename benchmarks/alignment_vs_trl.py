@@ -177,13 +177,13 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
                 moved = (module(each).view(-1, 2) - module.objective.reference(each).view(-1, 2)).mean(0)  # type: ignore[attr-defined]
                 margin = float(moved[0] - moved[1])
         started = time.perf_counter()
-        means, norm, _, _ = train_step(strategy, [each], max_grad_norm=1e9, precision="fp32", step=step)
+        output = train_step(strategy, [each], max_grad_norm=1e9, precision="fp32", step=step)
         found["seconds"].append(time.perf_counter() - started)
-        found["loss"].append(means[0])
+        found["loss"].append(output.loss)
         if objective != "ipo":
-            margin = means[1 + module.objective.metrics.index("margin")] / BETA.get(objective, 1)
+            margin = output.metrics[module.objective.metrics.index("rewards/margins")] / BETA.get(objective, 1)
         found["margin"].append(margin)
-        found["grad_norm"].append(norm)
+        found["grad_norm"].append(output.grad_norm)
     return found
 
 

@@ -79,19 +79,24 @@ def run_raylm(folder: Path, steps: int) -> Found:
 
     keep_freed_memory()
     torch.set_num_threads(os.cpu_count() or 1)
-    (folder / "rounds").mkdir()
+    (folder / "rollouts").mkdir()
     rows = answers(steps)
     for place, row in enumerate(rows):
         size = len(row["completion_ids"])
         row |= {"sample": place % SAMPLES, "log_probs": [0.0] * size, "weights_steps": [0] * size}
         row |= {"is_truncated": False, "reward": 0.0}
-    feather.write_feather(pa.Table.from_pylist(rows, ROUND_SCHEMA), folder / "rounds/round-000000.feather")
+    feather.write_feather(pa.Table.from_pylist(rows, ROUND_SCHEMA), folder / "rollouts/batch-000000.feather")
     run = RunDir(folder / "run")
     run.path.mkdir()
     settings = {
         "model": {"path": str(resolve_model_folder(STUDENT))},
         "objective": {"name": "online_distill", "teacher": str(resolve_model_folder(TEACHER))},
-        "rollout": {"samples": SAMPLES, "max_tokens": MAX_TOKENS, "steps_per_generation": steps, "replay": str(folder)},
+        "rollout": {
+            "num_generations": SAMPLES,
+            "max_tokens": MAX_TOKENS,
+            "steps_per_generation": steps,
+            "replay": str(folder),
+        },
         "data": {"train": "none.json", "max_seq_len": 512},
         "run": {"dir": str(run.path)},
         "training": {"global_batch_size": PROMPTS, "max_steps": steps, "precision": "fp32"},
@@ -100,7 +105,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings)
-    maker = RolloutCollector(config, run.rounds, None, None, ())
+    maker = RolloutCollector(config, run.rollouts, None, None, ())
     job = WorkerJob(config, run, steps, (steps,), {}, None, callbacks=pickle_callbacks([Clock()]))
     run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]

@@ -103,9 +103,9 @@ def record(folder: Path) -> None:
             row = {"group": group, "sample": sample, "prompt_ids": prompt, "completion_ids": answer}
             row |= {"log_probs": log_probs, "weights_steps": [0] * len(answer)}
             rows.append({**row, "is_truncated": is_truncated, "reward": float(draw.integers(0, 4))})
-    (folder / "rounds").mkdir()
+    (folder / "rollouts").mkdir()
     table = pa.Table.from_pylist([{"step": step, **row} for step in range(NUM_STEPS) for row in rows], ROUND_SCHEMA)
-    feather.write_feather(table, folder / "rounds/round-000000.feather")
+    feather.write_feather(table, folder / "rollouts/batch-000000.feather")
 
 
 def numbers_of_raylm(folder: Path) -> dict[str, dict[str, list[float]]]:
@@ -131,7 +131,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
         "objective": {"name": objective},
         "rollout": {
             "rewards": "none.py:none",
-            "samples": SAMPLES,
+            "num_generations": SAMPLES,
             "max_tokens": MAX_TOKENS,
             "temperature": TEMPERATURE,
             "steps_per_generation": NUM_STEPS,
@@ -145,7 +145,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings)
-    maker = RolloutCollector(config, run.rounds, None, None, ())
+    maker = RolloutCollector(config, run.rollouts, None, None, ())
     job = WorkerJob(config, run, NUM_STEPS, (NUM_STEPS,), {}, None)
     run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
@@ -164,7 +164,7 @@ def _replay_with_trl(folder: Path, objective: str) -> dict[str, list[float]]:
     from transformers import TrainerCallback
     from trl import GRPOTrainer
 
-    rows = feather.read_table(folder / "rounds/round-000000.feather").slice(0, PROMPTS * SAMPLES).to_pylist()
+    rows = feather.read_table(folder / "rollouts/batch-000000.feather").slice(0, PROMPTS * SAMPLES).to_pylist()
     found: dict[str, list[float]] = {"loss": [], "grad_norm": []}
 
     class Watch(TrainerCallback):

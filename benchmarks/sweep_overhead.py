@@ -49,7 +49,7 @@ def _base(folder: Path, steps: int, rows: list[dict[str, Any]], evaluation: list
             "precision": "fp32",
         },
         "schedule": {"name": "constant"},
-        "metrics": {"sinks": []},
+        "metrics": {"report_to": []},
         "cluster": {"cpus_per_worker": 1},
     }
 

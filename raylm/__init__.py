@@ -61,7 +61,7 @@ __all__ = [
     "judge",
     "merge_adapter",
     "plan",
-    "push",
+    "push_to_hub",
     "quantize",
     "replay",
     "score",
@@ -152,14 +152,14 @@ def quantize(model: str | Path, output: str | Path, type: str = "int4", data: st
     return quantize_model(str(model), Path(output).expanduser().resolve(), type, data)
 
 
-def push(model: str | Path, repository: str) -> str:
+def push_to_hub(model: str | Path, repository: str) -> str:
     """Uploads a model to the Hugging Face hub and returns its address.
 
     A new repository is private. In an existing one, a new commit replaces the weights.
 
     model: run directory or folder. repository: such as `my-org/my-model`. Raises RaylmError.
     """
-    from raylm.weights.hub import push as upload
+    from raylm.weights.hub import push_to_hub as upload
 
     return upload(str(model), repository)
 
@@ -172,7 +172,7 @@ def explain(
 
     row: such as `data.jsonl:57`. count: maximum number, except for the steps of a row. Raises RaylmError.
     """
-    from raylm.runs.reports.explain import explain as explain_run
+    from raylm.runs.reports.explain import explain_run
 
     return explain_run(Path(run_dir).expanduser(), step=step, row=row, count=count)
 

@@ -5,7 +5,7 @@ objective:
   name: grpo
 rollout:
   agent: examples/alignment/agent.py:solve
-  samples: 8
+  num_generations: 8
   max_tokens: 24
 data:
   train: examples/data/words.json

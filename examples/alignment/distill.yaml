@@ -7,7 +7,7 @@ objective:
   teacher: runs/teacher
 rollout:
   rewards: examples/alignment/rewards.py:short_sentence # only measured
-  samples: 4
+  num_generations: 4
   max_tokens: 24
 data:
   train: examples/data/words.json

@@ -5,7 +5,7 @@ objective:
   name: grpo
 rollout:
   rewards: examples/alignment/rewards.py:short_sentence
-  samples: 8
+  num_generations: 8
   max_tokens: 24
 data:
   train: examples/data/words.json # prompts, and the columns that the reward function needs

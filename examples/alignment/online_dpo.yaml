@@ -5,7 +5,7 @@ objective:
   name: online_dpo
 rollout:
   rewards: examples/alignment/rewards.py:short_sentence
-  samples: 8
+  num_generations: 8
   max_tokens: 24
   steps_per_generation: 6 # answers for 6 steps are generated at a time
 data:

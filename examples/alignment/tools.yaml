@@ -6,7 +6,7 @@ objective:
   name: grpo
 rollout:
   environment: examples/alignment/calculator.py:Calculator
-  samples: 8
+  num_generations: 8
   max_tokens: 48
   max_turns: 3
 data:

@@ -70,7 +70,7 @@ class GenerateConfig(BaseConfig):
     position. They are computed before temperature and top_p are applied."""
     token_ids: bool | None = None
     """`true`: return the token ids of each answer."""
-    structured: dict[str, Any] = {}
+    structured_outputs: dict[str, Any] = {}
     """Constraint for the answers: {json: SCHEMA}, {regex: PATTERN}, {choice: [TEXT, …]} or {grammar: EBNF}."""
 
     max_model_len: Annotated[int, Field(ge=8)] | None = None
@@ -105,6 +105,6 @@ class GenerateConfig(BaseConfig):
             len(self.structured_outputs) > 1 or next(iter(self.structured_outputs)) not in STRUCTURES
         ):
             raise ValueError(
-                f"structured needs one of {', '.join(STRUCTURES)}, not {', '.join(self.structured_outputs)}"
+                f"structured_outputs needs one of {', '.join(STRUCTURES)}, not {', '.join(self.structured_outputs)}"
             )
         return self

@@ -9,11 +9,12 @@ from raylm.config.base import BaseConfig
 
 SinkName = Literal["tensorboard", "wandb", "mlflow"]
 Name = Annotated[str, Field(min_length=1, max_length=128)]
+_MAXIMIZED = ("/accuracy", "/reward", "/rewards/chosen", "/rewards/margins")
 
 
 def default_mode(metric: str) -> Literal["min", "max"]:
     """Returns whether a metric of metrics.jsonl, such as `eval/piqa/accuracy`, should be low or high."""
-    return "max" if metric.rpartition("/")[2] in ("accuracy", "margin", "reward", "rewards/chosen") else "min"
+    return "max" if metric.endswith(_MAXIMIZED) else "min"
 
 
 class WandbConfig(BaseConfig):
@@ -47,7 +48,7 @@ class MlflowConfig(BaseConfig):
 class MetricsConfig(BaseConfig):
     """Trackers that receive the metrics (docs/tracking.md). metrics.jsonl and the report are always written."""
 
-    sinks: tuple[SinkName, ...] = ("tensorboard",)
+    report_to: tuple[SinkName, ...] = ("tensorboard",)
     """Trackers: any of `tensorboard` (event files in the run directory), `wandb` and `mlflow`."""
     log_interval_steps: int = Field(1, ge=1)
     """Steps between two lines of metrics.jsonl. Metrics are read from the device only for these steps."""
@@ -62,12 +63,12 @@ class MetricsConfig(BaseConfig):
     wandb: WandbConfig | None = None
     mlflow: MlflowConfig | None = None
 
-    @field_validator("sinks")
+    @field_validator("report_to")
     @classmethod
-    def check_sinks(cls, sinks: tuple[SinkName, ...]) -> tuple[SinkName, ...]:
-        if len(set(sinks)) != len(sinks):
+    def check_sinks(cls, report_to: tuple[SinkName, ...]) -> tuple[SinkName, ...]:
+        if len(set(report_to)) != len(report_to):
             raise ValueError("has a duplicate entry")
-        return sinks
+        return report_to
 
     @field_validator("project")
     @classmethod
@@ -79,7 +80,7 @@ class MetricsConfig(BaseConfig):
     @model_validator(mode="after")
     def check_sink_sections(self) -> Self:
         for name in ("wandb", "mlflow"):
-            if getattr(self, name) is not None and name not in self.sinks:
+            if getattr(self, name) is not None and name not in self.report_to:
                 raise ValueError(
                     f"section metrics.{name} needs {name} in metrics.report_to. Add it, or remove the section"
                 )

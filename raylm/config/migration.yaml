@@ -128,7 +128,7 @@ TRL:
   use_rslora: "`lora.use_rslora`"
   use_dora: "`lora.use_dora`"
   loss_type: >-
-    `objective.name`: ipo, simpo, cispo, or dpo for sigmoid. With GRPO, grpo is `objective.average=answers` (the default),
+    `objective.name`: ipo, simpo, cispo, or dpo for sigmoid. With GRPO, grpo is `objective.average=sequences` (the default),
     dapo (TRL's default) is `objective.average=tokens`, and dr_grpo is `objective.average=constant`
   beta: "`objective.beta`; with GRPO and RLOO, `objective.kl_weight`"
   label_smoothing: "`objective.label_smoothing`"
@@ -145,7 +145,7 @@ TRL:
   scale_rewards: "group: `objective.advantages=standardized`; none: `objective.advantages=centered`"
   epsilon: "`objective.clip_low`"
   epsilon_high: "`objective.clip_high`; with cispo, this value minus 1"
-  importance_sampling_level: "sequence: `objective.importance_sampling_level=answer`"
+  importance_sampling_level: "sequence: `objective.importance_sampling_level=sequence`"
   mask_truncated_completions: "`objective.mask_truncated_completions`"
   router_aux_loss_coef: "no counterpart: raylm has no loss that balances the experts"
 
@@ -185,7 +185,7 @@ ms-swift:
   max_turns: "`rollout.max_turns`"
   epsilon: "`objective.clip_low`"
   epsilon_high: "`objective.clip_high`"
-  importance_sampling_level: "sequence: `objective.importance_sampling_level=answer`"
+  importance_sampling_level: "sequence: `objective.importance_sampling_level=sequence`"
   overlong_filter: "`objective.mask_truncated_completions`"
   dynamic_sample: "`objective.dynamic_sampling`"
   micro_batch_size: "`training.micro_batch_size`"

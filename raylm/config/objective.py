@@ -8,7 +8,7 @@ from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
 
-SUPERVISED = "answers"
+SUPERVISED = "sequences"
 PAIRS = "pairs"
 LABELED = "labeled answers"
 PROMPTS = "prompts"
@@ -62,15 +62,15 @@ def _policy(**settings: Any) -> ObjectiveSpec:
     """Returns an objective that trains on rewarded answers of the model itself. settings: other defaults than GRPO."""
     defaults = {
         "advantages": "standardized",
-        "average": "answers",
-        "ratio": "token",
+        "average": "sequences",
+        "importance_sampling_level": "token",
         "clip_low": 0.2,
         "clip_high": 0.2,
         "keep_clipped": False,
         "kl_weight": 0.0,
         "mask_truncated_completions": False,
         "overlong_tokens": 0,
-        "refill": False,
+        "dynamic_sampling": False,
         "teacher": None,
     }
     return ObjectiveSpec(row_kind=PROMPTS, settings=defaults | settings)
@@ -89,14 +89,14 @@ OBJECTIVES = {
         needs_reference=True,
         settings={"beta": 0.1, "desirable_weight": 1.0, "undesirable_weight": 1.0},
     ),
-    "reward": ObjectiveSpec(row_kind=PAIRS, settings={"centering": 0.0}, scores=True),
+    "reward": ObjectiveSpec(row_kind=PAIRS, settings={"center_rewards_coefficient": 0.0}, scores=True),
     "grpo": _policy(),
     "dr_grpo": _policy(advantages="centered", average="constant"),
     "rloo": _policy(advantages="leave_one_out", average="constant"),
-    "dapo": _policy(average="tokens", clip_high=0.28, mask_truncated_completions=True, refill=True),
-    "gspo": _policy(ratio="answer", clip_low=3e-4, clip_high=4e-4),
+    "dapo": _policy(average="tokens", clip_high=0.28, mask_truncated_completions=True, dynamic_sampling=True),
+    "gspo": _policy(importance_sampling_level="sequence", clip_low=3e-4, clip_high=4e-4),
     "cispo": _policy(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True),
-    "raft": _policy(advantages="best", average="tokens", ratio="none"),
+    "raft": _policy(advantages="best", average="tokens", importance_sampling_level="none"),
     "online_dpo": ObjectiveSpec(row_kind=PROMPTS, settings=_DPO),
     "distill": ObjectiveSpec(row_kind=SUPERVISED, settings={"teacher": None, "divergence": "forward"}),
     "online_distill": ObjectiveSpec(row_kind=PROMPTS, settings={"teacher": None, "divergence": "reverse"}),
@@ -145,7 +145,7 @@ class ObjectiveConfig(BaseConfig):
     nll_weight: Annotated[float, Field(ge=0)] | None = None
     """`dpo`, `ipo` and `simpo`: weight of the next-token loss of the chosen answer (0). It keeps the probability of the
     chosen answer from falling."""
-    centering: Annotated[float, Field(ge=0)] | None = None
+    center_rewards_coefficient: Annotated[float, Field(ge=0)] | None = None
     """`reward`: weight of the squared sum of both rewards (0), which keeps rewards near 0. A common value is 0.01."""
     desirable_weight: Annotated[float, Field(gt=0)] | None = None
     """`kto`: weight of good answers (1)."""
@@ -155,11 +155,11 @@ class ObjectiveConfig(BaseConfig):
     """Policy gradients: how rewards become advantages. `centered`: reward minus the mean of the prompt's answers.
     `standardized`: the same, divided by their standard deviation. `leave_one_out`: reward minus the mean of the other
     answers. `best`: 1 for the answer with the highest reward, 0 for the others."""
-    average: Literal["answers", "tokens", "constant"] | None = None
-    """Policy gradients: `answers`: mean over the tokens of each answer, then over answers. `tokens`: mean over all
+    average: Literal["sequences", "tokens", "constant"] | None = None
+    """Policy gradients: `sequences`: mean over the tokens of each answer, then over answers. `tokens`: mean over all
     tokens, so long answers have more weight. `constant`: sum over the tokens divided by `rollout.max_tokens`, then the
     mean over answers."""
-    ratio: Literal["token", "answer", "none"] | None = None
+    importance_sampling_level: Literal["token", "sequence", "none"] | None = None
     """Policy gradients: importance ratio between the trained model and the one that generated the answers, for each
     token or for each answer. `none`: no correction."""
     clip_low: Annotated[float, Field(ge=0, le=1)] | None = None
@@ -178,7 +178,7 @@ class ObjectiveConfig(BaseConfig):
     overlong_tokens: Annotated[int, Field(ge=0)] | None = None
     """Policy gradients: number of tokens before `rollout.max_tokens` within which the reward falls linearly by up to 1
     (0)."""
-    refill: bool | None = None
+    dynamic_sampling: bool | None = None
     """Policy gradients: replace prompts whose answers all have the same reward by other prompts, in up to three
     attempts. Such prompts have no gradient."""
 

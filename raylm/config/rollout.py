@@ -57,7 +57,7 @@ class RolloutConfig(BaseConfig):
     rewards: Rewards = ()
     """Functions and reward models that rate the answers: a path, or a list of paths and mappings with `path` and
     `weight`. The reward of an answer is the weighted sum. Only `online_distill` works without rewards."""
-    samples: int = Field(8, ge=1)
+    num_generations: int = Field(8, ge=1)
     """Number of answers to each prompt. Only `online_distill` works with one."""
     max_tokens: int = Field(256, ge=1)
     """Maximum length of an answer in tokens. Prompts longer than `data.max_seq_len` minus this number are rejected."""

@@ -45,7 +45,11 @@ EXCLUSIONS = (
     ("training.ema_decay", "training.strategy=deepspeed", "Set training.strategy=fsdp, or remove it"),
     ("training.compile", "training.strategy=deepspeed", "which gathers weights in a block. Set strategy=fsdp"),
     ("training.compile", "training.method=qlora", "whose 4-bit kernels cannot be compiled. Set training.method=lora"),
-    ("training.method=new_rows", "objective.name=reward", "which trains a score head. Set training.method=lora"),
+    (
+        "training.method=trainable_tokens",
+        "objective.name=reward",
+        "which trains a score head. Set training.method=lora",
+    ),
     ("training.method=qlora", "rollout", "whose engines answer with the original weights. Set training.method=lora"),
     ("data.window_tokens", "data.eval_ratio", "which needs all rows before the first step. Use data.eval"),
     ("data.window_tokens", "data.max_rows", "which needs all rows before the first step. Use training.max_steps"),

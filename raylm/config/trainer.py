@@ -35,7 +35,7 @@ METHODS = {
     "lora": MethodSpec(adapter=True, merges=True),
     "qlora": MethodSpec(adapter=True, merges=True, quantized=True),
     "lisa": MethodSpec(freezes=True),
-    "new_rows": MethodSpec(merges=True),
+    "trainable_tokens": MethodSpec(merges=True),
 }
 STRATEGIES = ("single", "ddp", "fsdp", "deepspeed")
 
@@ -50,10 +50,10 @@ def _check_one_interval(section: BaseConfig, *names: str) -> None:
 class TrainerConfig(BaseConfig):
     """Method, strategy, batch size and length of a training."""
 
-    method: Literal["full", "lora", "qlora", "lisa", "new_rows"] = "full"
+    method: Literal["full", "lora", "qlora", "lisa", "trainable_tokens"] = "full"
     """`full`: all weights. `lora`: low-rank adapters (section `lora`). `qlora`: adapters over decoder blocks in 4 bits.
-    `lisa`: a few decoder blocks at a time (section `lisa`). `new_rows`: only the rows that `raylm vocab extend` added
-    to the embedding and the output layer."""
+    `lisa`: a few decoder blocks at a time (section `lisa`). `trainable_tokens`: only the rows that `raylm vocab extend`
+    added to the embedding and the output layer."""
     strategy: Literal["auto", "single", "ddp", "fsdp", "deepspeed"] = "auto"
     """How ranks share the work. `auto`: `single` for one worker, `ddp` for more. `fsdp` and `deepspeed` shard weights,
     gradients and optimizer state among the ranks (sections `fsdp` and `deepspeed`)."""
@@ -220,7 +220,7 @@ class LoraConfig(BaseConfig):
     """Values of alpha by pattern, as for `rank_pattern`."""
     modules_to_save: tuple[str, ...] = ()
     """Modules that are fully trained and saved with the adapters, such as `norm`."""
-    new_rows: bool = True
+    trainable_tokens: bool = True
     """Also train and save the rows that `raylm vocab extend` added to the model. If false, the new tokens are not
     learned."""
     trainable_token_indices: tuple[Annotated[int, Field(ge=0)], ...] = ()

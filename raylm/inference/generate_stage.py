@@ -104,7 +104,7 @@ class Answerer:
         try:
             engine.check(sampling_params(config))
         except Refused as error:
-            where = "structured" if config.structured_outputs else "sampling"
+            where = "structured_outputs" if config.structured_outputs else "sampling"
             raise ConfigError(where, f"vLLM refuses it: {error}") from None
         names = {template_of(config, file) for file in [*([None] if config.prompts else []), *files]}
         self._encoders = {
@@ -173,11 +173,15 @@ class Answerer:
             id_in_row = get_row_id(loaded)
             if id_in_row is not None:
                 row.id = row.key = id_in_row
-            row.question = reader.question(loaded, raw.format)
+            row.question = reader.build_prompt(loaded, raw.format)
         except Exception as error:
             row.error = "malformed", str(as_row_problem(error))
             return row
-        row.history = list(row.question.messages[: row.question.answers[0]]) if row.question.answers else []
+        row.history = (
+            list(row.question.messages[: row.question.completion_positions[0]])
+            if row.question.completion_positions
+            else []
+        )
         return row
 
     def _ask(self, row: _Row, file: int) -> "Future[Any] | None":
@@ -236,10 +240,10 @@ class Answerer:
         row.outputs.append(output)
         question = row.question
         assert question is not None
-        if len(row.outputs) >= len(question.answers):
+        if len(row.outputs) >= len(question.completion_positions):
             return False
-        done = question.answers[len(row.outputs) - 1]
-        following = question.answers[len(row.outputs)]
+        done = question.completion_positions[len(row.outputs) - 1]
+        following = question.completion_positions[len(row.outputs)]
         row.history.append({"role": "assistant", "content": self._completion(output, output.outputs[0]).answer})
         row.history += question.messages[done + 1 : following]
         return True

@@ -28,7 +28,7 @@ def prepare_model(model: Any, config: TrainConfig) -> Any:
             model = continue_adapter(model, lora)
         else:
             model = add_lora(model, lora, seed=config.run.seed, vision_tower=config.training.vision_tower)
-    elif config.training.method == "new_rows":
+    elif config.training.method == "trainable_tokens":
         model = add_trainable_tokens(model)
     elif not config.training.vision_tower and (parts := get_vision_modules(model)):
         parts[0].requires_grad_(False)

@@ -21,17 +21,17 @@ class PolicyGradientObjective:
 
     - grpo: arXiv:2402.03300, Eq. 3, without the KL term by default.
     - dr_grpo: arXiv:2503.20783, section 3.2. rloo: arXiv:2402.14740, Eq. 7. dapo: arXiv:2503.14476, Eq. 8 to 13.
-    - gspo (`ratio=answer`): arXiv:2507.18071, Eq. 5 to 7. r is the same for all tokens of an answer: the exponential of
-      the mean of the logarithms.
+    - gspo (`importance_sampling_level=sequence`): arXiv:2507.18071, Eq. 5 to 7. r is the same for all tokens of an
+      answer: the exponential of the mean of the logarithms.
     - cispo (`keep_clipped`): arXiv:2506.13585, Eq. 4 and 5. The loss is -clip(r) A log p, where clip(r) is a constant.
-    - raft (`ratio=none`): arXiv:2304.06767, Algorithm 1. The loss is -A log p.
+    - raft (`importance_sampling_level=none`): arXiv:2304.06767, Algorithm 1. The loss is -A log p.
 
     The KL term is r (q - log q - 1), with q = probability before training / probability now. Its gradient is that of
     the KL divergence at each token, also for answers of older weights (arXiv:2512.02556, section 3.1).
     """
 
-    metrics: tuple[str, ...] = ("clipped", "sampling_logp_difference", "kl")
-    """clipped: fraction of the tokens whose ratio is limited. sampling_logp_difference: mean absolute difference
+    metrics: tuple[str, ...] = ("clip_ratio", "sampling_logp_difference", "kl")
+    """clip_ratio: fraction of the tokens whose ratio is limited. sampling_logp_difference: mean absolute difference
     between the log-probabilities of trainer and engine, in nats. kl: KL divergence from the model before training."""
 
     def __init__(self, section: ObjectiveConfig, temperature: float) -> None:
@@ -53,12 +53,12 @@ class PolicyGradientObjective:
             return torch.cat([log_probs.sum()[None], log_probs.new_zeros(len(self.metrics))])
         change = log_probs - samples.log_probs
         gap = change.detach().abs()
-        if settings["ratio"] == "answer":
+        if settings["importance_sampling_level"] == "sequence":
             change = _mean_of_answers(change, batch)
         ratio = change.exp()
         limited = ratio.clamp(1 - settings["clip_low"], 1 + settings["clip_high"])
         advantages = samples.advantages
-        if settings["ratio"] == "none":
+        if settings["importance_sampling_level"] == "none":
             gains = advantages * log_probs
             clipped = torch.zeros_like(gap)
         elif settings["keep_clipped"]:

@@ -27,7 +27,7 @@ class PairObjective:
       (arXiv:2307.09288, Eq. 2; arXiv:2312.09244, Eq. 2).
     """
 
-    metrics: tuple[str, ...] = ("accuracy", "margin", "rewards/chosen", "rewards/rejected")
+    metrics: tuple[str, ...] = ("accuracy", "rewards/margins", "rewards/chosen", "rewards/rejected")
 
     def __init__(self, section: ObjectiveConfig) -> None:
         self._name = section.name
@@ -44,7 +44,7 @@ class PairObjective:
         rewards, mean_log_probs = self._rewards_and_log_probs(causal, hidden, batch)
         chosen, rejected = rewards.unbind(1)
         losses = self._losses(chosen - rejected, batch.margins_or_labels)
-        if centering := self._settings.get("centering"):
+        if centering := self._settings.get("center_rewards_coefficient"):
             losses = losses + centering * (chosen + rejected).square()
         if weight := 1.0 if self._name == "orpo" else self._settings.get("nll_weight"):
             losses = losses - weight * mean_log_probs[:, 0]
@@ -96,7 +96,7 @@ class KtoObjective:
     (training/callbacks/kto.py).
     """
 
-    metrics: tuple[str, ...] = ("accuracy", "margin", "kl")
+    metrics: tuple[str, ...] = ("accuracy", "rewards/margins", "kl")
 
     def __init__(self, section: ObjectiveConfig) -> None:
         self._settings = section.settings

@@ -107,7 +107,7 @@ def _weigh(
     is_masked = is_truncated & settings["mask_truncated_completions"]
     weights = {
         "tokens": np.full(number, 1 / max(1, counts[~is_masked].sum())),
-        "answers": 1 / (number * np.maximum(counts, 1)),
+        "sequences": 1 / (number * np.maximum(counts, 1)),
         "constant": np.full(number, 1 / (number * config.rollout.max_tokens)),
     }[settings["average"]]
     is_used = np.isfinite(rewards) & ~is_masked & (counts > 0)

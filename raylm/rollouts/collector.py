@@ -5,11 +5,11 @@ The steps of a round:
 1. `Rollouts.before_step` (callbacks/rollouts.py) writes the weights, and calls `RolloutCollector.make` in a thread of
 rank 0. 2. `Engines.answer` (engine.py) samples answers to the prompts. With an agent or an environment, a program
 (rollouts/agents/runner.py) talks to the model at an endpoint that records the tokens (rollouts/agents/server.py). 3.
-`Rewards.score` (rewards.py) rates the answers. 4. `make` writes them to `rounds/` in the run directory. 5.
+`Rewards.score` (rewards.py) rates the answers. 4. `make` writes them to `rollouts/` in the run directory. 5.
 `build_step_batches` (batches.py) converts them to the micro-batches of each step, on all ranks.
 
 A resumed run reads the file, so it repeats its steps exactly and generates no answer twice. The cost is about 12 bytes
-per token on disk. Each answer is written to a file `answers-…` as soon as it is complete, until the round is, so
+per token on disk. Each answer is written to a file `partial-…` as soon as it is complete, until the round is, so
 neither a killed run nor a failed reward function loses any. A resumed run rates these answers again, and repeats the
 conversations that have failed. Rounds of other code or other weights are set aside before it starts (origin.py).
 """
@@ -142,7 +142,7 @@ class RolloutCollector:
     def recorded(self, number: int) -> pa.Table:
         """Returns the recorded steps of a round."""
         replay = self._section.replay
-        path = (Path(replay) / "rounds" if replay else self._folder) / _file_name(number)
+        path = (Path(replay) / "rollouts" if replay else self._folder) / _file_name(number)
         table = feather.read_table(path) if path.is_file() else ROUND_SCHEMA.empty_table()
         return table if table.column_names == ROUND_SCHEMA.names else _convert(table, self._section.num_generations)
 
@@ -173,7 +173,7 @@ class RolloutCollector:
         keys = [f"{step}:{index}" for step, index in indices]
         groups = self._sample([index for _, index in indices], keys, weights, number)
         self._limit.check(number, [group.scores for group in groups])
-        if self._settings.get("refill"):
+        if self._settings.get("dynamic_sampling"):
             self._refill(groups, number, weights)
         self._engines.rest()
         rows = [
@@ -185,7 +185,7 @@ class RolloutCollector:
         sink = pa.BufferOutputStream()
         feather.write_feather(table, sink, compression="zstd")
         write_atomically(self._folder / _file_name(number), sink.getvalue().to_pybytes())
-        for path in self._folder.glob(f"answers-{number:06d}-*"):
+        for path in self._folder.glob(f"partial-{number:06d}-*"):
             path.unlink()
         return table
 
@@ -223,7 +223,7 @@ class RolloutCollector:
         prompts = fetch_prompts(self._prompts, indices)
         digest = hashlib.blake2b(repr((indices, keys)).encode(), digest_size=8).hexdigest()
         with self._timed("generation"):
-            groups = self._answer(prompts, keys, weights, self._folder / f"answers-{number:06d}-{digest}.jsonl")
+            groups = self._answer(prompts, keys, weights, self._folder / f"partial-{number:06d}-{digest}.jsonl")
         with self._timed("rewards"):
             state = TrainerState(number * self._section.steps_per_generation, self._plan.num_steps)
             ratings = self._rate(prompts, groups, state)
@@ -382,4 +382,4 @@ def _convert(table: pa.Table, samples: int) -> pa.Table:
 
 
 def _file_name(number: int) -> str:
-    return f"round-{number:06d}.feather"
+    return f"batch-{number:06d}.feather"

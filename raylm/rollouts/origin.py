@@ -1,8 +1,8 @@
 """Decides whether recorded rounds belong to the attempt that would train on them.
 
 A resumed run reads the rounds after its checkpoint instead of generating them. That is right only if it would generate
-the same ones: with the same code, from the same weights. Other rounds are stale. They move to a subfolder of `rounds/`,
-where they show what went wrong, and are made again.
+the same ones: with the same code, from the same weights. Other rounds are stale. They move to a subfolder of
+`rollouts/`, where they show what went wrong, and are made again.
 """
 
 import logging
@@ -39,9 +39,9 @@ def check_replayed_run(run_dir: str, identity: Mapping[str, Any]) -> None:
 
 
 def set_stale_rounds_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
-    """Moves the rounds and unrated answers that `attempt` would not generate again to `rounds/stale-NUMBER`. Steps
+    """Moves the rounds and unrated answers that `attempt` would not generate again to `rollouts/stale-NUMBER`. Steps
     before its first one stay. earlier: all attempts before it."""
-    if not run.rounds.is_dir() or not attempt.identity.get("rollout"):
+    if not run.rollouts.is_dir() or not attempt.identity.get("rollout"):
         return
     makers = _attempts_after(earlier, attempt.first_step)
     is_unknown = not makers  # of a version that recorded no attempts
@@ -51,13 +51,13 @@ def set_stale_rounds_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Att
     has_new_code = has_new_program or any(maker.code.get(_REWARDS) != attempt.code.get(_REWARDS) for maker in makers)
     if not has_new_code and not any(_updates_differ(maker, attempt) for maker in makers):
         return
-    folder = run.rounds / f"stale-{attempt.number}"
+    folder = run.rollouts / f"stale-{attempt.number}"
     num_steps = sum(
         _remove_stale_steps(file, folder, attempt.first_step, has_new_code=has_new_code)
-        for file in sorted(run.rounds.glob("round-*.feather"), reverse=True)
+        for file in sorted(run.rollouts.glob("batch-*.feather"), reverse=True)
     )
     steps_per_generation = attempt.identity["rollout"]["steps_per_generation"]
-    for file in run.rounds.glob("answers-*"):
+    for file in run.rollouts.glob("partial-*"):
         number = int(file.name.split("-")[1])
         if has_new_program or number * steps_per_generation > attempt.first_step:
             folder.mkdir(exist_ok=True)

@@ -95,7 +95,7 @@ def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> Agen
     from raylm.objectives.load import check_model_use
     from raylm.objectives.roles import make_reward_model_use
 
-    if section.replay and not any(Path(section.replay).glob("rounds/round-*")):
+    if section.replay and not any(Path(section.replay).glob("rollouts/batch-*")):
         raise ConfigError("rollout.replay", f"{section.replay} has no recorded rounds.", "Give an online run.")
     for source in section.rewards:
         if source.is_function:

@@ -17,7 +17,16 @@ from raylm.utils.files import write_atomically
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
-_SHARED = ("loss", "accuracy", "margin", "rewards/chosen", "rewards/rejected", "kl", "teacher_agrees", "loss_tokens")
+_SHARED = (
+    "loss",
+    "accuracy",
+    "rewards/margins",
+    "rewards/chosen",
+    "rewards/rejected",
+    "kl",
+    "teacher_agrees",
+    "loss_tokens",
+)
 _REWARDS = ("reward", "unscored", "unscored_no_opinion", "unscored_failed", "unscored_diverged")
 _EVALUATED_ANSWERS = (*(f"eval/{name}" for name in _REWARDS), "eval/completions/mean_length")
 _TRAINED_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "train/frac_reward_zero_std")

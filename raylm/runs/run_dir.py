@@ -78,9 +78,9 @@ class RunDir:
     """File with the step of the last checkpoint that was written. It stays if the user deletes the checkpoints."""
     rows = _Path("rows")
     """Folder with the rows of each step and their losses (runs/row_log.py)."""
-    rounds = _Path("rounds")
+    rollouts = _Path("rollouts")
     """Folder with the generated answers of online training."""
-    answers = _Path("completions.jsonl")
+    completions = _Path("completions.jsonl")
     """Answers to rows of `data.eval`, before and after the training."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""
@@ -119,11 +119,11 @@ _NAMES = (
     "data-eval.json",
     "data.json",
     "files.json",  # of earlier versions
-    "hold",
     "hosts",
     "mlflow-artifacts",
     "mlflow.db",
     "pairs.json",  # of earlier versions
+    "pause",
     "rejected-eval.jsonl",
     "rejected.jsonl",
     "report.html",
@@ -255,7 +255,7 @@ def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
     for name in filter(None, inputs):
         path = Path(name).expanduser().resolve()
         if path.is_relative_to(run_dir.resolve()):
-            first = next(iter(path.relative_to(run_dir.resolve()).parts), "rounds")
+            first = next(iter(path.relative_to(run_dir.resolve()).parts), "rollouts")
             if fnmatch.filter(_NAMES, first):
                 raise RunDirError(
                     str(run_dir),

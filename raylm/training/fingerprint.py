@@ -30,7 +30,7 @@ _SETTINGS: Any = {
     "rollout": {
         "rewards": {"__all__": {"path", "weight", "num_gpus"}},  # the content of a reward model counts as code
         **dict.fromkeys(
-            ("samples", "max_tokens", "temperature", "environment", "max_turns", "steps_per_generation"), True
+            ("num_generations", "max_tokens", "temperature", "environment", "max_turns", "steps_per_generation"), True
         ),
     },
     **dict.fromkeys(("optimizer", "schedule", "loss"), True),

@@ -42,7 +42,7 @@ def check_method(config: TrainConfig, model_config: Any) -> None:
         check_quantized_base(config, stored)
     if training.method == "lisa":
         check_lisa(config.lisa_or_default, model_config)
-    if training.method == "new_rows":
+    if training.method == "trainable_tokens":
         check_new_tokens(model_config, section.path)
     has_patterns = training.freeze or config.optimizer.learning_rates
     if not (scores or method.adapter or has_patterns):

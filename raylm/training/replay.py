@@ -141,7 +141,7 @@ def _redirect(config: TrainConfig, run: RunDir, folder: Path, resume: str | None
         "run.storage_path": None,
         "training.resume": resume,
         "training.max_time_s": None,
-        "metrics": {"sinks": [], "wandb": None, "mlflow": None, "log_interval_steps": 1},
+        "metrics": {"report_to": [], "wandb": None, "mlflow": None, "log_interval_steps": 1},
         "checkpoint.mirror": None,
     }
     if config.rollout and config.objective.is_online:

@@ -145,7 +145,7 @@ def _find_unsaved(run: RunDir) -> Attempt | None:
     """Returns the last attempt of a run that has taken a step or generated an answer. Any other run has nothing that
     new settings could mix with, for example after a model that did not fit into memory."""
     has_steps = any(line["step"] for line in read_metrics(run.path))
-    has_rounds = any(path.is_file() and path.stat().st_size for path in run.rounds.glob("*"))
+    has_rounds = any(path.is_file() and path.stat().st_size for path in run.rollouts.glob("*"))
     attempts = read_attempts(run.path)
     return attempts[-1] if attempts and (has_steps or has_rounds) and not run.address else None
 

@@ -229,11 +229,11 @@ class Session:
         return float(self._call("optimizer_step", results=results, learning_rate=learning_rate)[0])
 
     def sample(
-        self, prompts: Iterable[str | Row], *, max_tokens: int = 256, samples: int = 1, greedy: bool = False
+        self, prompts: Iterable[str | Row], *, max_tokens: int = 256, n: int = 1, greedy: bool = False
     ) -> list[list[Sample]]:
         """Answers prompts with vLLM and the weights of this moment. The first call starts the engine.
 
-        prompts: questions, rows of any dataset format, or token ids. max_tokens: maximum length of an answer. samples:
+        prompts: questions, rows of any dataset format, or token ids. max_tokens: maximum length of an answer. n:
         number of answers to each prompt. greedy: return the most likely answer.
         """
         from raylm.rollouts.engine import Prompt, RolloutRequest
@@ -245,7 +245,7 @@ class Session:
         for ids in map(self._prompt, prompts):
             self._num_samples += 1  # the seed of an answer depends on it
             key = None if greedy else str(self._num_samples)
-            requests.append(RolloutRequest(Prompt("", ids, json.dumps(ids)), key, samples, max_tokens))
+            requests.append(RolloutRequest(Prompt("", ids, json.dumps(ids)), key, n, max_tokens))
         answers = self._call("sample", requests=requests)[0]
         return [[_sample_of(answer) for answer in some] for some in answers]
 

@@ -11,7 +11,7 @@ from raylm.runs.run_dir import RunDir
 logger = logging.getLogger(__name__)
 
 
-def push(model: str, repository: str) -> str:
+def push_to_hub(model: str, repository: str) -> str:
     """Uploads a model to the Hugging Face hub. See `raylm.push_to_hub`."""
     from huggingface_hub import HfApi
 

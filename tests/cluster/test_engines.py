@@ -41,7 +41,7 @@ def test_two_hosts_generate_and_train_on_their_answers(two: Hosts) -> None:
         "model": {"path": "/mnt/model"},
         "data": {"train": "/mnt/prompts.json", "max_seq_len": 128},
         "objective": {"name": "grpo"},
-        "rollout": {"rewards": "/mnt/rewards.py:vowels", "samples": 4, "max_tokens": 8},
+        "rollout": {"rewards": "/mnt/rewards.py:vowels", "num_generations": 4, "max_tokens": 8},
         "run": {"dir": "/mnt/run"},
         "training": {"max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
         "cluster": {"num_workers": 2, "cpus_per_worker": 2},

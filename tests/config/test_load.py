@@ -31,7 +31,7 @@ def test_a_value_with_a_hash_is_no_comment() -> None:
 def test_sections_merge_at_any_depth_and_mappings_are_replaced(tmp_path: Path) -> None:
     path = tmp_path / "c.yaml"
     path.write_text(
-        "model: {path: m}\ndata: {train: d, role_map: {bot: user}}\nmetrics:\n  sinks: [wandb]\n"
+        "model: {path: m}\ndata: {train: d, role_map: {bot: user}}\nmetrics:\n  report_to: [wandb]\n"
         "  wandb: {mode: offline, entity: a}\n"
         "optimizer: {learning_rates: {embed: 1e-6}}\n"
     )

@@ -62,7 +62,11 @@ def test_a_program_reaches_the_result_of_the_objective(folder: Path, name: str, 
     found = [float(value) for value in re.findall(r"^(?:loss|reward) (\S+)$", done.stdout, re.M)]
     settings: dict[str, Any] = {"objective.name": name, "training.num_epochs": 10}
     if name == "grpo":
-        rollout = {"rewards": f"{folder}/examples/alignment/rewards.py:short_sentence", "samples": 8, "max_tokens": 24}
+        rollout = {
+            "rewards": f"{folder}/examples/alignment/rewards.py:short_sentence",
+            "num_generations": 8,
+            "max_tokens": 24,
+        }
         settings |= {"rollout": rollout, "training.num_epochs": None, "training.max_steps": 30}
     in_driver.train(
         {

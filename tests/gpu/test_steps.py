@@ -22,7 +22,7 @@ METHODS = {
     "lora": ["training.method=lora"],
     "qlora": ["training.method=qlora"],
     "lisa": ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=3"],
-    "new_rows": ["training.method=new_rows"],
+    "trainable_tokens": ["training.method=trainable_tokens"],
 }
 
 
@@ -30,7 +30,9 @@ def _assert_same_losses(folder: Path, run: list[str], on_gpu: list[str], rows: R
     """run: settings of both runs; on_gpu: further ones there. The run on the CPU is in fp32."""
     # With heads of 16 dimensions. flex_attention supports no smaller ones.
     model = build_tiny_model(
-        folder / "model", hidden_size=64, **{NEW_TOKENS_KEY: [200, 80]} if "training.method=new_rows" in run else {}
+        folder / "model",
+        hidden_size=64,
+        **{NEW_TOKENS_KEY: [200, 80]} if "training.method=trainable_tokens" in run else {},
     )
     run = [*run, "optimizer.learning_rate=1e-3", "training.num_epochs=6"]
     expected = run_in_process(make_config(model, folder / "cpu", *run), rows)

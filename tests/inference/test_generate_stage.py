@@ -83,7 +83,7 @@ def test_thinking_that_the_prompt_opens_is_no_answer(tmp_path: Path, tokenizer: 
     (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template)
     assert (line["answer"], line["full_completion"], line["final_answer"]) == ("yes", "<think>\nyes", "")
     assert line["messages"][1] == {"role": "assistant", "content": ""}
-    (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template, structured={"choice": ["yes"]})
+    (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template, structured_outputs={"choice": ["yes"]})
     assert not {"full_completion", "final_answer"} & line.keys()
 
 

@@ -200,7 +200,7 @@ def test_the_questions_of_mt_bench_are_answered_in_turn(answer: Any) -> None:
 
 
 def test_structures_hold_for_every_answer_and_faulty_ones_stop_at_once(answer: Any) -> None:
-    lines = answer([user("hello"), user("yes")], structured={"regex": "(yes|no){2}"}, temperature=1.0)
+    lines = answer([user("hello"), user("yes")], structured_outputs={"regex": "(yes|no){2}"}, temperature=1.0)
     assert all(line["answer"] in ("yesyes", "yesno", "noyes", "nono") for line in lines)
     schema = {
         "type": "object",
@@ -208,10 +208,10 @@ def test_structures_hold_for_every_answer_and_faulty_ones_stop_at_once(answer: A
         "required": ["a"],
         "additionalProperties": False,
     }
-    (line,) = answer([user("hello")], structured={"json": schema}, max_tokens=60)
+    (line,) = answer([user("hello")], structured_outputs={"json": schema}, max_tokens=60)
     assert json.loads(line["answer"])["a"] in ("x", "y")
-    with pytest.raises(ConfigError, match="structured: vLLM refuses it"):
-        answer([user("hello")], structured={"regex": "(unclosed"})
+    with pytest.raises(ConfigError, match="structured_outputs: vLLM refuses it"):
+        answer([user("hello")], structured_outputs={"regex": "(unclosed"})
 
 
 def test_plain_text_and_other_templates(answer: Any, tokenizer: Any) -> None:

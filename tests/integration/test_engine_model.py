@@ -22,7 +22,7 @@ def test_the_sampler_has_the_positions_and_end_tokens_of_the_trainer(
     end = tokenizer.convert_tokens_to_ids("<|im_end|>")
     settings = {"run.dir": str(tmp_path / "run"), "training.precision": "fp32", "data.max_seq_len": 128}
     with raylm.Session(model, settings | {"model.rope.type": rope, "model.rope.factor": 4}) as session:
-        (samples,) = session.sample(["who are you?"], max_tokens=80, samples=48)
+        (samples,) = session.sample(["who are you?"], max_tokens=80, n=48)
         expected = session.forward([sample.row for sample in samples]).log_probs
     sampled = np.concatenate([sample.log_probs for sample in samples])
     np.testing.assert_allclose(sampled, np.concatenate(expected), atol=1e-3)

@@ -45,7 +45,12 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         "model.path": str(model),
         "data": {"train": str(folder / "prompts.json"), "eval": str(folder / "prompts.json"), "max_seq_len": 128},
         "objective.name": "grpo",
-        "rollout": {"rewards": f"{folder}/rewards.py:vowels", "samples": 4, "max_tokens": 8, "temperature": 0.8},
+        "rollout": {
+            "rewards": f"{folder}/rewards.py:vowels",
+            "num_generations": 4,
+            "max_tokens": 8,
+            "temperature": 0.8,
+        },
         "run.dir": str(folder / "run"),
         "training": {"max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
         "checkpoint": {"interval_steps": 1, "keep_last": 9},
@@ -62,10 +67,10 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
     assert len(gaps) == 3
     assert max(gaps) < 1e-4  # with the weights of another step: above 0.1
     assert result.metrics["eval/reward"] == -result.metrics["eval/loss"]
-    table = feather.read_table(run / "rounds/round-000001.feather")
+    table = feather.read_table(run / "rollouts/batch-000001.feather")
     assert (table.num_rows, set(table["step"].to_pylist())) == (8, {1})
     assert set(table["weights_steps"].combine_chunks().values.to_pylist()) == {1}
-    assert not list((run / "rounds").glob("weights-*"))
+    assert not list((run / "rollouts").glob("weights-*"))
     answers = raylm.explain(run, step=2, count=99)
     assert [answer.reward for answer in answers] == table["reward"].to_pylist()
     assert sum(answer.loss is not None for answer in answers) >= 4
@@ -109,7 +114,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
             "max_tokens": 8,
             "temperature": 0.8,
             "agent": f"{tmp_path}/agent.py:solve",
-            "samples": 4,
+            "num_generations": 4,
             "max_unscored_ratio": 1,
         },
         "data.eval": [],
@@ -121,7 +126,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
     in_driver.train(settings, changed)
     (line,) = [line for line in read_metrics(tmp_path / "run") if "train/sampling_logp_difference" in line]
     assert line["train/sampling_logp_difference"] < 1e-4
-    rows = feather.read_table(tmp_path / "run/rounds/round-000000.feather").to_pylist()
+    rows = feather.read_table(tmp_path / "run/rollouts/batch-000000.feather").to_pylist()
     runs = dict.fromkeys(((row["group"], row["sample"]) for row in rows), 0)
     for row in rows:  # a random model samples control tokens, which its answers lack; then a new sequence begins
         masks = np.concatenate([[False], np.array(row["weights_steps"]) >= 0, [False]])
@@ -167,7 +172,7 @@ def test_a_run_continues_with_a_repaired_agent(
     assert any("the sandbox is down" in event.get("warning", "") for event in read_events(run))
     agent.write_text(SANDBOX_AGENT.replace(">= 2", "> 99").replace("return ", "return 100 + "))
     assert in_driver.train(settings, changed | {"training.resume": "auto"}).steps == 2
-    rounds = [feather.read_table(path).to_pylist() for path in sorted(run.glob("rounds/round-*"))]
+    rounds = [feather.read_table(path).to_pylist() for path in sorted(run.glob("rollouts/batch-*"))]
     assert [{(row["attempt"], row["reward"] >= 100) for row in rows} for rows in rounds] == [{(0, False)}, {(1, True)}]
 
 
@@ -202,7 +207,7 @@ def test_two_workers_share_their_engines(
     }
     result = in_driver.train(settings, changed)
     assert result.steps == 3
-    rounds = [feather.read_table(path) for path in sorted(tmp_path.glob("run/rounds/*"))]
+    rounds = [feather.read_table(path) for path in sorted(tmp_path.glob("run/rollouts/*"))]
     assert [table["weights_steps"][0][0].as_py() for table in rounds] == [0, 0]  # both are made at the start
 
 
@@ -295,7 +300,7 @@ def test_kills_in_the_middle_of_a_round_lose_no_answer(settings: dict[str, Any],
     answered = set[str]()
 
     def complete_lines() -> set[str]:
-        logs = sorted(run.glob("rounds/answers-*"))  # one, that of the current round
+        logs = sorted(run.glob("rollouts/partial-*"))  # one, that of the current round
         return {line for log in logs for line in log.read_text().split("\n")[1:-1]}
 
     for _ in range(2):
@@ -309,12 +314,12 @@ def test_kills_in_the_middle_of_a_round_lose_no_answer(settings: dict[str, Any],
                 member.kill()
         process.wait()
         answered |= complete_lines()
-        found = {path: compute_sha256(path) for path in run.glob("rounds/round-*")}
+        found = {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}
         assert digests.items() <= found.items()
         digests = found
     subprocess.run(command, check=True, env=environment)
-    assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rounds/round-*")}.items()
-    rows = [row for path in run.glob("rounds/round-*") for row in feather.read_table(path).to_pylist()]
+    assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}.items()
+    rows = [row for path in run.glob("rollouts/batch-*") for row in feather.read_table(path).to_pylist()]
     recorded = [row["completion_ids"] for row in rows]
     for line in answered:
         for sequences, *_ in json.loads(line)[1]:

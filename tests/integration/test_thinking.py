@@ -88,7 +88,7 @@ def train(folder: Path, model: str, **rollout: str) -> None:
             "model.path": model,
             "data": {"train": f"{folder}/prompts.json", "max_seq_len": 256},
             "objective.name": "grpo",
-            "rollout": {"rewards": f"{folder}/programs.py:reward", "samples": 2, "max_tokens": 8, **rollout},
+            "rollout": {"rewards": f"{folder}/programs.py:reward", "num_generations": 2, "max_tokens": 8, **rollout},
             "run.dir": str(folder / "run"),
             "training": {"max_steps": 1, "global_batch_size": 1, "precision": "fp32"},
             "metrics.report_to": [],

@@ -58,7 +58,7 @@ def test_lora_learns_to_say_a_new_token(settings: dict[str, Any]) -> None:
 
 
 def test_two_workers_train_new_rows_as_one_does(settings: dict[str, Any], tmp_path: Path) -> None:
-    alone = {"training.method": "new_rows", "training.num_epochs": 3}
+    alone = {"training.method": "trainable_tokens", "training.num_epochs": 3}
     one = in_driver.train(settings, alone)
     two = in_driver.train(settings, {**alone, "run.dir": str(tmp_path / "two"), "cluster.num_workers": 2})
     np.testing.assert_allclose(_losses(two.run_dir), _losses(one.run_dir), rtol=1e-5)

@@ -163,7 +163,7 @@ def config_of(name: str, *overrides: str) -> TrainConfig:
         "model.path": "m",
         "data": {"train": "p", "max_seq_len": 16},
         "objective.name": name,
-        "rollout": {"rewards": "a.py:f", "max_tokens": 4, "samples": 3},
+        "rollout": {"rewards": "a.py:f", "max_tokens": 4, "num_generations": 3},
     }
     return load_config(TrainConfig, base, overrides)
 

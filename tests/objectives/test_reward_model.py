@@ -45,7 +45,7 @@ def _scores(model: torch.nn.Module, row: int) -> list[torch.Tensor]:
 
 
 def test_the_loss_is_bradley_terry_with_margin_and_centering(tiny_model_dir: Path) -> None:
-    module = _module(tiny_model_dir, centering=0.1)
+    module = _module(tiny_model_dir, center_rewards_coefficient=0.1)
     torch.nn.init.normal_(module.model.score.weight, generator=torch.Generator().manual_seed(0))
     expected = torch.zeros(())
     for row in range(5):

@@ -252,11 +252,11 @@ def test_answers_are_kept_if_the_rewards_fail(tiny_model_dir: Path, functions: P
     maker.close()
     assert table["reward"].null_count == 0
     assert len(engine.asked) == 2  # prompts
-    assert [path.name for path in (tmp_path / "run/rounds").iterdir()] == ["round-000000.feather"]
+    assert [path.name for path in (tmp_path / "run/rollouts").iterdir()] == ["batch-000000.feather"]
 
 
 def test_a_longer_run_adds_the_missing_steps_to_a_round(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    rounds = tmp_path / "run/rounds"
+    rounds = tmp_path / "run/rollouts"
     rounds.mkdir(parents=True)
     for num_steps in (3, 4):
         settings = ("rollout.steps_per_generation=2", f"training.max_steps={num_steps}")
@@ -264,7 +264,7 @@ def test_a_longer_run_adds_the_missing_steps_to_a_round(tiny_model_dir: Path, fu
         maker, _ = make_rounds(config)
         job = WorkerJob(config, RunDir(tmp_path / "run"), num_steps, (4,), {"setting": 1}, None)
         run_worker(job, WorkerData(rollouts=lambda maker=maker: maker), CPU, rank=0, world_size=1)
-        steps = feather.read_table(rounds / "round-000001.feather")["step"].to_pylist()
+        steps = feather.read_table(rounds / "batch-000001.feather")["step"].to_pylist()
         assert steps == [2] * 4 + [3] * 4 * (num_steps - 3)
 
 
@@ -282,7 +282,7 @@ def test_complete_answers_are_kept_if_the_engine_fails(tiny_model_dir: Path, fun
     with pytest.raises(RuntimeError, match="the engine is lost"):
         maker.make(0, PolicyWeights(0, tmp_path))
     engine.answer.remote = answer
-    (log,) = (tmp_path / "run/rounds").glob("answers-*")
+    (log,) = (tmp_path / "run/rollouts").glob("partial-*")
     log.write_text(log.read_text() + '\n[1, [[["a')
     table = maker.make(0, PolicyWeights(0, tmp_path))
     maker.close()
@@ -355,7 +355,7 @@ def test_without_a_limit_a_run_ends_although_no_answer_has_a_reward(
     logged = {name for line in lines for name in line} - {"step", "time"}
     assert logged.isdisjoint({"train/reward", "eval/reward", "eval/loss"})
     assert logged <= set(list_run_metrics(config))
-    assert feather.read_table(tmp_path / "run/rounds/round-000001.feather")["status"].to_pylist() == [status] * 4
+    assert feather.read_table(tmp_path / "run/rollouts/batch-000001.feather")["status"].to_pylist() == [status] * 4
 
 
 def test_a_run_that_an_evaluation_has_stopped_can_be_finished(

@@ -12,7 +12,7 @@ from raylm.rollouts.origin import set_stale_rounds_aside
 from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import RunDir
 
-ANSWERS = ("answers-000001-abc.jsonl", "answers-000003-abc.jsonl")
+ANSWERS = ("partial-000001-abc.jsonl", "partial-000003-abc.jsonl")
 
 
 def attempt(
@@ -32,17 +32,17 @@ def attempt(
 def run(tmp_path: Path) -> RunDir:
     """Three rounds of two steps. Each is sampled from the weights before its first step."""
     run = RunDir(tmp_path)
-    run.rounds.mkdir()
+    run.rollouts.mkdir()
     for number in range(3):
         rows = [{"step": 2 * number + part, "weights_steps": [-1, 2 * number]} for part in (0, 0, 1, 1)]
-        feather.write_feather(pa.Table.from_pylist(rows), run.rounds / f"round-{number:06d}.feather")
+        feather.write_feather(pa.Table.from_pylist(rows), run.rollouts / f"batch-{number:06d}.feather")
     for name in ANSWERS:
-        (run.rounds / name).write_text("an answer")
+        (run.rollouts / name).write_text("an answer")
     return run
 
 
 def recorded_steps(folder: Path) -> list[int]:
-    return sorted({step for file in folder.glob("round-*") for step in feather.read_table(file)["step"].to_pylist()})
+    return sorted({step for file in folder.glob("batch-*") for step in feather.read_table(file)["step"].to_pylist()})
 
 
 @pytest.mark.parametrize(
@@ -67,8 +67,8 @@ def test_rounds_that_the_attempt_would_not_make_are_set_aside(
     run: RunDir, earlier: list[Attempt], now: Attempt, num_kept: int, answers: tuple[str, ...]
 ) -> None:
     set_stale_rounds_aside(run, earlier, now)
-    stale = run.rounds / "stale-7"
-    assert recorded_steps(run.rounds) == list(range(num_kept))
+    stale = run.rollouts / "stale-7"
+    assert recorded_steps(run.rollouts) == list(range(num_kept))
     assert set(recorded_steps(stale)) >= set(range(num_kept, 6)), "nothing is deleted"
-    assert tuple(sorted(file.name for file in run.rounds.glob("answers-*"))) == answers
-    assert len(list(run.rounds.rglob("answers-*"))) == len(ANSWERS)
+    assert tuple(sorted(file.name for file in run.rollouts.glob("partial-*"))) == answers
+    assert len(list(run.rollouts.rglob("partial-*"))) == len(ANSWERS)

@@ -178,7 +178,7 @@ def test_the_sampler_has_the_weights_of_the_trainer(session: Session) -> None:
     for _ in range(2):
         session.forward_backward(ROWS)
         session.optimizer_step(learning_rate=1e-2)
-        answers = session.sample(["hello", [5, 6, 7], ROWS[0]], max_tokens=6, samples=2)
+        answers = session.sample(["hello", [5, 6, 7], ROWS[0]], max_tokens=6, n=2)
         assert [len(some) for some in answers] == [2, 2, 2]
         flat = [answer for some in answers for answer in some]
         found = session.forward([answer.row for answer in flat]).log_probs

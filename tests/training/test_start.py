@@ -87,8 +87,8 @@ def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
 ) -> None:
     build_tiny_model(tmp_path / "other-model", hidden_size=128)
     job = start(GRPO)
-    job.run.rounds.mkdir()
-    (job.run.rounds / "round-000000.feather").write_text("a round")
+    job.run.rollouts.mkdir()
+    (job.run.rollouts / "batch-000000.feather").write_text("a round")
     before = read_files(job.run.path)
     with pytest.raises(CheckpointError, match=rf"run: was made with {key}.*run\.overwrite=true"):
         start(GRPO, RESUME, change)
@@ -99,8 +99,8 @@ def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
 
 def test_rounds_can_be_replayed_with_another_objective(start: Start) -> None:
     job = start(GRPO)
-    job.run.rounds.mkdir()
-    (job.run.rounds / "round-000000.feather").write_text("a round")
+    job.run.rollouts.mkdir()
+    (job.run.rollouts / "batch-000000.feather").write_text("a round")
     start(GRPO, {"rollout.replay": "run", "run.dir": "again", "objective.name": "dr_grpo", "training.method": "lora"})
 
 

@@ -65,7 +65,7 @@ def test_only_the_new_rows_change_also_under_weight_decay(tmp_path: Path, tied: 
     """The old rows are identical, bit for bit."""
     model = extended_model(tmp_path, tied=tied)
     run = tmp_path / "run"
-    lines = run_in_process(_config(model, run, "new_rows"), rows_with_new_tokens(model))
+    lines = run_in_process(_config(model, run, "trainable_tokens"), rows_with_new_tokens(model))
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]
     before = _weights(model)
     after = _weights(run / "export")
@@ -91,7 +91,7 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
     model = extended_model(tmp_path, tied=tied)
     run = tmp_path / "run"
     rows = rows_with_new_tokens(model)
-    config = _config(model, run, "new_rows", "training.max_steps=2", "schedule.name=constant")
+    config = _config(model, run, "trainable_tokens", "training.max_steps=2", "schedule.name=constant")
     run_in_process(config, rows)
     plan = make_plan(config, rows)
     reference = AutoModelForCausalLM.from_pretrained(model)
@@ -151,7 +151,7 @@ def test_lora_trains_and_saves_the_new_rows(tmp_path: Path, tied: bool) -> None:
     assert not any(len(tensor) > number * 8 for tensor in stored.values())  # no whole matrices
 
 
-@pytest.mark.parametrize("method", ["new_rows", "lora"])
+@pytest.mark.parametrize("method", ["trainable_tokens", "lora"])
 def test_resuming_equals_the_uninterrupted_run_bit_for_bit(tmp_path: Path, method: str) -> None:
     model = extended_model(tmp_path)
     rows = rows_with_new_tokens(model)
@@ -170,7 +170,7 @@ def test_resuming_equals_the_uninterrupted_run_bit_for_bit(tmp_path: Path, metho
 def test_frozen_new_rows_are_warned_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     config = _config(extended_model(tmp_path), tmp_path / "run", "lora")
     with caplog.at_level(logging.WARNING):
-        adapted = add_lora(load_model(config.model, CPU), LoraConfig(new_rows=False), seed=0)
+        adapted = add_lora(load_model(config.model, CPU), LoraConfig(trainable_tokens=False), seed=0)
     assert "the 16 tokens that are new to this model will not be learned" in caplog.text
     assert not any("token" in name for name, p in adapted.named_parameters() if p.requires_grad)
 
@@ -178,7 +178,7 @@ def test_frozen_new_rows_are_warned_of(tmp_path: Path, caplog: pytest.LogCapture
 def test_a_model_without_new_rows_is_refused_before_anything_starts(tiny_model_dir: Path, tmp_path: Path) -> None:
     data = tmp_path / "data.json"
     data.write_text('{"type": "text_only", "instances": [{"text": "hello"}]}')
-    config = _config(tiny_model_dir, tmp_path / "run", "new_rows", f"data.train={data}")
+    config = _config(tiny_model_dir, tmp_path / "run", "trainable_tokens", f"data.train={data}")
     with pytest.raises(ModelError, match=r"has no new rows\. Make some with raylm vocab extend"):
         run_training(config)
 

@@ -40,7 +40,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
             "data": {"train": str(write_dataset(PAIRS)), "max_seq_len": 64},
             "training": {"global_batch_size": 4, "max_steps": 4},
             "checkpoint": {"interval_steps": 2},
-            "metrics": {"sinks": []},
+            "metrics": {"report_to": []},
         },
         "dir": str(tmp_path / "sweep"),
         "space": {"optimizer.learning_rate": {"loguniform": [1e-5, 1e-3]}},
@@ -49,23 +49,27 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
     }
 
 
-def candidates_of(settings: dict[str, Any], **overrides: Any) -> TrialConfigs:
+def make_trial_configs(settings: dict[str, Any], **overrides: Any) -> TrialConfigs:
     config = load_config(SweepConfig, {**settings, **overrides})
     return TrialConfigs(config, Path(config.dir))
 
 
-def session(settings: dict[str, Any], *, retry_failed: bool = False, **overrides: Any) -> SweepController:
-    candidates = candidates_of(settings, **overrides)
-    folder = candidates.sweep_dir
+def make_controller(settings: dict[str, Any], *, retry_failed: bool = False, **overrides: Any) -> SweepController:
+    trial_configs = make_trial_configs(settings, **overrides)
+    folder = trial_configs.sweep_dir
     folder.mkdir(exist_ok=True)
     return SweepController(
-        candidates, Search(candidates), Journal(folder), Resources(1, 1, False, threads=1), retry_failed=retry_failed
+        trial_configs,
+        Search(trial_configs),
+        Journal(folder),
+        Resources(1, 1, False, threads=1),
+        retry_failed=retry_failed,
     )
 
 
-def start(found: SweepController) -> int | None:
+def start(controller: SweepController) -> int | None:
     """Starts the next trial and returns its number."""
-    plan = found.next_trial()
+    plan = controller.start_next_trial()
     return plan.number if plan else None
 
 
@@ -78,89 +82,95 @@ def test_a_tracker_that_fails_does_not_fail_a_trial(
 ) -> None:
     monkeypatch.setattr(uploader, "POLL_S", 0.02)
     monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")
-    settings["base"]["metrics"] = {"sinks": ["mlflow"], "mlflow": {"tracking_uri": "http://127.0.0.1:9"}}
-    found = session(settings)
-    assert start(found) == 0
-    found.trial_dir(0).mkdir(parents=True)
-    (found.trial_dir(0) / "metrics.jsonl").write_text(json.dumps({"step": 1, "time": 1.0, "train/loss": 2.0}) + "\n")
-    found.record_report(0, report(4, 0.5))
-    found.record_end(0, "finished")
-    found.close()
-    (trial,) = read_journal(found.sweep_dir).trials.values()
+    settings["base"]["metrics"] = {"report_to": ["mlflow"], "mlflow": {"tracking_uri": "http://127.0.0.1:9"}}
+    controller = make_controller(settings)
+    assert start(controller) == 0
+    controller.trial_dir(0).mkdir(parents=True)
+    (controller.trial_dir(0) / "metrics.jsonl").write_text(
+        json.dumps({"step": 1, "time": 1.0, "train/loss": 2.0}) + "\n"
+    )
+    controller.record_report(0, report(4, 0.5))
+    controller.record_end(0, "finished")
+    controller.close()
+    (trial,) = read_journal(controller.sweep_dir).trials.values()
     assert trial.state == "finished"
-    assert f"mlflow lacks metrics of {found.trial_dir(0)}" in caplog.text
+    assert f"mlflow lacks metrics of {controller.trial_dir(0)}" in caplog.text
 
 
 def test_each_trial_is_a_separate_run_in_trackers(settings: dict[str, Any]) -> None:
-    settings["base"]["metrics"] = {"sinks": ["tensorboard"]}
-    found = session(settings)
-    assert [start(found), start(found)] == [0, 1]
-    assert b"a session" in pickle.dumps(found)  # Ray Tune pickles its stopper; open trackers cannot be pickled
+    settings["base"]["metrics"] = {"report_to": ["tensorboard"]}
+    controller = make_controller(settings)
+    assert [start(controller), start(controller)] == [0, 1]
+    assert b"a sweep controller" in pickle.dumps(
+        controller
+    )  # Ray Tune pickles its stopper; open trackers cannot be pickled
     for number in (0, 1):
-        found.trial_dir(number).mkdir(parents=True)
+        controller.trial_dir(number).mkdir(parents=True)
         line = {"step": 1, "time": 1.0, "train/loss": 2.0}
-        (found.trial_dir(number) / "metrics.jsonl").write_text(json.dumps(line) + "\n")
-    found.record_end(0, "failed", "no memory")
-    found.close()
+        (controller.trial_dir(number) / "metrics.jsonl").write_text(json.dumps(line) + "\n")
+    controller.record_end(0, "failed", "no memory")
+    controller.close()
     for number in (0, 1):
-        record = json.loads((found.trial_dir(number) / "tracking" / "tensorboard.json").read_text())
+        record = json.loads((controller.trial_dir(number) / "tracking" / "tensorboard.json").read_text())
         assert record["sent"] == {"train/loss": 1}
 
 
 @pytest.mark.parametrize(("last", "reason"), [(2, "the evaluation no longer improves"), (4, "")])
 def test_a_trial_that_stopped_early_has_a_reason(settings: dict[str, Any], last: int, reason: str) -> None:
-    found = session(settings)
-    start(found)
-    found.trial_dir(0).mkdir(parents=True)
-    (found.trial_dir(0) / "stopped.txt").write_text("the evaluation no longer improves")
-    found.record_report(0, report(last, 1.0))
-    found.record_end(0, "finished")
-    assert (found.state.trials[0].state, found.state.trials[0].reason) == ("finished", reason)
+    controller = make_controller(settings)
+    start(controller)
+    controller.trial_dir(0).mkdir(parents=True)
+    (controller.trial_dir(0) / "stopped.txt").write_text("the evaluation no longer improves")
+    controller.record_report(0, report(last, 1.0))
+    controller.record_end(0, "finished")
+    assert (controller.state.trials[0].state, controller.state.trials[0].reason) == ("finished", reason)
 
 
 def test_each_trial_within_the_budget_gets_a_number_and_a_plan(settings: dict[str, Any]) -> None:
-    found = session(settings)
-    plans = [found.next_trial() for _ in range(4)]
+    controller = make_controller(settings)
+    plans = [controller.start_next_trial() for _ in range(4)]
     assert [plan and plan.number for plan in plans] == [0, 1, 2, None]
     plan = plans[1]
     assert isinstance(plan, TrialPlan)
-    assert (plan.metric, plan.interval, plan.reported, plan.resources.threads) == ("train/loss", 2, 0, 1)
-    assert plan.resolved.config.optimizer.learning_rate == found.state.trials[1].settings["optimizer.learning_rate"]
-    assert plan.resolved.config.run.dir == str(found.sweep_dir / "trials" / "0001")
+    assert (plan.metric, plan.interval, plan.reported_step, plan.resources.threads) == ("train/loss", 2, 0, 1)
+    assert (
+        plan.resolved.config.optimizer.learning_rate == controller.state.trials[1].settings["optimizer.learning_rate"]
+    )
+    assert plan.resolved.config.run.dir == str(controller.sweep_dir / "trials" / "0001")
 
 
-def test_a_resumed_session_starts_with_unfinished_trials_and_skips_ended_ones(settings: dict[str, Any]) -> None:
-    first = session(settings)
+def test_a_resumed_sweep_starts_with_unfinished_trials_and_skips_ended_ones(settings: dict[str, Any]) -> None:
+    first = make_controller(settings)
     assert [start(first) for _ in range(3)] == [0, 1, 2]
     first.record_report(0, report(2, 1.0))
     first.record_end(0, "finished")
     first.record_end(1, "failed", "out of memory")
     first.record_report(2, report(2, 0.5))
-    second = session(settings)
+    second = make_controller(settings)
     assert second.state.trials[1].reason == "out of memory"
-    plan = second.next_trial()
+    plan = second.start_next_trial()
     assert plan
-    assert (plan.number, plan.reported, second.next_trial()) == (2, 2, None)
+    assert (plan.number, plan.reported_step, second.start_next_trial()) == (2, 2, None)
     assert second.state.trials[2].settings == first.state.trials[2].settings
-    third = session(settings, retry_failed=True, budget={"trials": 4})
+    third = make_controller(settings, retry_failed=True, budget={"trials": 4})
     assert [start(third) for _ in range(4)] == [1, 2, 3, None]
 
 
-def test_a_resumed_sweep_uses_the_recorded_answers_of_its_first_start(settings: dict[str, Any]) -> None:
-    first = session(settings)
+def test_a_resumed_sweep_uses_the_recorded_completions_of_its_first_attempt(settings: dict[str, Any]) -> None:
+    first = make_controller(settings)
     start(first)
-    assert candidates_of(settings).until == first.state.until > 0
+    assert make_trial_configs(settings).until == first.state.until > 0
 
 
 def test_a_sweep_ends_when_it_reaches_a_limit_of_the_budget(settings: dict[str, Any]) -> None:
-    tokens = session(settings, budget={"tokens": 25})
+    tokens = make_controller(settings, budget={"tokens": 25})
     assert start(tokens) == 0
     tokens.record_report(0, report(2, 1.0, tokens=20))
     assert not tokens.is_over()
     tokens.record_report(0, report(4, 1.0, tokens=30))
     assert tokens.is_over()
     assert start(tokens) is None
-    assert start(session({**settings, "dir": settings["dir"] + "-2"}, budget={"time_s": 1e-9})) is None
+    assert start(make_controller({**settings, "dir": settings["dir"] + "-2"}, budget={"time_s": 1e-9})) is None
 
 
 def test_a_trial_with_invalid_settings_fails_with_a_reason(settings: dict[str, Any]) -> None:
@@ -168,57 +178,59 @@ def test_a_trial_with_invalid_settings_fails_with_a_reason(settings: dict[str, A
     space = {"training.global_batch_size": {"integers": [2, 4]}}
     changes = {"space": space, "set": {"training.micro_batch_size": 2}, "budget": {"trials": 9}}
     invalid = {"training.global_batch_size": 3}
-    searches = {seed: Search(candidates_of(settings, seed=seed, **changes)) for seed in range(20)}
+    searches = {seed: Search(make_trial_configs(settings, seed=seed, **changes)) for seed in range(20)}
     seed = next(seed for seed, search in searches.items() if search.suggest(0, SweepState()) == invalid)
-    found = session(settings, seed=seed, **changes)
-    started = [number for number in iter(lambda: start(found), None)]
-    failed = [trial for trial in found.state.trials.values() if trial.state == "failed"]
+    controller = make_controller(settings, seed=seed, **changes)
+    started = [number for number in iter(lambda: start(controller), None)]
+    failed = [trial for trial in controller.state.trials.values() if trial.state == "failed"]
     assert failed[0].number == 0
     assert len(started) + len(failed) == 9
     assert "must be a multiple of micro_batch_size" in failed[0].reason
-    assert Path(finish_sweep(candidates_of(settings), found.state, interrupted=False, started=0.0).results).is_file()
+    assert Path(
+        finish_sweep(make_trial_configs(settings), controller.state, interrupted=False, started=0.0).results
+    ).is_file()
 
 
-def test_a_closed_session_has_its_time_and_no_running_trials(settings: dict[str, Any]) -> None:
-    found = session(settings)
-    start(found)
-    found.close()
-    assert found.state.seconds > 0
-    assert found.state.trials[0].state == "unfinished"
+def test_a_closed_controller_has_its_time_and_no_running_trials(settings: dict[str, Any]) -> None:
+    controller = make_controller(settings)
+    start(controller)
+    controller.close()
+    assert controller.state.seconds > 0
+    assert controller.state.trials[0].state == "unfinished"
 
 
 def test_a_sweep_ends_after_eight_failures_in_a_row(settings: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     """Failed trials use no tokens, so the budget would never end the sweep."""
-    found = session(settings, budget={"tokens": 100})
+    controller = make_controller(settings, budget={"tokens": 100})
     for number in range(3):
-        assert start(found) == number
-        found.record_end(number, "failed", "no memory")
-    assert start(found) == 3
-    found.record_report(3, report(2, 1.0, tokens=1))
-    found.record_end(3, "failed", "no memory")
+        assert start(controller) == number
+        controller.record_end(number, "failed", "no memory")
+    assert start(controller) == 3
+    controller.record_report(3, report(2, 1.0, tokens=1))
+    controller.record_end(3, "failed", "no memory")
     for number in range(4, 12):
-        assert start(found) == number
-        found.record_end(number, "failed", f"no memory for {number}")
-    assert start(found) is None
+        assert start(controller) == number
+        controller.record_end(number, "failed", f"no memory for {number}")
+    assert start(controller) is None
     assert "8 trials in a row failed, so no more are started. Last reason: no memory for 11" in caplog.text
 
 
 def test_only_the_best_trial_keeps_its_checkpoints(settings: dict[str, Any]) -> None:
     """Trial 0 had the best loss at step 2. Trial 1 ended later with a worse one."""
-    found = session(settings)
+    controller = make_controller(settings)
     for number, losses in enumerate([(0.2, 0.9), (0.5, 0.4)]):
-        assert start(found) == number
+        assert start(controller) == number
         writer = CheckpointWriter(
-            found.trial_dir(number) / "checkpoints", asynchronous=False, keep_last=1, keep_best=True
+            controller.trial_dir(number) / "checkpoints", asynchronous=False, keep_last=1, keep_best=True
         )
         for step, loss in zip((2, 4), losses, strict=True):
             writer.save({"w": Piece(torch.ones(2), 0, (2,))}, CheckpointMeta(step, {}, score=loss))
-            found.record_report(number, report(step, loss))
-        found.record_end(number, "finished")
-    assert [path.parent.parent.name for path in found.sweep_dir.rglob("step-*")] == ["0000", "0000"]
-    result = finish_sweep(candidates_of(settings), found.state, interrupted=False, started=0.0)
+            controller.record_report(number, report(step, loss))
+        controller.record_end(number, "finished")
+    assert [path.parent.parent.name for path in controller.sweep_dir.rglob("step-*")] == ["0000", "0000"]
+    result = finish_sweep(make_trial_configs(settings), controller.state, interrupted=False, started=0.0)
     assert (result.best, result.step, result.value) == (0, 2, 0.2)
-    assert result.checkpoint == str(found.sweep_dir / "best" / "checkpoints" / "step-00000002")
+    assert result.checkpoint == str(controller.sweep_dir / "best" / "checkpoints" / "step-00000002")
     assert Path(result.checkpoint).is_dir()
     best = yaml.safe_load(Path(result.best_config or "").read_text())
     assert best["optimizer"]["learning_rate"] == result.settings["optimizer.learning_rate"]
@@ -246,28 +258,28 @@ def test_options_that_would_be_ignored_are_rejected(
 
 
 def test_the_progress_table_has_settings_steps_best_value_and_time_left(settings: dict[str, Any]) -> None:
-    found = session(settings)
-    assert [start(found), start(found)] == [0, 1]
-    found.record_report(0, report(2, 1.25))
-    found.record_report(0, report(4, 1.5))
-    found.record_end(0, "finished")
-    found.trial_dir(1).mkdir(parents=True)
-    shown = SweepProgress(found)
-    assert shown.lines()[2].split()[:4] == ["1", "starting", "its", "workers"]
-    EventsWriter(found.trial_dir(1)).write("loading the model")
-    assert shown.lines()[2].split()[:4] == ["1", "loading", "the", "model"]
-    found.record_report(1, report(2, 2.0))
-    (found.trial_dir(1) / "metrics.jsonl").write_text(json.dumps({"step": 3, "train/step_s": 7.0}) + "\n")
-    summary, headings, running, ended = shown.lines()
+    controller = make_controller(settings)
+    assert [start(controller), start(controller)] == [0, 1]
+    controller.record_report(0, report(2, 1.25))
+    controller.record_report(0, report(4, 1.5))
+    controller.record_end(0, "finished")
+    controller.trial_dir(1).mkdir(parents=True)
+    shown = SweepProgress(controller)
+    assert shown.format_lines()[2].split()[:4] == ["1", "starting", "its", "workers"]
+    EventsWriter(controller.trial_dir(1)).write("loading the model")
+    assert shown.format_lines()[2].split()[:4] == ["1", "loading", "the", "model"]
+    controller.record_report(1, report(2, 2.0))
+    (controller.trial_dir(1) / "metrics.jsonl").write_text(json.dumps({"step": 3, "train/step_s": 7.0}) + "\n")
+    summary, headings, running, ended = shown.format_lines()
     assert summary.startswith("2 of 3 trials: 1 finished, 1 running; best 1.25 (trial 0, step 2)")
     assert headings.split() == ["trial", "state", "step", "best", "left", "settings"]
     assert running.split()[:-1] == ["1", "running", "3/4", "2", "0:07"]
     assert ended.split()[:-1] == ["0", "finished", "4/4", "1.25"]
-    assert ended.endswith(format_settings(found.state.trials[0].settings))
-    found.record_end(1, "failed", "no memory")
-    assert start(found) == 2
-    found.record_end(2, "stopped")
-    assert shown.lines()[0] == "3 of 3 trials: 1 failed, 1 finished, 1 stopped; best 1.25 (trial 0, step 2)"
+    assert ended.endswith(format_settings(controller.state.trials[0].settings))
+    controller.record_end(1, "failed", "no memory")
+    assert start(controller) == 2
+    controller.record_end(2, "stopped")
+    assert shown.format_lines()[0] == "3 of 3 trials: 1 failed, 1 finished, 1 stopped; best 1.25 (trial 0, step 2)"
 
 
 def test_a_folder_with_other_files_is_rejected(settings: dict[str, Any], tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
             "data": {"train": str(write_dataset(PAIRS)), "eval": str(write_dataset(PAIRS[:6], "e.json"))},
             "training": {"global_batch_size": 4, "max_steps": 4, "num_epochs": 9, "eval_interval_steps": 1},
             "optimizer": {"max_grad_norm": 1e9},
-            "metrics": {"sinks": []},
+            "metrics": {"report_to": []},
         },
         "set": {"data.max_seq_len": 64, "training.precision": "fp32", "schedule.name": "constant"},
         "dir": str(tmp_path / "sweep"),

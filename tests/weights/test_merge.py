@@ -28,7 +28,7 @@ def _adapter(folder: Path, *, tied: bool, new: bool = True) -> Any:
     base = build_tiny_model(folder / "base", tie_word_embeddings=tied)
     raylm.extend_vocabulary({"model": str(base), "output": str(folder / "extended"), "special": TOKENS})
     model = load_model(ModelConfig(path=str(folder / "extended")), torch.device("cpu"))
-    adapted = add_lora(model, LoraConfig(rank=4, new_rows=new), seed=0)
+    adapted = add_lora(model, LoraConfig(rank=4, trainable_tokens=new), seed=0)
     torch.manual_seed(1)
     for parameter in adapted.parameters():
         if parameter.requires_grad:

@@ -143,7 +143,7 @@ def adopt_adapter_settings(section: LoraConfig) -> LoraConfig:
         **{key: config.get(key) or {} for key in ("rank_pattern", "alpha_pattern")},
         # For reward models, PEFT always trains the score head and lists its possible names.
         "modules_to_save": tuple(sorted({*(config.get("modules_to_save") or ())} - {"score", "classifier"})),
-        **({"new_rows": True} if config.get("trainable_token_indices") else {}),
+        **({"trainable_tokens": True} if config.get("trainable_token_indices") else {}),
     }
     listed = config.get("trainable_token_indices") or {}  # a list for the embedding, or a list for each layer
     trained_rows = set(listed) if isinstance(listed, list) else set().union(*listed.values())

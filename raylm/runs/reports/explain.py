@@ -219,7 +219,7 @@ def _round_lines(rounds: Path) -> Iterator[dict[str, Any]]:
     """Yields the answers of all steps. `number`: of the row in its step."""
     from pyarrow import feather
 
-    for file in sorted(rounds.glob("round-*.feather")):
+    for file in sorted(rounds.glob("batch-*.feather")):
         table = feather.read_table(file, columns=["step", "group", "sample", "place", "prompt", "text", "reward"])
         numbers = Counter[int]()
         known = set[tuple[int, int]]()

@@ -160,9 +160,9 @@ def _conspicuous(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, An
 def _sample_answers(run: RunDir) -> list[dict[str, Any]]:
     """Returns the first and the last answer of the model to rows of `data.eval`, changed ones first. With online
     training, the best and the worst answer to each of the first four prompts in the first and the last round."""
-    if run.answers.is_file():
+    if run.completions.is_file():
         texts: dict[str, dict[int, dict[str, Any]]] = {}
-        for text in run.answers.read_text(encoding="utf-8").splitlines():
+        for text in run.completions.read_text(encoding="utf-8").splitlines():
             line = json.loads(text)
             texts.setdefault(line["question"], {})[line["step"]] = line
         rows = [
@@ -179,7 +179,7 @@ def _sample_answers(run: RunDir) -> list[dict[str, Any]]:
         return sorted(rows, key=lambda row: len(set(list(row.values())[2:])) == 1)
     from pyarrow import feather
 
-    files = sorted(run.rounds.glob("round-*.feather"))
+    files = sorted(run.rollouts.glob("batch-*.feather"))
     answers = []
     for file in dict.fromkeys([*files[:1], *files[-1:]]):
         groups: dict[int, list[dict[str, Any]]] = {}

@@ -37,7 +37,7 @@ class SampleCompletions(Callback):
     def start(self, run: Run) -> None:
         """See Callback."""
         if run.planned_step == 0:
-            run.job.run.answers.unlink(missing_ok=True)
+            run.job.run.completions.unlink(missing_ok=True)
             self._answer(run)
 
     def save(self, run: Run) -> None:
@@ -46,7 +46,7 @@ class SampleCompletions(Callback):
             self._answer(run)
 
     def _answer(self, run: Run) -> None:
-        run.beat("answers rows of data.eval")
+        run.heartbeat("answers rows of data.eval")
         module = run.strategy.module
         tokenizer = locate_tokenizer(run.config.model).load()
         reader = CompletionReader(tokenizer, find_reasoning_markers([], tokenizer, run.config.model.path))
@@ -60,7 +60,7 @@ class SampleCompletions(Callback):
             return
         finally:
             module.train()
-        with run.job.run.answers.open("a", encoding="utf-8") as file:
+        with run.job.run.completions.open("a", encoding="utf-8") as file:
             file.writelines(f"{json.dumps({'step': run.step, **answer}, ensure_ascii=False)}\n" for answer in answers)
 
 

@@ -62,7 +62,7 @@ class RolloutEvaluation(Callback):
                 sum(parameter.numel() for _, parameter in run.strategy.module.named_trainable_parameters())
                 * self._dtype.itemsize
             )
-            place = choose_weights_folder(run.job.run.rounds, size * (self._num_kept + 1))
+            place = choose_weights_folder(run.job.run.rollouts, size * (self._num_kept + 1))
             folder = self._folders.enter_context(work_folder(place))
         self._folder = run.strategy.broadcast(folder)
         self._writer = CheckpointWriter(
@@ -98,7 +98,7 @@ class RolloutEvaluation(Callback):
         if self._weights is None or self._weights.step != run.step:
             pieces = {
                 name: replace(piece, values=piece.values.detach().to("cpu", self._dtype))
-                for name, piece in run.strategy.pieces().items()
+                for name, piece in run.strategy.collect_pieces().items()
                 if name.startswith("model/")
             }
             torch.cuda.empty_cache()  # for engines that share the GPU
@@ -111,10 +111,10 @@ class RolloutEvaluation(Callback):
         """Calls a function in a thread of rank 0. Other ranks get an unfinished future."""
         return self._threads.submit(function, self._maker) if self._maker else Future()
 
-    def _wait(self, run: Run, pending: "Future[Any]", doing: str) -> Any:
+    def _wait(self, run: Run, pending: "Future[Any]", activity: str) -> Any:
         """Returns the result of rank 0's future on all ranks. The run is not stuck as long as answers or rewards
         arrive."""
-        run.beat(doing)
+        run.heartbeat(activity)
         is_first = run.strategy.rank == 0
         seen = ""
         while True:
@@ -125,7 +125,7 @@ class RolloutEvaluation(Callback):
             if is_done:
                 break
             if reached != seen:
-                run.beat(f"{doing}: {reached}")
+                run.heartbeat(f"{activity}: {reached}")
                 run.show(reached)
             seen = reached
         try:

@@ -307,7 +307,7 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
         use_gpu = data.resources.use_gpu
         share = data.resources.engine_gpu_share
         engines = start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=job.run.path) if needs_engines else ()
-        return RolloutCollector(config, job.run.rounds, table, plan, engines, prompts, attempt=job.attempt_number)
+        return RolloutCollector(config, job.run.rollouts, table, plan, engines, prompts, attempt=job.attempt_number)
 
     rollouts = make_rounds if config.rollout and rank == 0 else None
     if config.objective.is_online:

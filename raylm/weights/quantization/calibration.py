@@ -60,7 +60,7 @@ def read_rollout_rows(folder: Path) -> list[list[int]]:
     from pyarrow import feather
 
     rows: list[list[int]] = []
-    for file in sorted(folder.glob("round-*.feather"), reverse=True):
+    for file in sorted(folder.glob("batch-*.feather"), reverse=True):
         table = feather.read_table(file, columns=["prompt_ids", "completion_ids"])
         rows += [row["prompt_ids"] + row["completion_ids"] for row in table.to_pylist()]
         if _count_tokens(rows) >= CALIBRATION_TOKENS:

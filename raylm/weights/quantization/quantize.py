@@ -54,7 +54,7 @@ from raylm.weights.quantization.calibration import (
     read_rollout_rows,
 )
 from raylm.weights.quantization.gptq import quantize_gptq
-from raylm.weights.quantization.int4_int8 import (
+from raylm.weights.quantization.int4_int8_fp8 import (
     QUANTIZATION_TYPES,
     QuantizationLayout,
     QuantizedWeight,
@@ -200,7 +200,7 @@ def _data_of(run: RunDir | None, data: str | None) -> DataConfig | None:
 def _calibration_rows(folder: Path, section: DataConfig | None, run: RunDir | None) -> list[list[int]]:
     """Returns token ids from the rounds of the run, or else from the training data. Raises ConfigError."""
     remedy = "Add a dataset: data=FILE. Or use type=int8, which needs none."
-    rows = read_rollout_rows(run.rounds) if run else []
+    rows = read_rollout_rows(run.rollouts) if run else []
     if rows:
         return rows
     if section is None or not section.train:

@@ -185,13 +185,13 @@ def test_a_report_of_online_training_has_rewards_and_answers(tmp_path: Path) -> 
     (tmp_path / "config.yaml").write_text(dump_yaml(load_config(TrainConfig, base)))
     lines = [{"step": n, "train/loss": 0.1, "train/accuracy": 1.0, "train/reward": n / 4} for n in (1, 2)]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    (tmp_path / "rounds").mkdir()
+    (tmp_path / "rollouts").mkdir()
     prompt = json.dumps({"prompt": "Say yes.", "columns": {}})
     rows = [
         {"step": 0, "group": 0, "prompt": prompt, "text": text, "reward": r}
         for text, r in (("No.", 0.0), ("Yes.", 1.0), ("Failed.", float("nan")))
     ]
-    feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rounds/round-000000.feather")
+    feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rollouts/batch-000000.feather")
     page = Page(write_run_report(tmp_path).read_text())
     assert "The mean reward went from 0.25 to 0.5." in page.text
     assert ["1", "Say yes.", "Yes.", "1"] in [row for table in page.tables for row in table]

@@ -61,12 +61,12 @@ def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
                 }
             )
     folder = tmp_path_factory.mktemp("recorded")
-    (folder / "rounds").mkdir()
+    (folder / "rollouts").mkdir()
     half = len(rows) // 2
     tables = [pa.Table.from_pylist(part, ROUND_SCHEMA) for part in (rows[:half], rows[half:])]
     tables[0] = tables[0].drop_columns(["sample"])  # as version 0.1.0 wrote them
     for number, table in enumerate(tables):
-        feather.write_feather(table, folder / f"rounds/round-{number:06d}.feather")
+        feather.write_feather(table, folder / f"rollouts/batch-{number:06d}.feather")
     return folder
 
 
@@ -80,7 +80,7 @@ def train_online(
     """A worker without Ray and without engines."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
-    start = (lambda: RolloutCollector(config, run.rounds, None, None, ())) if rank == 0 else None  # type: ignore[arg-type]
+    start = (lambda: RolloutCollector(config, run.rollouts, None, None, ())) if rank == 0 else None  # type: ignore[arg-type]
     job = WorkerJob(
         config,
         run,
@@ -94,7 +94,9 @@ def train_online(
 
 
 def online_config(model: Path, run_dir: Path, recorded: Path, *overrides: str) -> TrainConfig:
-    rollout = [f"rollout.{item}" for item in ("rewards=r.py:f", "samples=3", "max_tokens=8", "steps_per_generation=2")]
+    rollout = [
+        f"rollout.{item}" for item in ("rewards=r.py:f", "num_generations=3", "max_tokens=8", "steps_per_generation=2")
+    ]
     settings = [*rollout, f"rollout.replay={recorded}", f"training.global_batch_size={PROMPTS}", "training.max_steps=4"]
     return make_config(model, run_dir, "objective.name=grpo", *settings, "optimizer.learning_rate=1e-3", *overrides)
 

@@ -66,7 +66,7 @@ CONFIGURATIONS = [
     ("training.global_batch_size=1", "training.freeze=[embed_tokens]"),
     ("training.method=lora", "training.compile=true"),
     ("training.method=lisa", "lisa.num_active_layers=1"),
-    ("training.method=new_rows",),
+    ("training.method=trainable_tokens",),
     ("cluster.num_workers=2",),
     ("cluster.num_workers=2", "training.strategy=fsdp", "fsdp.reshard_after_forward=false"),
     ("cluster.num_workers=2", "training.strategy=fsdp", "fsdp.cpu_offload=true", "training.method=lora"),

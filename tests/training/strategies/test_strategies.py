@@ -157,7 +157,7 @@ def test_ranks_that_continue_from_an_adapter_take_the_steps_of_one_process(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", [["full"], ["full", "training.precision=bf16"], ["new_rows"]], ids="-".join)
+@pytest.mark.parametrize("method", [["full"], ["full", "training.precision=bf16"], ["trainable_tokens"]], ids="-".join)
 def test_zero_with_an_output_layer_of_its_own(pool: Ranks, tmp_path: Path, method: list[str]) -> None:
     """The loss reads the weight of the output layer directly, and not in the forward pass of that layer."""
     model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False, **{NEW_TOKENS_KEY: [200, 80]})
@@ -340,14 +340,14 @@ def _held_by_zero(rank: int, world_size: int, model_dir: str) -> tuple[int, int,
     settings = ["training.strategy=deepspeed", f"cluster.num_workers={world_size}", "training.global_batch_size=2"]
     config = make_config(Path(model_dir), Path("unused"), *settings)
     strategy = _stepped(model_dir, DeepspeedStrategy, deepspeed_config(config, hidden_size=32))
-    zero = strategy._running.optimizer
+    zero = strategy._engine.optimizer
     flats = zero.fp32_partitioned_groups_flat
     shared = {part.data_ptr() for part in zero.fp16_partitioned_groups_flat}
     parameters = [parameter for _, parameter in strategy.module.named_trainable_parameters()]
     return (
         sum(p.ds_tensor.numel() + (p.numel() if not p.ds_persist else 0) for p in parameters),
         sum(flat.numel() for flat in flats if flat.data_ptr() not in shared),
-        num_elements(strategy._sharded),
+        num_elements(strategy._sharded_optimizer),
         sum(p.ds_numel for p in parameters),
     )
 

@@ -265,9 +265,9 @@ def test_rows_with_images_calibrate_and_have_a_loss(tmp_path: Path) -> None:
 
 def test_recorded_rounds_calibrate_without_the_dataset(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run = _run_directory(tmp_path / "run")
-    (run / "rounds").mkdir()
+    (run / "rollouts").mkdir()
     table = pa.table({"prompt_ids": [[5] * 10] * 50, "completion_ids": [list(range(10, 100))] * 50})
-    feather.write_feather(table, run / "rounds/round-000000.feather")
+    feather.write_feather(table, run / "rollouts/batch-000000.feather")
     with caplog.at_level(logging.INFO, "raylm"):
         raylm.quantize(run, tmp_path / "int4")
     assert _calibration_tokens(caplog) == 5000

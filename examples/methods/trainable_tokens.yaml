@@ -7,9 +7,9 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/new_rows
+  dir: runs/trainable_tokens
 training:
-  method: new_rows
+  method: trainable_tokens
   num_epochs: 2
   global_batch_size: 2
 optimizer:
