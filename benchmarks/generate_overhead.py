@@ -28,11 +28,13 @@ SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 def bare(model: str, data: Path, max_tokens: int) -> dict[str, Any]:
     """tokens_per_second of one call with all prompts."""
     from raylm.data.tokenization.prompt_encoder import PromptEncoder
-    from raylm.engines.vllm_engine import engine_environment, load_engine
+    from raylm.engines.vllm_engine import load_engine, make_engine_environment
     from raylm.models.folder import resolve_model_folder
     from raylm.models.tokenizer import load_tokenizer
 
-    os.environ |= engine_environment(1.0, {}, use_gpu=False) | {"OMP_NUM_THREADS": "1"}  # as an actor of one CPU has
+    os.environ |= make_engine_environment(1.0, {}, use_gpu=False) | {
+        "OMP_NUM_THREADS": "1"
+    }  # as an actor of one CPU has
     folder = resolve_model_folder(model)
     engine = load_engine(folder, dtype="auto", max_model_len=None, seed=0, use_gpu=False)
     from vllm import SamplingParams

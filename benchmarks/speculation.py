@@ -32,7 +32,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
 from raylm.config.speculative import SpeculationConfig
-from raylm.engines.acceptance_rate import acceptance, read_counts
+from raylm.engines.acceptance_rate import compute_acceptance, parse_draft_counts
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import replica_environment
 from raylm.serving.engine_args import command_line
@@ -106,11 +106,11 @@ def measure_load(url: str, tasks: Sequence[Messages], *, concurrency: int, max_t
             answer = response.json()
             return answer["choices"][0]["message"]["content"] or "", answer["usage"]["completion_tokens"]
 
-        before = read_counts(client.get("/metrics").text)
+        before = parse_draft_counts(client.get("/metrics").text)
         started = time.perf_counter()
         answers = list(threads.map(ask, tasks))
         seconds = time.perf_counter() - started
-        counts = read_counts(client.get("/metrics").text) - before
+        counts = parse_draft_counts(client.get("/metrics").text) - before
     return Measured(sum(tokens for _, tokens in answers) / seconds, tuple(text for text, _ in answers), counts)
 
 
@@ -153,7 +153,7 @@ def compare(urls: Mapping[str, str], *, concurrency: int, rounds: int, max_token
         "none_to_none": round(statistics.median(noise), 3),
         "same_completions": round(sum(same) / len(same), 4) if same else None,
         "kinds": {
-            name: {"speed_up": round(statistics.median(found), 3), **acceptance(last[name].counts)}
+            name: {"speed_up": round(statistics.median(found), 3), **compute_acceptance(last[name].counts)}
             for name, found in ratios.items()
         },
     }

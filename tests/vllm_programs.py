@@ -17,7 +17,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from raylm.engines.vllm_engine import cpu_environment
+from raylm.engines.vllm_engine import make_cpu_environment
 
 IMPORTED = ("vllm.entrypoints.llm", "vllm.entrypoints.launchers.api_server.entry", "vllm.v1.worker.cpu_worker")
 
@@ -42,7 +42,7 @@ class VllmPrograms:
         """Yields the process id of a program that writes to `folder/log`. After the block, its exit status is in
         `status`."""
         if self._process is None:
-            environment = os.environ | cpu_environment({}) | {"VLLM_NO_USAGE_STATS": "1"}
+            environment = os.environ | make_cpu_environment({}) | {"VLLM_NO_USAGE_STATS": "1"}
             command = [sys.executable, "-m", __name__]
             self._process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment

@@ -148,21 +148,21 @@ def _chat(options: Any) -> None:
             raise ConfigError(settings[0], "is a setting of a server, but this server is already running.")
         chat_in_terminal(options.target, model=options.adapter, **chat_options)
         return
-    from raylm.engines.llama_cpp import replaces_vllm, serve_gguf
+    from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf
 
-    if replaces_vllm(options.target):
+    if needs_llama_cpp(options.target):
         with serve_gguf(Path(options.target).expanduser()) as address:
             chat_in_terminal(address, **chat_options)
         return
     from raylm.config.serving import load_server
-    from raylm.engines.tool_parsers import refuses_chats
+    from raylm.engines.tool_parsers import lacks_chat_template
     from raylm.models.folder import resolve_model_folder
     from raylm.serving.plan import split_models
 
     options.overrides = settings
     config = load_server(options.target, _with_adapter(options))
     args = split_models(config)[0]
-    if refuses_chats(resolve_model_folder(args.model), args.engine):  # before the model loads
+    if lacks_chat_template(resolve_model_folder(args.model), args.engine):  # before the model loads
         raise ModelError(args.model, "has no chat template.", "Set engine.chat_template to a Jinja file.")
     with raylm.serve(config) as server:
         chat_in_terminal(server.url, model=server.adapter, **chat_options)

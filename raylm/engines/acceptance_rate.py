@@ -5,7 +5,7 @@ from collections import Counter
 _PREFIX = "vllm:spec_decode_num_"
 
 
-def read_counts(text: str) -> Counter[str]:
+def parse_draft_counts(text: str) -> Counter[str]:
     """Returns the numbers of `drafts`, `draft_tokens` and `accepted_tokens`, summed over all engines.
 
     text: of /metrics, or of prometheus_client's `generate_latest`.
@@ -20,7 +20,7 @@ def read_counts(text: str) -> Counter[str]:
     return counts
 
 
-def acceptance(counts: Counter[str]) -> dict[str, float | None]:
+def compute_acceptance(counts: Counter[str]) -> dict[str, float | None]:
     """Returns the fraction of the drafted tokens that the model accepted, and the mean number of tokens of a step with
     drafted tokens, which includes the model's own. None if no tokens were drafted."""
     accepted = counts["accepted_tokens"]

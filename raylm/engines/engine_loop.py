@@ -14,7 +14,7 @@ from typing import Any
 from raylm.errors import first_line
 
 
-class Refused(Exception):
+class RequestRefusedError(Exception):
     """vLLM refuses a request, with the reason as message. The engine keeps running."""
 
 
@@ -63,7 +63,7 @@ class EngineLoop:
             self._engine.input_processor.process_inputs("check", prompt, params, supported_tasks=tasks)
 
     @property
-    def lost_a_process(self) -> bool:
+    def has_lost_worker(self) -> bool:
         """Whether the engine stopped because one of its worker processes died."""
         core = getattr(self._engine.engine_core, "engine_core", None)
         return bool(getattr(getattr(core, "model_executor", None), "is_failed", False))
@@ -118,4 +118,4 @@ def _refusals() -> Iterator[None]:
     try:
         yield
     except (ValueError, TypeError, VLLMClientError) as error:
-        raise Refused(first_line(error)) from None
+        raise RequestRefusedError(first_line(error)) from None

@@ -8,7 +8,7 @@ from pathlib import Path
 from raylm.errors import ModelError
 
 
-def replaces_vllm(model: str) -> bool:
+def needs_llama_cpp(model: str) -> bool:
     """Whether llama.cpp has to answer, because the model is a GGUF file and vLLM is not installed. Raises ModelError if
     llama.cpp is not installed either."""
     if not model.endswith(".gguf") or find_spec("vllm"):

@@ -16,14 +16,16 @@ from raylm.models.rope import get_max_positions
 
 logger = logging.getLogger(__name__)
 
-WORKER_REPAIR = "raylm.engines.patches.cpu.CpuRepair"
+CPU_WORKER_EXTENSION = "raylm.engines.patches.cpu.CpuWorkerExtension"
 """`worker_extension_cls` on a CPU, unless the user sets another. Without it, speculation samples wrong tokens."""
 _WHERE = "speculation.model"
 # Keys under which a configuration stores the number of layers for multi-token prediction.
 _MTP_KEYS = ("num_nextn_predict_layers", "mtp_num_hidden_layers", "num_mtp_modules", "mtp_config")
 
 
-def check_set_once(section: SpeculationConfig | None, engine: Mapping[str, Any], *, use_gpu: bool = True) -> None:
+def check_speculation_conflicts(
+    section: SpeculationConfig | None, engine: Mapping[str, Any], *, use_gpu: bool = True
+) -> None:
     """Raises ConfigError if speculation is set twice, or if `engine` sets an argument that it needs.
 
     engine: vLLM's arguments as set by the user. use_gpu: True if it is not known yet.
@@ -40,7 +42,7 @@ def check_set_once(section: SpeculationConfig | None, engine: Mapping[str, Any],
         )
 
 
-def engine_options(
+def make_speculation_options(
     section: SpeculationConfig | None,
     target: str,
     *,
@@ -51,23 +53,23 @@ def engine_options(
     """Returns vLLM's engine arguments for speculation, and for the fixes of its CPU engine.
 
     engine: vLLM's arguments as set by the user, which are not repeated in the result. Raises ConfigError as
-    `check_set_once` does. Other arguments and errors: see `speculative_config`.
+    `check_speculation_conflicts` does. Other arguments and errors: see `make_speculative_config`.
     """
     engine = engine or {}
-    check_set_once(section, engine, use_gpu=use_gpu)
+    check_speculation_conflicts(section, engine, use_gpu=use_gpu)
     options: dict[str, Any] = {}
     if section is not None:
-        settings = speculative_config(section, target, use_gpu=use_gpu, max_model_len=max_model_len)
+        settings = make_speculative_config(section, target, use_gpu=use_gpu, max_model_len=max_model_len)
         options["speculative_config"] = settings
     if not use_gpu and "worker_extension_cls" not in engine:
-        options["worker_extension_cls"] = WORKER_REPAIR
+        options["worker_extension_cls"] = CPU_WORKER_EXTENSION
     return options
 
 
-def speculative_config(
+def make_speculative_config(
     section: SpeculationConfig, target: str, *, use_gpu: bool, max_model_len: int | None = None
 ) -> dict[str, Any]:
-    """Returns vLLM's `speculative_config` for a model.
+    """Returns vLLM's `make_speculative_config` for a model.
 
     target: hub id or folder of the model, as returned by `resolve_model_folder`. max_model_len: maximum number of
     tokens of a request, by default the model's. Downloads the configurations and tokenizers of models on the hub.
@@ -100,7 +102,7 @@ def speculative_config(
     return settings
 
 
-def portable(section: SpeculationConfig) -> SpeculationConfig:
+def make_draft_path_absolute(section: SpeculationConfig) -> SpeculationConfig:
     """Returns the section with an absolute path of the draft, for processes with another working directory."""
     if section.model is None:
         return section

@@ -46,7 +46,7 @@ TOOL_PARSERS = (
 )
 
 
-def parser_of_template(template: str, vocabulary: str) -> str | None:
+def detect_tool_parser(template: str, vocabulary: str) -> str | None:
     """Returns the parser for a Jinja template, or None if it has no tools or its format is ambiguous.
 
     vocabulary: text that contains the tokenizer's control tokens, such as its tokenizer.json.
@@ -61,30 +61,30 @@ def parser_of_template(template: str, vocabulary: str) -> str | None:
     return None
 
 
-def tool_settings(choice: str, engine: Mapping[str, Any], folder: str) -> dict[str, Any]:
+def make_tool_options(choice: str, engine: Mapping[str, Any], folder: str) -> dict[str, Any]:
     """Returns vLLM's arguments for `tool_call_parser`: none if `engine` has them, or if the model has no chat template.
 
-    choice: `auto`, `none`, or the name of a parser. folder: as returned by `tokenizer_folder`.
+    choice: `auto`, `none`, or the name of a parser. folder: as returned by `find_tokenizer_folder`.
     """
     if choice == "none" or {"tool_call_parser", "enable_auto_tool_choice"} & engine.keys():
         return {}
     if choice == "auto":
-        if not chat_template(engine, folder):
+        if not read_chat_template(engine, folder):
             return {}
         choice = _known_parser(engine, folder) or FALLBACK_PARSER
     return {"enable_auto_tool_choice": True, "tool_call_parser": choice}
 
 
-def model_may_choose(choice: str, engine: Mapping[str, Any], folder: str) -> bool:
+def supports_auto_tool_choice(choice: str, engine: Mapping[str, Any], folder: str) -> bool:
     """Returns False if the format of the model's own calls is unknown, so that only forced calls work.
 
-    Arguments: see `tool_settings`.
+    Arguments: see `make_tool_options`.
     """
-    is_forced = choice == "auto" and tool_settings(choice, engine, folder)
+    is_forced = choice == "auto" and make_tool_options(choice, engine, folder)
     return not is_forced or _known_parser(engine, folder) is not None
 
 
-def tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
+def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
     """Returns the folder with a model's tokenizer and chat template. model: folder or hub id, see
     `fetch_model_files`."""
     names = ("chat_template.jinja", "tokenizer_config.json", "tokenizer.json")
@@ -92,13 +92,13 @@ def tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
     return fetch_model_files(names, str(engine.get("tokenizer") or model), revision)
 
 
-def refuses_chats(model: str, engine: Mapping[str, Any]) -> bool:
+def lacks_chat_template(model: str, engine: Mapping[str, Any]) -> bool:
     """Returns whether a server has no chat template. model: folder or hub id. False if its files are not available."""
-    folder = tokenizer_folder(model, engine)
-    return Path(folder).is_dir() and not chat_template(engine, folder)
+    folder = find_tokenizer_folder(model, engine)
+    return Path(folder).is_dir() and not read_chat_template(engine, folder)
 
 
-def chat_template(engine: Mapping[str, Any], folder: str) -> str:
+def read_chat_template(engine: Mapping[str, Any], folder: str) -> str:
     """Returns the chat template: `engine.chat_template` (a file or Jinja text), else the folder's, else an empty
     text."""
     setting = engine.get("chat_template")
@@ -116,7 +116,7 @@ def chat_template(engine: Mapping[str, Any], folder: str) -> str:
 
 
 def _known_parser(engine: Mapping[str, Any], folder: str) -> str | None:
-    return parser_of_template(chat_template(engine, folder), _text(Path(folder) / "tokenizer.json"))
+    return detect_tool_parser(read_chat_template(engine, folder), _text(Path(folder) / "tokenizer.json"))
 
 
 def _text(file: Path) -> str:

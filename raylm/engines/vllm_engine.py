@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 RESERVED = {"model": "model", "max_model_len": "max_model_len", "dtype": "dtype", "seed": "seed"}
 
 
-def engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, use_gpu: bool) -> dict[str, str]:
+def make_engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, use_gpu: bool) -> dict[str, str]:
     """Returns the variables that vLLM reads when it is imported. Set them for the worker that loads the engine.
 
     engine: the options under vLLM's names.
@@ -37,11 +37,11 @@ def engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, use_gp
     environment = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
     if not use_gpu:
         environment["VLLM_CPU_KVCACHE_SPACE"] = str(max(1, round(kv_cache_gib)))
-        environment |= cpu_environment(engine)
+        environment |= make_cpu_environment(engine)
     return environment
 
 
-def cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
+def make_cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
     """Returns the environment variables of every vLLM engine on a CPU."""
     environment = {"VLLM_CPU_OMP_THREADS_BIND": "nobind"}
     if engine.get("enforce_eager", True):
@@ -51,7 +51,7 @@ def cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
     return environment
 
 
-def cpu_dtype(dtype: str, folder: str) -> str:
+def resolve_cpu_dtype(dtype: str, folder: str) -> str:
     """Returns the data type of an engine on a CPU without native bfloat16: for `auto`, float32 if the model allows it.
 
     vLLM multiplies 4-bit weights only with 16-bit inputs. With float32, the engine would start and die at the first
@@ -103,7 +103,7 @@ def shorten_socket_paths() -> None:
         os.environ["VLLM_RPC_BASE_PATH"] = short_folder
 
 
-def model_options(section: ModelConfig, options: Mapping[str, Any]) -> dict[str, Any]:
+def make_model_options(section: ModelConfig, options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns vLLM's arguments with those that make it load the same model as a training with this section `model`.
 
     options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.
@@ -151,7 +151,7 @@ def load_engine(
         if key not in known:
             raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", suggest_name(key, known))
     if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu")) or needs_more_than_bf16(folder)):
-        dtype = cpu_dtype(dtype, folder)
+        dtype = resolve_cpu_dtype(dtype, folder)
     settings: dict[str, Any] = {
         "model": folder,
         "dtype": dtype,
@@ -167,7 +167,7 @@ def load_engine(
         raise ModelError(folder, f"vLLM cannot load it: {_reason(error)}") from None
 
 
-def sampling_params(config: GenerateConfig, key: str | int = "", stop_token_ids: Sequence[int] = ()) -> Any:
+def make_sampling_params(config: GenerateConfig, key: str | int = "", stop_token_ids: Sequence[int] = ()) -> Any:
     """Returns vLLM's parameters for the answer to one row.
 
     key: identifies the row. stop_token_ids: further tokens that end an answer. The seed depends only on `config.seed`
@@ -191,7 +191,7 @@ def sampling_params(config: GenerateConfig, key: str | int = "", stop_token_ids:
             stop=list(config.stop) or None,
             stop_token_ids=list(stop_token_ids) or None,
             logprobs=config.logprobs,
-            seed=row_seed(config.seed, key) if config.temperature > 0 else None,
+            seed=derive_seed(config.seed, key) if config.temperature > 0 else None,
             structured_outputs=StructuredOutputsParams(**config.structured_outputs)
             if config.structured_outputs
             else None,
@@ -241,7 +241,7 @@ def _reason(error: BaseException) -> str:
     return line.removeprefix("Value error, ").partition(" [type=")[0]
 
 
-def row_seed(seed: int, key: str | int) -> int:
+def derive_seed(seed: int, key: str | int) -> int:
     """Returns a seed in [0, 2**62). For several answers to one prompt, vLLM counts up from it."""
     digest = hashlib.blake2b(f"{seed}:{key}".encode(errors="surrogatepass"), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 2

@@ -26,7 +26,7 @@ from raylm.data.sources.resolve import SourceFile, count_unused_records, list_fi
 from raylm.data.templates.presets import read_template
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
-from raylm.engines.vllm_engine import RESERVED, engine_environment
+from raylm.engines.vllm_engine import RESERVED, make_engine_environment
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.inference.batches import READ_CPUS, batches_of, from_table, read_unfinished, to_table
 from raylm.inference.fingerprint import describe
@@ -165,7 +165,7 @@ def _answer_batches(
     gpus = gpus_of_engine(config.engine)
     use_gpu = has_gpus(ray.cluster_resources().get("GPU", 0), config)
     warn_if_change_is_lost(folder, config.dtype, use_gpu=use_gpu)
-    environment = engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
+    environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
     if not use_gpu:
         environment["OMP_NUM_THREADS"] = str(config.num_cpus)
     with warnings.catch_warnings():

@@ -24,9 +24,9 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion, build_completion_fields
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.engine_loop import EngineLoop, Refused
-from raylm.engines.speculative import engine_options
-from raylm.engines.vllm_engine import load_engine, sampling_params
+from raylm.engines.engine_loop import EngineLoop, RequestRefusedError
+from raylm.engines.speculative import make_speculation_options
+from raylm.engines.vllm_engine import load_engine, make_sampling_params
 from raylm.errors import ConfigError, ModelError, RaylmError, first_line
 from raylm.inference.batches import from_table, to_table
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
@@ -73,7 +73,7 @@ class AnswerStage:
                 use_gpu=use_gpu,
                 options={
                     **lora,
-                    **engine_options(None, folder, use_gpu=use_gpu, engine=config.engine),
+                    **make_speculation_options(None, folder, use_gpu=use_gpu, engine=config.engine),
                     **config.engine,
                 },
             )
@@ -102,8 +102,8 @@ class Answerer:
         self._files = files
         self._engine = engine
         try:
-            engine.check(sampling_params(config))
-        except Refused as error:
+            engine.check(make_sampling_params(config))
+        except RequestRefusedError as error:
             where = "structured_outputs" if config.structured_outputs else "sampling"
             raise ConfigError(where, f"vLLM refuses it: {error}") from None
         names = {template_of(config, file) for file in [*([None] if config.prompts else []), *files]}
@@ -219,7 +219,7 @@ class Answerer:
             return None
         # The first turn gets the same seed as without further turns.
         key = f"{row.key}#{len(row.outputs)}" if row.outputs else row.key
-        return self._engine.ask(ids, sampling_params(self._config, key, encoder.stop_token_ids), images)
+        return self._engine.ask(ids, make_sampling_params(self._config, key, encoder.stop_token_ids), images)
 
     def _take(self, row: _Row, future: "Future[Any] | None") -> bool:
         """Waits for an answer. Returns True if the row needs another one."""
@@ -227,7 +227,7 @@ class Answerer:
             return False
         try:
             output = future.result()
-        except Refused as error:
+        except RequestRefusedError as error:
             row.error = "refused", f"vLLM refuses it: {error}"
             return False
         except Exception as error:
@@ -339,5 +339,5 @@ def _finite(logprob: float) -> float:
 
 def _exit_if_broken(loop: EngineLoop) -> None:
     """Exits this process if a process of the engine has died. Ray starts another one and repeats its batches."""
-    if loop.lost_a_process:
+    if loop.has_lost_worker:
         os._exit(1)

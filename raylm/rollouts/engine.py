@@ -15,7 +15,13 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.tokenization.prompts import collect_end_token_ids, collect_reasoning_markers
-from raylm.engines.vllm_engine import engine_environment, load_engine, make_final_only_params, model_options, row_seed
+from raylm.engines.vllm_engine import (
+    derive_seed,
+    load_engine,
+    make_engine_environment,
+    make_final_only_params,
+    make_model_options,
+)
 from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
 from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, AgentOutcome, AgentRunner, Seeds
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
@@ -99,7 +105,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_share: float, run_d
 
     assert config.rollout is not None
     options = config.rollout.engine
-    environment = engine_environment(_CPU_CACHE_GIB, options, use_gpu=use_gpu)
+    environment = make_engine_environment(_CPU_CACHE_GIB, options, use_gpu=use_gpu)
     if not use_gpu:  # engines and workers take turns, so both use all cores; waiting threads must release them
         environment |= {"OMP_NUM_THREADS": str(os.cpu_count() or 1), "OMP_WAIT_POLICY": "PASSIVE"}
     actor = ray.remote(
@@ -190,7 +196,7 @@ class RolloutEngine:
             max_model_len=data.max_seq_len,
             seed=config.run.seed,
             use_gpu=bool(gpu_share),
-            options=model_options(config.model, options),
+            options=make_model_options(config.model, options),
             asynchronous=True,
         )
         self._programs = AgentRunner(self._section) if self._section.converses else None
@@ -284,7 +290,7 @@ class RolloutEngine:
         return SamplingParams(
             **{name: getattr(given, name) for name in kept},
             temperature=0.0 if key is None else self._section.temperature,
-            seed=None if key is None else row_seed(self._config.run.seed, key),
+            seed=None if key is None else derive_seed(self._config.run.seed, key),
             max_tokens=min(limit for limit in limits if limit),
             stop_token_ids=self._stop_token_ids or None,
             logprobs=0,
@@ -300,8 +306,8 @@ def derive_seeds(request: RolloutRequest, config: TrainConfig) -> Seeds:
     key = request.key or f"{os.path.basename(request.prompt.place)}:{request.prompt.row}"
     group = key.rpartition(":")[0] if request.key and config.rollout.num_generations > 1 else key
     return Seeds(
-        conversation=row_seed(config.run.seed, f"program {key}") % 2**SEED_BITS,
-        group=row_seed(config.run.seed, f"group {group}") % 2**SEED_BITS,
+        conversation=derive_seed(config.run.seed, f"program {key}") % 2**SEED_BITS,
+        group=derive_seed(config.run.seed, f"group {group}") % 2**SEED_BITS,
     )
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from raylm.config.engine import gpus_of_engine, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
-from raylm.engines.vllm_engine import cpu_environment
+from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.plan import PlannedModel, ServePlan, fingerprint, plan_server, warn_if_open
 from raylm.utils.ray_internals import set_deployment_options
 
@@ -159,6 +159,6 @@ def replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = True) ->
         environment |= {
             "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # AsyncLLM still starts its engine process; the worker runs in it
             "OMP_NUM_THREADS": str(threads),
-            **cpu_environment(args.engine),
+            **make_cpu_environment(args.engine),
         }
     return environment

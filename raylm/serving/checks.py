@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from raylm.config.engine import spans_nodes
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import find_probe
-from raylm.engines.tool_parsers import refuses_chats
+from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ClusterError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_config_json
@@ -59,7 +59,7 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
 
     folder: the model's folder or hub id.
     """
-    if refuses_chats(folder, args.engine):
+    if lacks_chat_template(folder, args.engine):
         logger.warning(
             "%s: the tokenizer has no chat template, so /v1/chat/completions answers 400. /v1/completions works. "
             "To chat, set engine.chat_template to a Jinja file.",

@@ -6,9 +6,9 @@ from typing import Any
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import needs_more_than_bf16
-from raylm.engines.speculative import engine_options
-from raylm.engines.tool_parsers import tool_settings
-from raylm.engines.vllm_engine import cpu_dtype
+from raylm.engines.speculative import make_speculation_options
+from raylm.engines.tool_parsers import make_tool_options
+from raylm.engines.vllm_engine import resolve_cpu_dtype
 from raylm.models.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.serving.lora.checks import engine_settings
 
@@ -62,12 +62,12 @@ def command_line(
         settings["enforce_eager"] = True
         settings["kv_cache_memory_bytes"] = int(args.kv_cache_gib * 2**30)
         uses_bf16 = native_bf16 and args.dtype == "auto" and not needs_more_than_bf16(folder)
-        settings["dtype"] = "bfloat16" if uses_bf16 else cpu_dtype(args.dtype, folder)
-    settings |= engine_options(
+        settings["dtype"] = "bfloat16" if uses_bf16 else resolve_cpu_dtype(args.dtype, folder)
+    settings |= make_speculation_options(
         args.speculation, folder, use_gpu=not on_cpu, max_model_len=args.max_model_len, engine=args.engine
     )
     settings |= engine_settings(args, on_cpu=on_cpu)  # its worker extension includes that of speculation
-    settings |= tool_settings(args.tool_call_parser, args.engine, tokenizer or folder) | args.engine
+    settings |= make_tool_options(args.tool_call_parser, args.engine, tokenizer or folder) | args.engine
     settings["allowed_media_domains"] = settings.get("allowed_media_domains") or [NO_DOMAIN]
     return [word for key, value in settings.items() for word in _words(key, value)]
 

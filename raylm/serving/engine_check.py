@@ -14,7 +14,7 @@ from typing import Any
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import SHORT_NAMES
-from raylm.engines.tool_parsers import chat_template, tokenizer_folder
+from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
 from raylm.engines.vllm_engine import cpu_lacks
 from raylm.engines.vllm_errors import is_invalid_request
 from raylm.errors import ModelError, first_line
@@ -147,7 +147,7 @@ def template_warning(args: ModelArgs, probe: Probe | None, where: str) -> str | 
     """Returns a warning if a server has another chat template than the training of a model or adapter."""
     if not (args.verify and probe and probe.template):
         return None
-    served = chat_template(args.engine, tokenizer_folder(resolve_model_folder(args.model), args.engine))
+    served = read_chat_template(args.engine, find_tokenizer_folder(resolve_model_folder(args.model), args.engine))
     if digest_template(served) == probe.template:
         return None
     return (

@@ -8,7 +8,7 @@ from typing import Any
 
 from raylm.config.load import read_yaml
 from raylm.config.serving import ModelArgs
-from raylm.engines.tool_parsers import refuses_chats
+from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.models.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.serving.engine_args import is_pooling
@@ -31,7 +31,7 @@ def curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) ->
         path = "v1/embeddings"
         body = {"model": model, "input": "Who are you?"}
     # Without max_tokens, curl could wait for minutes on a small machine before it prints the answer.
-    elif refuses_chats(resolve_model_folder(args.model), args.engine):
+    elif lacks_chat_template(resolve_model_folder(args.model), args.engine):
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:

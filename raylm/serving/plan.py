@@ -22,9 +22,9 @@ from raylm.config.engine import check_engine_keys, gpus_of_engine
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.precision import warn_if_change_is_lost
-from raylm.engines.speculative import check_set_once, portable, speculative_config
-from raylm.engines.tool_parsers import tokenizer_folder
-from raylm.engines.vllm_engine import cpu_dtype
+from raylm.engines.speculative import check_speculation_conflicts, make_draft_path_absolute, make_speculative_config
+from raylm.engines.tool_parsers import find_tokenizer_folder
+from raylm.engines.vllm_engine import resolve_cpu_dtype
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.runs.fingerprint import Code, Model, fingerprint_content, fingerprint_engine_files
@@ -179,7 +179,7 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
                     raise ConfigError("record", problem, "Remove record and record_filter from its settings.")
                 model = model.model_copy(update={"record": None, "record_filter": None})
             if model.speculation:
-                model = model.model_copy(update={"speculation": portable(model.speculation)})
+                model = model.model_copy(update={"speculation": make_draft_path_absolute(model.speculation)})
             for name in (model_name(model), *model.aliases):
                 other = owners.setdefault(_without_punctuation(name), index)
                 if other != index or [model.name, *model.aliases].count(name) > 1:
@@ -229,10 +229,10 @@ def _plan_model(entry: ModelArgs, guard: GuardSettings | None, has_gpus: bool, *
     check_fewer_bits(entry.model, folder, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if num_gpus == 0:
-        cpu_dtype(entry.dtype, folder)
-    check_set_once(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
+        resolve_cpu_dtype(entry.dtype, folder)
+    check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
     if entry.speculation:
-        speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=entry.max_model_len)
+        make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=entry.max_model_len)
     survey = resolve_adapters(entry)
     args = entry.model_copy(update=survey.settings)
     return PlannedModel(
@@ -254,7 +254,7 @@ def _engine_words(model: PlannedModel) -> list[str]:
     args = model.args
     folder = resolve_model_folder(args.model)
     native_bf16 = has_native_bf16(torch.device("cpu"))
-    tokenizer = tokenizer_folder(folder, args.engine)
+    tokenizer = find_tokenizer_folder(folder, args.engine)
     return command_line(args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer)
 
 

@@ -28,7 +28,7 @@ from raylm.engines.openai_app import (
     set_http_server,
 )
 from raylm.engines.precision import find_probe
-from raylm.engines.tool_parsers import model_may_choose, tokenizer_folder
+from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
 from raylm.models.folder import resolve_model_folder
@@ -85,8 +85,8 @@ class Replica:
         check_vllm(args.model)
         shorten_socket_paths()
         folder = resolve_model_folder(args.model)
-        tokenizer = tokenizer_folder(folder, args.engine)
-        self._model_may_choose = model_may_choose(args.tool_call_parser, args.engine, tokenizer)
+        tokenizer = find_tokenizer_folder(folder, args.engine)
+        self._model_may_choose = supports_auto_tool_choice(args.tool_call_parser, args.engine, tokenizer)
         self._namespace = build_server_args(args, folder, tokenizer)
         try:
             self._engine = await self._exit_stack.enter_async_context(open_engine(self._namespace))
@@ -112,7 +112,7 @@ class Replica:
         load_adapter = await serve_adapters(
             models, self._engine, self._args, self._exit_stack, self._check, self._adapters
         )
-        check_requests(app, model_may_choose=self._model_may_choose, load_adapter=load_adapter)
+        check_requests(app, supports_auto_tool_choice=self._model_may_choose, load_adapter=load_adapter)
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)
         watch(self._engine, share_prefix_cache=self._args.share_prefix_cache)
@@ -175,7 +175,7 @@ class ReplicaProcess:
         os._exit(1)
 
 
-def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None = None) -> Namespace:
+def build_server_args(args: ModelArgs, folder: str, find_tokenizer_folder: str | None = None) -> Namespace:
     """Returns the arguments of vLLM's server for this machine. Raises ServingError if vLLM's parser refuses one."""
     import torch
 
@@ -183,7 +183,7 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
 
     on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
-    argv = command_line(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
+    argv = command_line(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=find_tokenizer_folder)
     return parse_server_args(argv)
 
 

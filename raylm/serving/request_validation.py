@@ -27,16 +27,16 @@ _PART_LISTS = ("content", "content_parts", "output")
 
 
 def check_requests(
-    app: "FastAPI", *, model_may_choose: bool, load_adapter: Callable[[Any], Awaitable[None]] | None = None
+    app: "FastAPI", *, supports_auto_tool_choice: bool, load_adapter: Callable[[Any], Awaitable[None]] | None = None
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
 
-    model_may_choose: False if only forced tool calls work.
+    supports_auto_tool_choice: False if only forced tool calls work.
     load_adapter: called with the `model` of each request.
     """
 
     async def validate(raw_request: "Request", content: dict[str, Any]) -> None:
-        may_choose = model_may_choose or raw_request.url.path not in _CHOICE_ROUTES  # others only count tokens
+        may_choose = supports_auto_tool_choice or raw_request.url.path not in _CHOICE_ROUTES  # others only count tokens
         if problem := too_many(content) or check_tools(content, may_choose) or costly_schema(content):
             parameter, message = problem
             raise make_validation_error(message, parameter)
@@ -81,15 +81,15 @@ def too_many(content: Mapping[str, Any]) -> tuple[str, str] | None:
     return None
 
 
-def check_tools(content: Mapping[str, Any], model_may_choose: bool) -> tuple[str, str] | None:
-    """Same as `too_many`, for requests that let the model choose a tool although `model_may_choose` is False.
+def check_tools(content: Mapping[str, Any], supports_auto_tool_choice: bool) -> tuple[str, str] | None:
+    """Same as `too_many`, for requests that let the model choose a tool although `supports_auto_tool_choice` is False.
 
     If the request forces a call, sets `strict` for each tool that does not set it, so that the arguments follow the
     schema. vLLM's `tool_strict_level=parameter` would do this for all requests with tools. One schema that xgrammar
     does not support would then fail every request of an agent.
     """
     functions = _functions(content)
-    if functions and not model_may_choose and _tool_choice(content) == "auto":
+    if functions and not supports_auto_tool_choice and _tool_choice(content) == "auto":
         return "tool_choice", (
             "The server does not know how this model writes tool calls. Force a call with tool_choice, or start the "
             "server with tool_call_parser=NAME."

@@ -20,8 +20,8 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.acceptance_rate import acceptance, read_counts
-from raylm.engines.vllm_engine import engine_environment, load_engine
+from raylm.engines.acceptance_rate import compute_acceptance, parse_draft_counts
+from raylm.engines.vllm_engine import load_engine, make_engine_environment
 from raylm.errors import DataError, ModelError
 from raylm.inference.generate import run_generation
 from raylm.models.export.save import save_tokenizer
@@ -230,7 +230,7 @@ def _measure(
     """Answers prompts in a new process. Returns the token ids of the answers, the acceptance of draft tokens, and the
     seconds per token for a few prompts that are answered one at a time."""
     use_gpu = ray.cluster_resources().get("GPU", 0) >= 1
-    environment = engine_environment(config.kv_cache_gib, {}, use_gpu=use_gpu)
+    environment = make_engine_environment(config.kv_cache_gib, {}, use_gpu=use_gpu)
     if not use_gpu:
         # As in serving. Ray's default would be the number of CPUs of the task.
         environment["OMP_NUM_THREADS"] = str(os.cpu_count() or 1)
@@ -253,13 +253,13 @@ def _answer(
     from vllm import SamplingParams
 
     from raylm.config.speculative import SpeculationConfig
-    from raylm.engines.speculative import engine_options
+    from raylm.engines.speculative import make_speculation_options
 
     options: dict[str, Any] = {"disable_log_stats": False, "enable_prefix_caching": False}
     if draft is not None:
         count = config.num_speculative_tokens
         section = SpeculationConfig(method="draft_model", model=draft, num_speculative_tokens=count, off_above=None)
-        options |= engine_options(section, model, use_gpu=use_gpu, max_model_len=config.max_model_len)
+        options |= make_speculation_options(section, model, use_gpu=use_gpu, max_model_len=config.max_model_len)
     engine = load_engine(
         model,
         dtype=config.dtype,
@@ -275,7 +275,7 @@ def _answer(
         return [list(one.outputs[0].token_ids) for one in engine.generate(inputs, sampling, use_tqdm=False)]
 
     answers = answer(prompts)
-    accepted = acceptance(read_counts(generate_latest(REGISTRY).decode()))
+    accepted = compute_acceptance(parse_draft_counts(generate_latest(REGISTRY).decode()))
     started = time.perf_counter()
     tokens = sum(len(answer([prompt])[0]) for prompt in prompts[:_NUM_TIMED])
     return answers, accepted, (time.perf_counter() - started) / tokens

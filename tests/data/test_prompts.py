@@ -20,7 +20,7 @@ from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.vllm_engine import row_seed, sampling_params
+from raylm.engines.vllm_engine import derive_seed, make_sampling_params
 from raylm.errors import ConfigError
 from raylm.inference.batches import batches_of, from_table, read_files
 from raylm.inference.generate import has_gpus
@@ -278,9 +278,9 @@ def test_what_is_nearly_a_setting_is_no_prompt() -> None:
 
 
 def test_seeds_depend_on_the_row_alone_and_leave_room_for_n() -> None:
-    assert row_seed(1, "a") == row_seed(1, "a")
-    assert len({row_seed(seed, key) for seed in range(3) for key in range(1000)}) == 3000
-    assert all(0 <= row_seed(0, key) < 2**62 for key in range(1000))
+    assert derive_seed(1, "a") == derive_seed(1, "a")
+    assert len({derive_seed(seed, key) for seed in range(3) for key in range(1000)}) == 3000
+    assert all(0 <= derive_seed(0, key) < 2**62 for key in range(1000))
 
 
 def test_progress_speaks_now_and_then_and_knows_what_is_left() -> None:
@@ -314,4 +314,4 @@ def test_sampling_that_vllm_refuses_is_a_fault_of_the_configuration() -> None:
     """vLLM's own errors are not ValueErrors."""
     config = GenerateConfig(model="m", prompts=("a",), n=10**7, temperature=1.0)
     with pytest.raises(ConfigError, match="sampling: vLLM refuses it"):
-        sampling_params(config)
+        make_sampling_params(config)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raylm.engines.acceptance_rate import acceptance, read_counts
+from raylm.engines.acceptance_rate import compute_acceptance, parse_draft_counts
 
 TEXT = """\
 # HELP vllm:spec_decode_num_drafts_total Number of spec decoding drafts.
@@ -19,9 +19,9 @@ vllm:spec_decode_num_accepted_tokens_per_pos_total{engine="0",model_name="m",pos
 
 
 def test_rates_follow_from_the_text_of_metrics() -> None:
-    assert acceptance(read_counts(TEXT)) == {"acceptance_rate": 0.25, "mean_accepted_length": 1.75}
+    assert compute_acceptance(parse_draft_counts(TEXT)) == {"acceptance_rate": 0.25, "mean_accepted_length": 1.75}
 
 
 @pytest.mark.parametrize("text", ["", "vllm:num_requests_running 3\n"])
 def test_without_speculation_there_are_no_rates(text: str) -> None:
-    assert acceptance(read_counts(text)) == {"acceptance_rate": None, "mean_accepted_length": None}
+    assert compute_acceptance(parse_draft_counts(text)) == {"acceptance_rate": None, "mean_accepted_length": None}

@@ -9,7 +9,13 @@ import pytest
 from huggingface_hub import constants
 
 from raylm.config.speculative import SpeculationConfig
-from raylm.engines.speculative import WORKER_REPAIR, check_set_once, engine_options, portable, speculative_config
+from raylm.engines.speculative import (
+    CPU_WORKER_EXTENSION,
+    check_speculation_conflicts,
+    make_draft_path_absolute,
+    make_speculation_options,
+    make_speculative_config,
+)
 from raylm.errors import ConfigError, ModelError
 from tests.tiny import build_tiny_model
 
@@ -25,7 +31,7 @@ def draft(folder: Path, **settings: Any) -> SpeculationConfig:
 
 
 def settings_of(section: SpeculationConfig, target: Path, **options: Any) -> dict[str, Any]:
-    return speculative_config(section, str(target), **{"use_gpu": False, **options})
+    return make_speculative_config(section, str(target), **{"use_gpu": False, **options})
 
 
 def edit(file: Path, **keys: Any) -> None:
@@ -58,9 +64,9 @@ def test_vocabularies_of_hub_models_are_compared_too(
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     section = SpeculationConfig(method="draft_model", model="org/small")
-    assert speculative_config(section, "org/large", use_gpu=False)["use_heterogeneous_vocab"] is True
+    assert make_speculative_config(section, "org/large", use_gpu=False)["use_heterogeneous_vocab"] is True
     unknown = SpeculationConfig(method="draft_model", model="org/unknown")
-    assert speculative_config(unknown, "org/large", use_gpu=False)["model"] == "org/unknown"
+    assert make_speculative_config(unknown, "org/large", use_gpu=False)["model"] == "org/unknown"
 
 
 def test_an_extended_target_keeps_the_draft_of_its_base(tmp_path: Path, target: Path) -> None:
@@ -137,8 +143,8 @@ def test_a_relative_draft_is_made_absolute_for_replicas(
 ) -> None:
     draft(tmp_path / "d")
     monkeypatch.chdir(tmp_path)
-    assert portable(SpeculationConfig(method="draft_model", model="./d")).model == str(tmp_path / "d")
-    assert portable(SpeculationConfig(method="ngram")).model is None
+    assert make_draft_path_absolute(SpeculationConfig(method="draft_model", model="./d")).model == str(tmp_path / "d")
+    assert make_draft_path_absolute(SpeculationConfig(method="ngram")).model is None
 
 
 NGRAM = SpeculationConfig(method="ngram")
@@ -161,8 +167,8 @@ GIVEN = {"speculative_config": {"method": "ngram", "num_speculative_tokens": 2}}
 def test_without_gpu_the_repair_is_there_unless_another_extension_is(
     tiny_model_dir: Path, section: SpeculationConfig | None, engine: dict[str, Any], use_gpu: bool, repaired: bool
 ) -> None:
-    found = engine_options(section, str(tiny_model_dir), use_gpu=use_gpu, engine=engine)
-    assert found.get("worker_extension_cls") == (WORKER_REPAIR if repaired else None)
+    found = make_speculation_options(section, str(tiny_model_dir), use_gpu=use_gpu, engine=engine)
+    assert found.get("worker_extension_cls") == (CPU_WORKER_EXTENSION if repaired else None)
     assert ("speculative_config" in found) == (section is not None)
 
 
@@ -178,6 +184,6 @@ def test_speculation_is_set_once(
     section: SpeculationConfig | None, engine: dict[str, Any], use_gpu: bool, said: str
 ) -> None:
     with pytest.raises(ConfigError, match=said):
-        check_set_once(section, engine, use_gpu=use_gpu)
+        check_speculation_conflicts(section, engine, use_gpu=use_gpu)
     with pytest.raises(ConfigError, match=said):
-        engine_options(section, "m", use_gpu=use_gpu, engine=engine)
+        make_speculation_options(section, "m", use_gpu=use_gpu, engine=engine)

@@ -11,10 +11,10 @@ from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.data.templates.resolve import load_chat_template
 from raylm.engines.tool_parsers import (
     TOOL_PARSERS,
-    model_may_choose,
-    parser_of_template,
-    tokenizer_folder,
-    tool_settings,
+    detect_tool_parser,
+    find_tokenizer_folder,
+    make_tool_options,
+    supports_auto_tool_choice,
 )
 from raylm.errors import ConfigError
 from raylm.serving.engine_args import command_line
@@ -44,12 +44,12 @@ HERMES = {"enable_auto_tool_choice": True, "tool_call_parser": "hermes"}
     ],
 )
 def test_a_template_names_its_parser(template: str, tokens: list[str], parser: str | None) -> None:
-    assert parser_of_template(template, json.dumps({"added_tokens": tokens}, ensure_ascii=False)) == parser
+    assert detect_tool_parser(template, json.dumps({"added_tokens": tokens}, ensure_ascii=False)) == parser
 
 
 @pytest.mark.parametrize("preset", ["qwen2_5", "qwen3"])
 def test_presets_that_write_calls_as_hermes_does(preset: str, tokenizer: Any) -> None:
-    assert parser_of_template(load_chat_template(preset, tokenizer, "tiny").jinja(), "") == "hermes"
+    assert detect_tool_parser(load_chat_template(preset, tokenizer, "tiny").jinja(), "") == "hermes"
 
 
 def test_vllm_has_every_parser_of_the_table() -> None:
@@ -62,18 +62,18 @@ def test_a_folder_decides_and_engine_has_the_last_word(tmp_path: Path) -> None:
     (tmp_path / "tokenizer_config.json").write_text(json.dumps({"chat_template": "nothing"}))
     (tmp_path / "tokenizer.json").write_text(json.dumps({"added_tokens": ["[TOOL_CALLS]"]}))
     folder = str(tmp_path)
-    assert tool_settings("auto", {}, folder) == HERMES
-    assert not model_may_choose("auto", {}, folder)
-    assert model_may_choose("hermes", {}, folder)
+    assert make_tool_options("auto", {}, folder) == HERMES
+    assert not supports_auto_tool_choice("auto", {}, folder)
+    assert supports_auto_tool_choice("hermes", {}, folder)
     named = [{"name": "default", "template": "x"}, {"name": "tool_use", "template": MISTRAL}]
     (tmp_path / "tokenizer_config.json").write_text(json.dumps({"chat_template": named}))
     mistral = {"enable_auto_tool_choice": True, "tool_call_parser": "mistral"}
-    assert tool_settings("auto", {}, folder) == mistral
-    assert model_may_choose("auto", {}, folder)
-    assert tool_settings("none", {}, folder) == {}
-    assert tool_settings("hermes", {}, folder) == {**mistral, "tool_call_parser": "hermes"}
-    assert tool_settings("auto", {"tool_call_parser": "xlam"}, folder) == {}
-    assert tool_settings("auto", {}, "org/model") == {}
+    assert make_tool_options("auto", {}, folder) == mistral
+    assert supports_auto_tool_choice("auto", {}, folder)
+    assert make_tool_options("none", {}, folder) == {}
+    assert make_tool_options("hermes", {}, folder) == {**mistral, "tool_call_parser": "hermes"}
+    assert make_tool_options("auto", {"tool_call_parser": "xlam"}, folder) == {}
+    assert make_tool_options("auto", {}, "org/model") == {}
     words = command_line(ServeArgs(model=folder), folder, on_cpu=True, native_bf16=False)
     assert words[words.index("--tool-call-parser") + 1] == "mistral"
     assert "--enable-auto-tool-choice" in words
@@ -92,11 +92,11 @@ def test_the_template_of_a_hub_id_decides_too(tmp_path: Path, monkeypatch: pytes
     (snapshot / "tokenizer.json").write_text(json.dumps({"added_tokens": ["[TOOL_CALLS]"]}))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    folder = tokenizer_folder("org/model", {})
+    folder = find_tokenizer_folder("org/model", {})
     args = ServeArgs(model="org/model")
     words = command_line(args, "org/model", on_cpu=True, native_bf16=False, tokenizer=folder)
     assert words[words.index("--tool-call-parser") + 1] == "mistral"
-    assert tokenizer_folder("org/other", {}) == "org/other"
+    assert find_tokenizer_folder("org/other", {}) == "org/other"
 
 
 def test_two_keys_for_one_thing_are_refused() -> None:

@@ -14,7 +14,7 @@ import raylm
 from raylm.config.generate import GenerateConfig
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
-from raylm.engines.vllm_engine import row_seed
+from raylm.engines.vllm_engine import derive_seed
 from raylm.inference.batches import batches_of
 from raylm.inference.generate_stage import Answerer
 from raylm.models.tokenizer import load_tokenizer
@@ -28,7 +28,7 @@ class Loop:
     """Replaces `EngineLoop`. Answers every prompt with the same token. seeds: seeds of the requests so far."""
 
     max_model_len = 128
-    lost_a_process = False
+    has_lost_worker = False
 
     def __init__(self, logprobs: dict[int, float] | None = None, finish_reason: str = "stop") -> None:
         self.seeds: list[int] = []
@@ -94,8 +94,8 @@ def test_half_of_a_surrogate_pair_in_an_id_ends_no_batch(tmp_path: Path, tokeniz
     broken, whole = answered(tmp_path, texts, loop, tokenizer, temperature=1.0, seed=3)
     assert (broken["id"], broken["answer"]) == ("x\ud83d", "yes")
     assert (whole["id"], whole["answer"]) == ("whole", "yes")
-    assert loop.seeds == [row_seed(3, "x\ud83d"), row_seed(3, "whole")]
-    assert row_seed(3, "x\ud83d") != row_seed(3, "x\ud83e")
+    assert loop.seeds == [derive_seed(3, "x\ud83d"), derive_seed(3, "whole")]
+    assert derive_seed(3, "x\ud83d") != derive_seed(3, "x\ud83e")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.vllm_engine import engine_environment
+from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ConfigError, RaylmError
 from raylm.inference.batches import batches_of
 from tests.vllm_programs import VllmPrograms
@@ -75,7 +75,7 @@ with Client(sys.argv[1]) as test:
 def holder(vllm: VllmPrograms, asked_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """The connection to a process with a Holder."""
     folder = tmp_path_factory.mktemp("holder")
-    variables = engine_environment(1.0, {}, use_gpu=False)
+    variables = make_engine_environment(1.0, {}, use_gpu=False)
     with (
         Listener(family="AF_UNIX") as listener,
         vllm.running(PROGRAM, folder, [str(listener.address), str(asked_model_dir)], variables),

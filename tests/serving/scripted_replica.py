@@ -67,7 +67,7 @@ class ScriptedReplica:
             "/v1/chat/completions", self._chat, methods=["POST"], dependencies=[Depends(validate_json_request)]
         )
         init_exception_handler(app)
-        check_requests(app, model_may_choose=True)
+        check_requests(app, supports_auto_tool_choice=True)
         add_feedback_route(app, recorder, names)
         self._app = Metered(Recorded(app, self._name, recorder, tokenizer, **options), self._engine, self._name)
 

@@ -109,7 +109,7 @@ def test_the_routes_of_vllm_refuse_it_in_their_own_form(path: str, content: byte
     for router in (embed, scoring, tokens):
         app.include_router(router)
     init_exception_handler(app)
-    check_requests(app, model_may_choose=True)
+    check_requests(app, supports_auto_tool_choice=True)
 
     async def ask() -> httpx.Response:
         transport = httpx.ASGITransport(app=app, raise_app_exceptions=False)

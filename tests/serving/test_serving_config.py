@@ -9,7 +9,7 @@ import yaml
 from raylm.config.engine import check_engine_keys
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
-from raylm.engines.speculative import check_set_once
+from raylm.engines.speculative import check_speculation_conflicts
 from raylm.errors import ConfigError
 from raylm.serving.engine_args import NO_DOMAIN, RESERVED, command_line, model_name
 
@@ -61,7 +61,7 @@ def test_on_a_cpu_the_engine_is_eager_with_a_cache_of_fixed_size() -> None:
     assert command_line(args, "/models/b", on_cpu=True, native_bf16=False) == [
         *("--model", "/models/b", "--served-model-name", "b", "--dtype", "float32"),
         *("--max-model-len", "64", "--enforce-eager", "--kv-cache-memory-bytes", "536870912"),
-        *("--worker-extension-cls", "raylm.engines.patches.cpu.CpuRepair"),
+        *("--worker-extension-cls", "raylm.engines.patches.cpu.CpuWorkerExtension"),
         *("--allowed-media-domains", NO_DOMAIN),
     ]
 
@@ -90,7 +90,7 @@ def test_engine_arguments_win_over_our_defaults_and_keep_their_types() -> None:
     words = command_line(ServeArgs(model="b", dtype="float16", engine=engine), "b", on_cpu=True, native_bf16=False)
     assert words == [
         *("--model", "b", "--served-model-name", "b", "--dtype", "float16", "--no-enforce-eager"),
-        *("--worker-extension-cls", "raylm.engines.patches.cpu.CpuRepair"),  # vLLM samples wrongly without
+        *("--worker-extension-cls", "raylm.engines.patches.cpu.CpuWorkerExtension"),  # vLLM samples wrongly without
         *("--speculative-config", '{"method": "ngram", "num_speculative_tokens": 4}'),
         *("--allowed-origins", '["*", "http://a"]', "--stream-interval", "4", "--enable-log-requests"),
         *("--allowed-media-domains", "a.example", "b.example"),
@@ -138,13 +138,13 @@ def test_speculation_becomes_vllms_own_setting_once() -> None:
         "prompt_lookup_min": 2,
         "prompt_lookup_max": 3,
     }
-    check_set_once(args.speculation, args.engine)
+    check_speculation_conflicts(args.speculation, args.engine)
     for key, value in (("speculative_config", {"method": "ngram"}), ("worker_extension_cls", "a.B")):
         with pytest.raises(ConfigError, match=rf"engine.{key}: excludes speculation"):
-            check_set_once(args.speculation, {key: value})
+            check_speculation_conflicts(args.speculation, {key: value})
 
 
 def test_speculation_without_gpu_brings_the_repair_of_its_sampling() -> None:
     args = ServeArgs.model_validate({"model": "a/b", "speculation": {"method": "ngram"}})
-    assert "raylm.engines.patches.cpu.CpuRepair" in command_line(args, "a/b", on_cpu=True, native_bf16=False)
+    assert "raylm.engines.patches.cpu.CpuWorkerExtension" in command_line(args, "a/b", on_cpu=True, native_bf16=False)
     assert "--worker-extension-cls" not in command_line(args, "a/b", on_cpu=False, native_bf16=False)

@@ -14,8 +14,8 @@ import pytest
 import torch
 
 from raylm.config.speculative import SpeculationConfig
-from raylm.engines.speculative import engine_options
-from raylm.serving.lora.checks import CPU_EXTENSION
+from raylm.engines.speculative import make_speculation_options
+from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
 
@@ -48,7 +48,7 @@ def engine(model: Path, speculation: dict[str, Any] | None = None, **options: An
     """Returns vLLM's arguments for a model and a section `speculation`."""
     arguments: dict[str, Any] = {"model": str(model), "max_num_seqs": RUNNING, **options}
     section = SpeculationConfig.model_validate(speculation) if speculation is not None else None
-    return arguments | engine_options(section, str(model), use_gpu=False)
+    return arguments | make_speculation_options(section, str(model), use_gpu=False)
 
 
 def prompts(count: int, vocabulary: int, *, seed: int = 0) -> list[list[int]]:
@@ -92,7 +92,7 @@ FEATURES: dict[str, dict[str, Any]] = {
     "stops": {"max_tokens": 24, "temperature": 0, "stop_token_ids": list(range(20, 60)), "min_tokens": 3},
 }
 """What a request may ask for, each answered by every engine."""
-STEP = {"max_num_batched_tokens": 64, "enable_lora": True, "worker_extension_cls": CPU_EXTENSION}
+STEP = {"max_num_batched_tokens": 64, "enable_lora": True, "worker_extension_cls": CPU_LORA_WORKER_EXTENSION}
 """An engine that splits prompts across steps, and may have adapters."""
 SEEDED = {"max_tokens": 12, "temperature": 1.0, "seed": 7, "ignore_eos": True}
 SCORED = {"max_tokens": 1, "temperature": 0, "prompt_logprobs": 1}

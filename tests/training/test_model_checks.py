@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.data.tokenization.prompts import collect_end_token_ids
-from raylm.engines.vllm_engine import model_options
+from raylm.engines.vllm_engine import make_model_options
 from raylm.errors import ConfigError, ModelError
 from raylm.training.checks import check_run
 from tests.conftest import PAIRS
@@ -167,7 +167,7 @@ def test_engines_stop_at_the_end_of_the_template_also_without_datasets() -> None
 def test_engines_get_the_settings_of_the_model(check: Check, tiny_model_dir: Path) -> None:
     rope = RopeConfig(type="linear", factor=2)
     section = ModelConfig(path=str(tiny_model_dir), revision="v1", trust_remote_code=True, rope=rope)
-    assert model_options(section, {"hf_overrides": {"head_dtype": "float32"}}) == {
+    assert make_model_options(section, {"hf_overrides": {"head_dtype": "float32"}}) == {
         "revision": "v1",
         "trust_remote_code": True,
         "hf_overrides": {

@@ -169,7 +169,7 @@ def test_a_distilled_draft_is_accepted_more_often_and_changes_no_answer(
     assert result.serve.startswith(f"raylm serve {target} speculation.method=draft_model speculation.model={draft} ")
     # The folder is a draft for the model: the same vocabulary, found fit by the check of serving.
     from raylm.config.speculative import SpeculationConfig
-    from raylm.engines.speculative import speculative_config
+    from raylm.engines.speculative import make_speculative_config
 
     section = SpeculationConfig(method="draft_model", model=str(draft))
-    assert speculative_config(section, str(target), use_gpu=False)["model"] == str(draft)
+    assert make_speculative_config(section, str(target), use_gpu=False)["model"] == str(draft)

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 
-class CpuRepair:
+class CpuWorkerExtension:
     """The worker extension, which vLLM makes a base class of its worker. It only has to be imported."""
 
 
@@ -43,7 +43,7 @@ def enable_amx() -> None:
         raise RuntimeError("the operating system refuses to enable AMX: set dtype=float32")
 
 
-def without_unused_draws(sample_tokens: Callable[..., Any]) -> Callable[..., Any]:
+def skip_discarded_draws(sample_tokens: Callable[..., Any]) -> Callable[..., Any]:
     """Returns `GPUModelRunner.sample_tokens` without random draws for discarded tokens.
 
     A request with a seed then gets the same answer whether or not its prompt is split.
@@ -68,7 +68,7 @@ def _apply() -> None:
     from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
     rejection_sampler.expand_batch_to_tokens = expand_batch_to_tokens
-    CPUModelRunner.sample_tokens = without_unused_draws(GPUModelRunner.sample_tokens)
+    CPUModelRunner.sample_tokens = skip_discarded_draws(GPUModelRunner.sample_tokens)
 
 
 _apply()

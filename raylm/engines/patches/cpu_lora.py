@@ -22,7 +22,7 @@ import raylm.engines.patches.cpu  # noqa: F401  (vLLM accepts one extension; spe
 Kernel = Callable[..., None]
 
 
-class CorrectedWorker:
+class CpuLoraWorkerExtension:
     """The worker extension, which vLLM makes a base class of its worker. It only has to be imported."""
 
 

@@ -21,7 +21,7 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.engines.engine_hooks import Generate, wrap_generate
 from raylm.engines.openai_app import build_openai_app, make_default_server_args
 from raylm.engines.reasoning_parser import register_reasoning_parser
-from raylm.engines.tool_parsers import parser_of_template
+from raylm.engines.tool_parsers import detect_tool_parser
 from raylm.engines.vllm_engine import copy_as_final_only
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL
@@ -287,7 +287,7 @@ class AgentServer:
 def resolve_template_and_parser(tokenizer: Any, data: DataConfig) -> tuple[str, str | None]:
     """Returns the chat template of the training, and vLLM's parser for its tool calls. None: the format is unknown."""
     template = load_chat_template(data.template, tokenizer, _MODEL, data.template_options).jinja()
-    return template, parser_of_template(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
+    return template, detect_tool_parser(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 
 async def start_agent_server(engine: Any, tokenizer: Any, data: DataConfig) -> AgentServer:

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_RANK = 64
 """Rank that engines reserve memory for if no adapter exists at the start."""
-CPU_EXTENSION = "raylm.engines.patches.cpu_lora.CorrectedWorker"
+CPU_LORA_WORKER_EXTENSION = "raylm.engines.patches.cpu_lora.CpuLoraWorkerExtension"
 _READERS = 16
 _ENGINE_KEYS = {
     "enable_lora": "Remove it: adapter and adapters set it.",
@@ -116,4 +116,4 @@ def engine_settings(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:
     # A single adapter gets a second slot, because a new version is loaded while requests still use the old one.
     slots = count + 1 if args.adapter is not None else count
     settings = {"enable_lora": True, "max_loras": slots, "max_cpu_loras": slots, "max_lora_rank": rank}
-    return settings | ({"worker_extension_cls": CPU_EXTENSION} if on_cpu else {})
+    return settings | ({"worker_extension_cls": CPU_LORA_WORKER_EXTENSION} if on_cpu else {})

@@ -74,5 +74,5 @@ def test_settings_of_a_request_are_repeated_for_each_of_its_tokens(vllm: VllmPro
     """Answers are sampled at the requested temperature."""
     *expanded, needed = vllm.run(CODE, tmp_path).splitlines()[-3:]
     assert expanded == ["[0.5, 0.5, 1.0, 1.5, 1.5, 1.5]", "[7, 7, 1, 9, 9, 9]"]
-    # When this fails, drop `without_unused_draws`; tests/serving/test_speculation.py has its own test.
+    # When this fails, drop `skip_discarded_draws`; tests/serving/test_speculation.py has its own test.
     assert needed == "CPU Generator does not use offset"

@@ -21,7 +21,7 @@ from raylm.models.export.probe import Probe
 from raylm.models.lora.files import round_up_lora_rank
 from raylm.serving.engine_args import command_line
 from raylm.serving.engine_check import EngineCheck
-from raylm.serving.lora.checks import CPU_EXTENSION, engine_settings, resolve_adapters
+from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION, engine_settings, resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
 from tests.serving.lora.support import edit_config
 
@@ -71,7 +71,7 @@ def test_the_engine_is_told_ranks_and_numbers(served_model_dir: Path) -> None:
     args = ServeArgs(model="/m", adapters="/a", max_loras=3, max_lora_rank=12)
     settings = {"enable_lora": True, "max_loras": 3, "max_cpu_loras": 3, "max_lora_rank": 16}
     assert engine_settings(args, on_cpu=False) == settings
-    assert engine_settings(args, on_cpu=True) == {**settings, "worker_extension_cls": CPU_EXTENSION}
+    assert engine_settings(args, on_cpu=True) == {**settings, "worker_extension_cls": CPU_LORA_WORKER_EXTENSION}
     words = command_line(args, "/m", on_cpu=False, native_bf16=False)
     assert words[words.index("--enable-lora") :][:7] == [
         *("--enable-lora", "--max-loras", "3", "--max-cpu-loras", "3", "--max-lora-rank", "16")

@@ -95,7 +95,7 @@ import sys
 from vllm import SamplingParams
 from raylm.engines.vllm_engine import load_engine
 
-options = {"worker_extension_cls": "raylm.engines.patches.cpu.CpuRepair"}
+options = {"worker_extension_cls": "raylm.engines.patches.cpu.CpuWorkerExtension"}
 engine = load_engine(sys.argv[1], dtype="auto", max_model_len=64, seed=0, use_gpu=False, options=options)
 prompt, params = {"prompt_token_ids": list(range(20, 50))}, SamplingParams(max_tokens=1, prompt_logprobs=0)
 (output,) = engine.generate([prompt], params, use_tqdm=False)
