@@ -17,7 +17,7 @@ from raylm.utils.files import write_atomically
 logger = logging.getLogger(__name__)
 
 STOP_FILE = "stop"
-PAUSE_FILE = "hold"
+PAUSE_FILE = "pause"
 
 TIME_LIMIT = "training.max_time_s is over"
 REQUESTED = "it was asked to stop"

@@ -1,4 +1,4 @@
-"""Conversations of several turns, in which tools or a simulated user reply to the model."""
+"""The agent loop of environments: multi-turn conversations in which tools or a simulated user reply to the model."""
 
 import asyncio
 import inspect
@@ -21,7 +21,10 @@ from raylm.rollouts.agents.supervisor import AgentContext
 from raylm.utils.imports import describe_error, load_function
 
 Message = dict[str, Any]
-Tools = Mapping[str, Callable[..., Any]]
+"""A message in OpenAI's JSON format."""
+Tool = Callable[..., Any]
+"""A function of the user that the model can call."""
+Tools = Mapping[str, Tool]
 
 _HOOKS = ("reset", "step", "get_reward")
 """Optional methods of an environment (docs/online-training.md). The other public ones are tools, except `_CLOSERS`."""
@@ -35,7 +38,7 @@ class Environment:
 
     source: type | SimpleNamespace | None
     """The user's class, the user's functions, or None for an OpenEnv server."""
-    schemas: list[Message]
+    schemas: list[dict[str, Any]]
     """The tools in OpenAI's format."""
 
     @property
@@ -43,8 +46,8 @@ class Environment:
         """Whether it is a class without `get_reward`."""
         return isinstance(self.source, type) and not hasattr(self.source, "get_reward")
 
-    def play(self, section: RolloutConfig, assignment: Assignment, context: AgentContext) -> object:
-        """Has one conversation with the model. Returns the reward of the environment, or None."""
+    def run_episode(self, config: RolloutConfig, assignment: Assignment, context: AgentContext) -> float | None:
+        """Runs one conversation with the model. Returns what `get_reward` returns, or None without this method."""
         names = [schema["function"]["name"] for schema in self.schemas]
         instance: Any
         if isinstance(self.source, type):
@@ -52,18 +55,18 @@ class Environment:
             # From the class, because an attribute of the object can have the name of a tool.
             tools = {name: MethodType(getattr(self.source, name), instance) for name in names}
         else:
-            instance = self.source or RemoteEnvironment(section, assignment.seeds.group, context)
+            instance = self.source or RemoteEnvironment(config, assignment.seeds.group, context)
             tools = {name: getattr(instance, name) for name in names}
-        _open(instance, tools, context)
-        _converse(section, instance, tools, self.schemas, assignment, context)
+        _enter_environment(instance, tools, context)
+        _converse(config, instance, tools, self.schemas, assignment, context)
         return context.wait(instance.get_reward()) if hasattr(instance, "get_reward") else None
 
 
-def load_environment(section: RolloutConfig) -> Environment:
+def load_environment(config: RolloutConfig) -> Environment:
     """Imports the environment of a run. Raises ConfigError, also for a tool without types or descriptions."""
-    if section.is_remote:
+    if config.is_remote:
         return Environment(None, [])
-    loaded = [load_function(path, "rollout.environment") for path in section.program_paths]
+    loaded = [load_function(path, "rollout.environment") for path in config.program_paths]
     source: type | SimpleNamespace
     functions: Tools
     if isinstance(loaded[0], type):
@@ -75,13 +78,13 @@ def load_environment(section: RolloutConfig) -> Environment:
         functions = {function.__name__: function for function in loaded}
         source = SimpleNamespace(**functions)
     tools = {name: function for name, function in functions.items() if _is_tool(name, function)}
-    schemas = _schemas(list(tools.values()))
+    schemas = _build_schemas(list(tools.values()))
     for name, schema in zip(tools, schemas, strict=True):
         schema["function"]["name"] = name  # an alias or a decorator can give the function another name
     return Environment(source, schemas)
 
 
-def _is_tool(name: str, function: Callable[..., Any]) -> bool:
+def _is_tool(name: str, function: Tool) -> bool:
     if name not in _CLOSERS:
         return name not in _HOOKS
     try:
@@ -91,7 +94,7 @@ def _is_tool(name: str, function: Callable[..., Any]) -> bool:
     return False
 
 
-def _schemas(tools: Sequence[Callable[..., Any]]) -> list[Message]:
+def _build_schemas(tools: Sequence[Tool]) -> list[dict[str, Any]]:
     try:
         return [get_json_schema(tool) for tool in tools]
     except Exception as error:  # transformers has an exception for each fault
@@ -99,8 +102,8 @@ def _schemas(tools: Sequence[Callable[..., Any]]) -> list[Message]:
         raise ConfigError("rollout.environment", f"{first_line(error).rstrip('.!')}.", remedy) from None
 
 
-def _open(instance: Any, tools: Tools, context: AgentContext) -> None:
-    """Enters an environment that is a context manager, and registers what releases an environment."""
+def _enter_environment(instance: Any, tools: Tools, context: AgentContext) -> None:
+    """Enters an environment that is a context manager, and registers the method that releases it."""
     for enter, leave in (("__aenter__", "__aexit__"), ("__enter__", "__exit__")):
         if hasattr(instance, enter) and hasattr(instance, leave):
             context.wait(getattr(instance, enter)())
@@ -113,88 +116,94 @@ def _open(instance: Any, tools: Tools, context: AgentContext) -> None:
 
 
 def _converse(
-    section: RolloutConfig,
+    config: RolloutConfig,
     environment: Any,
     tools: Tools,
-    schemas: list[Message],
+    schemas: list[dict[str, Any]],
     assignment: Assignment,
     context: AgentContext,
 ) -> None:
-    # The address is on this machine, so it needs no proxy, and loading certificates takes time.
-    http = DefaultHttpxClient(verify=False, trust_env=False)
-    client = OpenAI(base_url=assignment.address, api_key="none", timeout=None, max_retries=0, http_client=http)
+    """Alternates between the model and the environment until neither has anything to add, or a limit is reached."""
+    # The server is on this machine, so it needs no proxy, and loading certificates takes time.
+    http_client = DefaultHttpxClient(verify=False, trust_env=False)
+    client = OpenAI(base_url=assignment.base_url, api_key="none", timeout=None, max_retries=0, http_client=http_client)
     row = json.loads(assignment.row)
     prompt = row["prompt"]
-    asked = row.get("asked", {})
-    given = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
-    messages = to_openai_format(asked.get("messages", given))
+    template_input = row.get("asked", {})
+    prompt_messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+    messages = to_openai_format(template_input.get("messages", prompt_messages))
     if hasattr(environment, "reset"):
         task = context.wait(environment.reset(prompt=prompt, **row["columns"]))
         if task:
             messages[-1]["content"] += task
     options: dict[str, Any] = {"tools": schemas} if schemas else {}
-    if variables := asked.get("chat_template_kwargs"):
+    if variables := template_input.get("chat_template_kwargs"):
         options["extra_body"] = {"chat_template_kwargs": variables}
-    for _ in range(section.max_turns):
-        ask = partial(client.chat.completions.create, model="policy", messages=messages, **options)
+    for _ in range(config.max_turns):
+        create_completion = partial(client.chat.completions.create, model="policy", messages=messages, **options)
         try:
-            response = context.wait(asyncio.to_thread(ask))  # background tasks of the environment keep running
+            response = context.wait(
+                asyncio.to_thread(create_completion)
+            )  # background tasks of the environment keep running
         except BadRequestError as error:
             if CONTEXT_IS_FULL.search(str(error)):
                 context.report(f"{LIMIT_REACHED} data.max_seq_len")
                 return
             raise
-        answer = response.choices[0].message
-        messages.append(answer.model_dump(exclude_none=True))
-        reply: Any = [
+        message = response.choices[0].message
+        messages.append(message.model_dump(exclude_none=True))
+        reply: str | list[Message] | None = [
             {
                 "role": "tool",
                 "tool_call_id": call.id,
                 "name": call.function.name,
-                "content": _call(tools, call.function, context),
+                "content": _call_tool(tools, call.function.name, call.function.arguments, context),
             }
-            for call in answer.tool_calls or ()
+            for call in message.tool_calls or ()
         ]
         if not reply and hasattr(environment, "step"):
-            reply = context.call("step", partial(environment.step, answer.content or ""))
+            reply = context.call("step", partial(environment.step, message.content or ""))
         if not reply:
             return
-        messages += [{"role": "user", "content": reply}] if isinstance(reply, str) else reply
+        if isinstance(reply, str):
+            messages.append({"role": "user", "content": reply})
+        else:
+            messages += reply
     context.report(f"{LIMIT_REACHED} rollout.max_turns")
 
 
 def to_openai_format(messages: Sequence[Message]) -> list[Message]:
-    """Returns messages in which each call has an id, which its result repeats, and its arguments are JSON text."""
-    changed = list[Message]()
+    """Returns messages in which each tool call has an id, which its result repeats, and its arguments are JSON text."""
+    converted = list[Message]()
     ids = deque[str]()
     for message in map(dict, messages):
         if calls := message.get("tool_calls"):
             message["tool_calls"] = []
             for call in calls:
-                ids.append(call.get("id") or f"call-{len(changed)}-{len(ids)}")
+                ids.append(call.get("id") or f"call-{len(converted)}-{len(ids)}")
                 function = dict(call["function"])
                 if not isinstance(function["arguments"], str):
                     function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
                 message["tool_calls"].append({"id": ids[-1], "type": "function", "function": function})
         elif message["role"] == "tool" and ids:
             message = {"tool_call_id": ids.popleft(), **message}
-        changed.append(message)
-    return changed
+        converted.append(message)
+    return converted
 
 
-def _call(tools: Tools, call: Any, context: AgentContext) -> str:
-    """Returns the result of a tool as text, or what went wrong."""
-    if call.name not in tools:
-        return f"Error: there is no tool {call.name}."
-    tool = tools[call.name]
+def _call_tool(tools: Tools, name: str, arguments_json: str, context: AgentContext) -> str:
+    """Returns the result of a tool call as text, or an error message for the model."""
+    if name not in tools:
+        return f"Error: there is no tool {name}."
+    tool = tools[name]
     try:
-        arguments = json.loads(call.arguments or "{}")
+        arguments = json.loads(arguments_json or "{}")
         inspect.signature(tool).bind(**arguments)
     except (ValueError, TypeError) as error:
         return f"Error: {first_line(error)}"
     try:
-        result = context.call(call.name, partial(tool, **arguments))
+        result = context.call(name, partial(tool, **arguments))
     except Exception as error:  # the user's code may raise anything
-        context.report(f"{call.name} {describe_error(error)}")
+        context.report(f"{name} {describe_error(error)}")
         return f"Error: {type(error).__name__}: {first_line(error)}"
     return result if isinstance(result, str) else json.dumps(result, ensure_ascii=False, default=str)

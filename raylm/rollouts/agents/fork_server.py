@@ -1,6 +1,6 @@
 """The fork server of agents and environments, and the code that loads and runs them (runner.py has the contract).
 
-The server never imports the program. A trial import in a child process shows which installed packages it needs. The
+The server never imports the agent. A trial import in a child process shows which installed packages it needs. The
 server imports these, so a conversation only executes the user's own files.
 """
 
@@ -21,7 +21,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from types import FrameType, ModuleType
+from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.request import getproxies
 
 from raylm.config.rollout import RolloutConfig
@@ -32,9 +33,12 @@ from raylm.rollouts.scores import Status, read_score
 from raylm.utils.code_files import is_user_file
 from raylm.utils.imports import load_function
 
-_ADDRESS_VARIABLES = ("OPENAI_BASE_URL", "OPENAI_API_BASE")
-"""Variables with the address of the model. LangChain and LiteLLM also read the second one."""
-_OPENAI_ADDRESS = "https://api.openai.com/v1"
+if TYPE_CHECKING:
+    from raylm.rollouts.agents.environments import Environment
+
+_URL_VARIABLES = ("OPENAI_BASE_URL", "OPENAI_API_BASE")
+"""Environment variables with the URL of the model. LangChain and LiteLLM also read the second one."""
+_OPENAI_URL = "https://api.openai.com/v1"
 _PACKAGES_IMPORT_S = 120.0
 """Time that a trial import has in addition to `rollout.timeout_s`, because it also imports installed packages."""
 _LAZY_MODULES = ("openai.resources.chat", "openai.types.chat", "ray.cloudpickle")
@@ -42,21 +46,21 @@ _LAZY_MODULES = ("openai.resources.chat", "openai.types.chat", "ray.cloudpickle"
 
 
 def main(function: Callable[[RolloutConfig, socket.socket], None]) -> NoReturn:
-    """Calls a function with the arguments that runner.py has given to this process."""
-    section = RolloutConfig.model_validate_json(sys.argv.pop())
-    connection = socket.socket(fileno=int(sys.argv.pop()))  # a program that parses its arguments finds none
+    """Calls a function with the arguments that runner.py has passed to this process."""
+    config = RolloutConfig.model_validate_json(sys.argv.pop())
+    connection = socket.socket(fileno=int(sys.argv.pop()))  # an agent that parses its arguments finds none
     connection.set_inheritable(False)
-    _run_and_exit(partial(function, section, connection))
+    _run_and_exit(partial(function, config, connection))
 
 
-def send_agent_info(section: RolloutConfig, caller: socket.socket) -> None:
-    """Sends the result of a trial import: a AgentInfo or a ConfigError."""
-    caller.sendall(pickle.dumps(_load_in_child(section, caller)))
+def send_agent_info(config: RolloutConfig, caller: socket.socket) -> None:
+    """Sends the result of a trial import: an AgentInfo or a ConfigError."""
+    caller.sendall(pickle.dumps(_load_in_child(config, caller)))
 
 
-def serve(section: RolloutConfig, connection: socket.socket) -> None:
+def serve_forks(config: RolloutConfig, connection: socket.socket) -> None:
     """Forks a supervisor for each socket that arrives. Returns when the other side closes the connection."""
-    program = partial(_run_command, section) if section.is_command else _preload(section)
+    run_agent = partial(_run_command, config) if config.is_command else _preload(config)
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False  # else the first conversation would delete the temporary folders of packages
     gc.freeze()  # collections in the forks skip these objects, and do not copy their memory
@@ -69,7 +73,7 @@ def serve(section: RolloutConfig, connection: socket.socket) -> None:
         with socket.socket(fileno=descriptors[0]) as caller:
             if os.fork() == 0:
                 connection.close()
-                _run_and_exit(partial(_supervise_conversation, program, section, caller))
+                _run_and_exit(partial(_supervise_conversation, run_agent, config, caller))
 
 
 def _run_and_exit(function: Callable[[], None]) -> NoReturn:
@@ -82,119 +86,121 @@ def _run_and_exit(function: Callable[[], None]) -> NoReturn:
     os._exit(0)
 
 
-_Program = Callable[[Assignment, AgentContext], object]
+_RunAgent = Callable[[Assignment, AgentContext], float | None]
+"""Function that runs one conversation. It returns the user's reward, which is not validated yet."""
 
 
-def _supervise_conversation(program: _Program, section: RolloutConfig, caller: socket.socket) -> None:
-    os.setsid()  # Ray can kill the process group of an engine, and the program must still be stopped
+def _supervise_conversation(run_agent: _RunAgent, config: RolloutConfig, caller: socket.socket) -> None:
+    os.setsid()  # Ray can kill the process group of an engine, and the agent must still be stopped
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     with caller.makefile("rb") as stream:
         assignment: Assignment = pickle.load(stream)  # noqa: S301  (from the engine)
 
     def converse(context: AgentContext) -> float | None:
-        _set_variables(section, assignment.address, assignment.seeds)
-        reward: Any = program(assignment, context)
+        _set_variables(config, assignment.base_url, assignment.seeds)
+        reward = run_agent(assignment, context)
         score = read_score(reward)
         if score.status == Status.FAILED:
             raise AgentFailure(score.problem)
         return None if reward is None else float(reward)
 
-    report = supervise(converse, section, caller)
-    problem = "; ".join(filter(None, [report.failure, *report.problems]))
-    caller.sendall(pickle.dumps(AgentOutcome(report.value, problem, has_failed=bool(report.failure))))
+    result = supervise(converse, config, caller)
+    problem = "; ".join(filter(None, [result.failure, *result.problems]))
+    caller.sendall(pickle.dumps(AgentOutcome(result.value, problem, has_failed=bool(result.failure))))
 
 
-def _set_variables(section: RolloutConfig, address: str, seeds: Seeds) -> None:
+def _set_variables(config: RolloutConfig, base_url: str, seeds: Seeds) -> None:
     os.environ["RAYLM_SEED"] = str(seeds.conversation)
     os.environ["RAYLM_GROUP_SEED"] = str(seeds.group)
-    if section.agent:
-        user_addresses = [os.environ[name] for name in _ADDRESS_VARIABLES if os.environ.get(name)]
-        os.environ["RAYLM_USER_OPENAI_BASE_URL"] = user_addresses[0] if user_addresses else _OPENAI_ADDRESS
+    if config.agent:
+        user_urls = [os.environ[name] for name in _URL_VARIABLES if os.environ.get(name)]
+        os.environ["RAYLM_USER_OPENAI_BASE_URL"] = user_urls[0] if user_urls else _OPENAI_URL
         os.environ["RAYLM_USER_OPENAI_API_KEY"] = os.environ.get("OPENAI_API_KEY") or "none"
         os.environ["OPENAI_API_KEY"] = "none"
-        _redirect_clients(address)
+        _redirect_clients(base_url)
 
 
-def _redirect_clients(address: str) -> None:
-    """Makes OpenAI clients use an address on this machine, without a proxy."""
-    os.environ.update(dict.fromkeys(_ADDRESS_VARIABLES, address))
+def _redirect_clients(base_url: str) -> None:
+    """Makes OpenAI clients use a URL on this machine, without a proxy."""
+    os.environ.update(dict.fromkeys(_URL_VARIABLES, base_url))
     direct_hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
     if getproxies().keys() & {"http", "all"} and direct_hosts != "*":
         direct_hosts = f"{direct_hosts},127.0.0.1" if direct_hosts else "127.0.0.1"
         os.environ.update(no_proxy=direct_hosts, NO_PROXY=direct_hosts)
 
 
-def _agent_argument(assignment: Assignment) -> dict[str, Any]:
+def _build_agent_row(assignment: Assignment) -> dict[str, Any]:
     row = json.loads(assignment.row)
     return {"prompt": row["prompt"], **row["columns"]}
 
 
-def _run_command(section: RolloutConfig, assignment: Assignment, context: AgentContext) -> None:
+def _run_command(config: RolloutConfig, assignment: Assignment, context: AgentContext) -> None:
     # After an interruption, subprocess.run would kill the command. The supervisor first sends SIGTERM.
-    process = subprocess.Popen(section.command, stdin=subprocess.PIPE, text=True)
-    process.communicate(json.dumps(_agent_argument(assignment)))
+    process = subprocess.Popen(config.command, stdin=subprocess.PIPE, text=True)
+    process.communicate(json.dumps(_build_agent_row(assignment)))
     if process.returncode:
         raise AgentFailure(f"ended its process with exit code {process.returncode}")
 
 
-def _preload(section: RolloutConfig) -> _Program:
-    """Imports the packages that a Python program needs. Returns the function that runs it in a fork."""
+def _preload(config: RolloutConfig) -> _RunAgent:
+    """Imports the packages that a Python agent needs. Returns the function that runs the agent in a fork."""
     from raylm.rollouts.agents.seeds import find_generators, replace_entropy, seed_generators
 
     replace_entropy()
     seed_generators([], "server")
     for name in _LAZY_MODULES:
         importlib.import_module(name)
-    if section.environment:
+    if config.environment:
         importlib.import_module("raylm.rollouts.agents.environments")
-    loaded = _load_in_child(section, None)
-    for name in loaded.libraries if isinstance(loaded, AgentInfo) else ():  # conversations report the error
-        with suppress(Exception):
-            importlib.import_module(name)
+    info = _load_in_child(config, None)
+    if isinstance(info, AgentInfo):  # otherwise the conversations report the error
+        for name in info.libraries:
+            with suppress(Exception):
+                importlib.import_module(name)
     library_generators = find_generators()
 
-    def run(assignment: Assignment, context: AgentContext) -> object:
+    def run(assignment: Assignment, context: AgentContext) -> float | None:
         seed = assignment.seeds.conversation
         seed_generators(library_generators, f"{seed}:import")
         try:
-            program = _load(section)
+            agent = _load(config)
         except ConfigError as error:
             raise AgentFailure(error.problem.rstrip(".")) from None
         # A fixed seed at the top of a file would give each conversation the same numbers.
         seed_generators([*library_generators, *find_generators()], f"{seed}:run")
-        if section.agent:
-            return context.wait(program(_agent_argument(assignment)))
-        return program.play(section, assignment, context)
+        if callable(agent):
+            return context.wait(agent(_build_agent_row(assignment)))
+        return agent.run_episode(config, assignment, context)
 
     return run
 
 
-def _load(section: RolloutConfig) -> Any:
+def _load(config: RolloutConfig) -> "Callable[..., float | None] | Environment":
     """Returns the function of an agent, or an Environment."""
-    if section.agent:
-        return load_function(section.agent, "rollout.agent")
+    if config.agent:
+        return load_function(config.agent, "rollout.agent")
     from raylm.rollouts.agents.environments import load_environment
 
-    return load_environment(section)
+    return load_environment(config)
 
 
-def _load_in_child(section: RolloutConfig, caller: socket.socket | None) -> AgentInfo | ConfigError:
-    limits = section.model_copy(update={"timeout_s": section.timeout_s + _PACKAGES_IMPORT_S})
-    report = supervise(lambda _: _try_import(section), limits, caller)
-    setting = "rollout.agent" if section.agent else "rollout.environment"
-    return report.value or ConfigError(setting, f"cannot be loaded: it {report.failure}.")
+def _load_in_child(config: RolloutConfig, caller: socket.socket | None) -> AgentInfo | ConfigError:
+    limits = config.model_copy(update={"timeout_s": config.timeout_s + _PACKAGES_IMPORT_S})
+    result = supervise(lambda _: _try_import(config), limits, caller)
+    setting = "rollout.agent" if config.agent else "rollout.environment"
+    return result.value or ConfigError(setting, f"cannot be loaded: it {result.failure}.")
 
 
 class _ModelWasCalled(KeyboardInterrupt):
     """Ends a trial import."""
 
 
-def _try_import(section: RolloutConfig) -> AgentInfo | ConfigError:
-    """Imports the program. An import that calls a model, for example for its name, ends there without an error."""
+def _try_import(config: RolloutConfig) -> AgentInfo | ConfigError:
+    """Imports the agent. An import that calls a model, for example for its name, ends there without an error."""
     listener = socket.create_server(("127.0.0.1", 0))
-    address = f"http://127.0.0.1:{listener.getsockname()[1]}/v1"
+    base_url = f"http://127.0.0.1:{listener.getsockname()[1]}/v1"
 
-    def end_import(*_: object) -> None:
+    def end_import(number: int, frame: FrameType | None) -> None:
         raise _ModelWasCalled
 
     def wait_for_call() -> None:
@@ -204,36 +210,36 @@ def _try_import(section: RolloutConfig) -> AgentInfo | ConfigError:
 
     signal.signal(signal.SIGURG, end_import)
     threading.Thread(target=wait_for_call, daemon=True).start()
-    libraries = _LibraryRecorder(section)
-    _set_variables(section, address, Seeds(0, 0))
-    _redirect_clients(address)
-    loaded = AgentInfo()
+    recorder = _LibraryRecorder(config)
+    _set_variables(config, base_url, Seeds(0, 0))
+    _redirect_clients(base_url)
+    info = AgentInfo()
     try:
-        program = _load(section)
-        if section.environment:
-            ignores_columns = not hasattr(program.source, "reset")
-            loaded = AgentInfo(tuple(program.schemas), program.lacks_reward, ignores_columns=ignores_columns)
+        agent = _load(config)
+        if not callable(agent):  # an environment
+            ignores_columns = not hasattr(agent.source, "reset")
+            info = AgentInfo(tuple(agent.schemas), agent.lacks_reward, ignores_columns=ignores_columns)
     except ConfigError as error:
         return error
     except _ModelWasCalled:
         pass
     finally:
         signal.signal(signal.SIGURG, signal.SIG_IGN)
-    return replace(loaded, libraries=libraries.names())
+    return replace(info, libraries=recorder.list_modules())
 
 
 class _LibraryRecorder:
     """Records the installed modules that are imported from now on, and that all conversations can share.
 
-    The record ends at a package whose import reads a variable that raylm or the program has set, because it may create
+    The record ends at a package whose import reads a variable that raylm or the agent has set, because it may create
     a client with it. The fork server does not have these variables.
     """
 
-    def __init__(self, section: RolloutConfig) -> None:
-        self._former_modules = set(sys.modules)
+    def __init__(self, config: RolloutConfig) -> None:
+        self._initial_modules = set(sys.modules)
         self._changed_variables: set[str] = set()
-        self._modules: dict[str, Any] | None = None
-        self._excluded = {_package_of(path) for path in section.program_paths}
+        self._modules: dict[str, ModuleType] | None = None
+        self._excluded = {_parse_package_name(path) for path in config.program_paths}
         recorder = self
 
         class RecordedVariables(os._Environ):  # type: ignore[type-arg]
@@ -241,39 +247,39 @@ class _LibraryRecorder:
                 recorder._note_change(name)
                 super().__setitem__(name, value)
 
-            def __getitem__(self, name: str) -> Any:
+            def __getitem__(self, name: str) -> str:
                 recorder._note_read(name)
                 return super().__getitem__(name)
 
         os.environ.__class__ = RecordedVariables
 
-    def names(self) -> tuple[str, ...]:
+    def list_modules(self) -> tuple[str, ...]:
         """Returns the names of the modules in the order of their import."""
         modules = self._modules or dict(sys.modules)
         return tuple(
             name
             for name, module in modules.items()
-            if name not in self._former_modules
+            if name not in self._initial_modules
             and name.partition(".")[0] not in self._excluded
             and not is_user_file(getattr(module, "__dict__", {}).get("__file__") or "")
         )
 
     def _note_change(self, name: str) -> None:
-        if not self._packages_in_import():
+        if not self._find_importing_packages():
             self._changed_variables.add(name)
 
     def _note_read(self, name: str) -> None:
-        if self._modules is None and name in self._changed_variables and self._packages_in_import():
+        if self._modules is None and name in self._changed_variables and self._find_importing_packages():
             self._modules = dict(sys.modules)
-            self._excluded |= self._packages_in_import()
+            self._excluded |= self._find_importing_packages()
 
-    def _packages_in_import(self) -> set[str]:
+    def _find_importing_packages(self) -> set[str]:
         frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code.co_name == "<module>"]
         names = [frame.f_globals.get("__name__", "") for frame in frames if not is_user_file(frame.f_code.co_filename)]
         return {name.partition(".")[0] for name in names} - self._excluded
 
 
-def _package_of(path: str) -> str:
+def _parse_package_name(path: str) -> str:
     """Returns the top-level name of `file.py:name` or `package.module:name`."""
     module = path.rpartition(":")[0]
     return Path(module).stem if module.endswith(".py") else module.partition(".")[0]

@@ -1,19 +1,19 @@
-"""Runs the programs that talk to the model in online training: agents, and environments with tools.
+"""Runs the agents of online training, and the environments with tools.
 
-The contract with these programs (docs/online-training.md, "What a program can rely on"):
+The contract with the user's code (docs/online-training.md, "What agents and environments can rely on"):
 
-1. Process. Each conversation has its own process, which imports the program's module (fork_server.py).
-2. Random numbers. Each conversation has its own seed, which depends only on `run.seed` and its place in the run. The
+1. Process. Each conversation has its own process, which imports the agent's module (fork_server.py).
+2. Random numbers. Each conversation has its own seed, which depends only on `run.seed` and its position in the run. The
    conversations about one prompt also get a common seed (seeds.py).
-3. Variables. Only for an agent, OPENAI_BASE_URL is the trained model. An environment keeps the user's variables.
+3. Variables. For `rollout.agent`, OPENAI_BASE_URL is the trained model. An environment keeps the user's variables.
 4. Tools. The model can call only the tools whose schemas it gets (environments.py).
 5. Event loop. All asynchronous calls of a conversation run in one event loop.
-6. Time limits. The parent process enforces them, so a program cannot disable them (supervisor.py).
+6. Time limits. The parent process enforces them, so an agent cannot disable them (supervisor.py).
 7. End. `close` and Python's exit handlers run, also after an error or a timeout. Then all child processes are ended.
 
-    engine: Programs --socket--> fork server --fork--> supervisor --fork--> conversation --> its child processes
+    engine: AgentRunner --socket--> fork server --fork--> supervisor --fork--> conversation --> its child processes
 
-The fork server has imported the installed packages that the program needs. Importing the program itself there would be
+The fork server has imported the installed packages that the agent needs. Importing the agent itself there would be
 faster, but all conversations would share its clients and random generators.
 """
 
@@ -44,12 +44,14 @@ _MAX_CONVERSATIONS = 512
 
 
 class AgentOutcome(NamedTuple):
-    """How a program ended. reward: None if it gives none. problem: for the log. has_failed: its conversation must not
-    be trained on."""
+    """How an agent has ended its conversation."""
 
     reward: float | None
+    """None if the agent gives no reward."""
     problem: str = ""
+    """Text for the log."""
     has_failed: bool = False
+    """Whether the conversation must not be trained on."""
 
 
 @dataclass(frozen=True)
@@ -65,13 +67,13 @@ class Assignment:
     """The input of a conversation. See `Programs.run`."""
 
     row: str
-    address: str
+    base_url: str
     seeds: Seeds
 
 
 @dataclass(frozen=True)
 class AgentInfo:
-    """What an import shows about a program."""
+    """The properties of an agent that a trial import shows."""
 
     tools: tuple[dict[str, Any], ...] = ()
     """Schemas of the tools of an environment."""
@@ -83,49 +85,51 @@ class AgentInfo:
     """Whether it is an environment without `reset`, the only method that gets the columns of a row."""
 
 
-def inspect_agent(section: RolloutConfig) -> AgentInfo:
+def inspect_agent(config: RolloutConfig) -> AgentInfo:
     """Imports the agent or environment in another process, in which OPENAI_BASE_URL leads to no model.
 
-    Raises ConfigError if the program cannot be loaded, or if its command does not exist.
+    Raises ConfigError if the agent cannot be loaded, or if its command does not exist.
     """
-    setting = "rollout.agent" if section.agent else "rollout.environment"
-    if section.is_command:
-        if not shutil.which(section.command[0]):
-            problem = f"{section.command[0]} is not an executable file or a command on the PATH."
+    setting = "rollout.agent" if config.agent else "rollout.environment"
+    if config.is_command:
+        if not shutil.which(config.command[0]):
+            problem = f"{config.command[0]} is not an executable file or a command on the PATH."
             raise ConfigError(setting, problem, "Use file.py:name, or a command such as `python agent.py`.")
         return AgentInfo()
-    if section.is_remote:
+    if config.is_remote:
         return AgentInfo()
-    process, connection = _start_python("send_agent_info", section)
+    process, connection = _start_python("send_agent_info", config)
     with process, connection, connection.makefile("rb") as stream:
         reply = stream.read()
     if not reply:
         raise ConfigError(setting, f"the process that loads it ended with exit code {process.returncode}.")
-    loaded: AgentInfo | ConfigError = pickle.loads(reply)  # noqa: S301  (from our own process)
-    if isinstance(loaded, ConfigError):
-        raise loaded
-    return loaded
+    info: AgentInfo | ConfigError = pickle.loads(reply)  # noqa: S301  (from our own process)
+    if isinstance(info, ConfigError):
+        raise info
+    return info
 
 
 class AgentRunner:
-    """Starts the program of a run once for each conversation. Belongs to an event loop."""
+    """Starts the agent of a run once for each conversation. Belongs to an event loop."""
 
-    def __init__(self, section: RolloutConfig) -> None:
-        self._section = section
-        self._free = asyncio.Semaphore(_MAX_CONVERSATIONS)
+    def __init__(self, config: RolloutConfig) -> None:
+        self._config = config
+        self._slots = asyncio.Semaphore(_MAX_CONVERSATIONS)
         self._lock = asyncio.Lock()
         self._server: tuple[subprocess.Popen[bytes], socket.socket] | None = None
 
-    async def run(self, row: str, address: str, seeds: Seeds | None = None) -> AgentOutcome:
-        """Runs the program for a dataset row, and returns when all its processes have ended. If the call is canceled,
-        or if this process ends, the program is stopped as after a timeout.
+    async def run(self, row: str, base_url: str, seeds: Seeds | None = None) -> AgentOutcome:
+        """Runs the agent for a dataset row, and returns when all its processes have ended. If the call is canceled,
+        or if this process ends, the agent is stopped as after a timeout.
 
-        row: see data/tokenization/prompts.py. address: of an OpenAI endpoint. seeds: None draws new ones.
+        row: the prompt and its columns as JSON (data/tokenization/prompts.py).
+        base_url: URL of an OpenAI-compatible server.
+        seeds: None draws new ones.
         """
         seeds = seeds or Seeds(secrets.randbits(SEED_BITS), secrets.randbits(SEED_BITS))
-        async with self._free:
+        async with self._slots:
             try:
-                reply = await self._exchange(pickle.dumps(Assignment(row, address, seeds)))
+                reply = await self._exchange(pickle.dumps(Assignment(row, base_url, seeds)))
             except ConnectionError:
                 reply = b""
         if not reply:
@@ -157,27 +161,27 @@ class AgentRunner:
         """Returns a socket to a new supervisor. Starts the fork server, or replaces it if it was killed."""
         if self._server is None or self._server[0].poll() is not None:
             self.close()
-            self._server = _start_python("serve", self._section)
-        ours, theirs = socket.socketpair()
-        with theirs:
-            socket.send_fds(self._server[1], [b"."], [theirs.fileno()])
-        return ours
+            self._server = _start_python("serve_forks", self._config)
+        parent_socket, child_socket = socket.socketpair()
+        with child_socket:
+            socket.send_fds(self._server[1], [b"."], [child_socket.fileno()])
+        return parent_socket
 
 
-def _start_python(function: str, section: RolloutConfig) -> "tuple[subprocess.Popen[bytes], socket.socket]":
+def _start_python(function: str, config: RolloutConfig) -> "tuple[subprocess.Popen[bytes], socket.socket]":
     """Calls a function of fork_server.py in a new Python process. Returns the process and a socket to it."""
     code = (
         "import json, sys; sys.path[:] = json.loads(sys.argv.pop()); "
         f"from raylm.rollouts.agents.fork_server import main, {function}; main({function})"
     )
-    ours, theirs = socket.socketpair()
-    with theirs:
-        arguments = [str(theirs.fileno()), section.model_dump_json(), json.dumps(list(map(str, sys.path)))]
+    parent_socket, child_socket = socket.socketpair()
+    with child_socket:
+        arguments = [str(child_socket.fileno()), config.model_dump_json(), json.dumps(list(map(str, sys.path)))]
         process = subprocess.Popen(
             [sys.executable, "-c", code, *arguments],
             stdin=subprocess.DEVNULL,
-            pass_fds=[theirs.fileno()],
+            pass_fds=[child_socket.fileno()],
             env={"PYTHONHASHSEED": "0", **os.environ},  # the order of a set is the same in each run
-            start_new_session=True,  # it stops the programs in order when the socket closes, also after ctrl-c
+            start_new_session=True,  # it stops the agents cleanly when the socket closes, also after ctrl-c
         )
-    return process, ours
+    return process, parent_socket

@@ -1,4 +1,4 @@
-"""Makes the random numbers of a program depend on the seed of its conversation, and on nothing else.
+"""Makes the random numbers of an agent depend on the seed of its conversation, and on nothing else.
 
 Three kinds of generators need it: the global ones of `random`, NumPy and PyTorch; those that exist after an import,
 which would repeat the same numbers in each process; and those that are created later without a seed. `secrets`, `uuid`
@@ -9,7 +9,7 @@ import gc
 import os
 import random
 from collections.abc import Iterable
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -25,7 +25,7 @@ def replace_entropy() -> None:
     process and in its forks."""
     seed_with_value = random.Random.seed
 
-    def seed(self: random.Random, a: Any = None, version: int = 2) -> None:
+    def seed(self: random.Random, a: int | float | str | bytes | bytearray | None = None, version: int = 2) -> None:
         seed_with_value(self, _ENTROPY.getrandbits(128) if a is None else a, version)
 
     def seed_fork() -> None:
@@ -47,8 +47,8 @@ def find_generators() -> list[Generator]:
 
 
 def seed_generators(generators: Iterable[Generator], seed: str) -> None:
-    """Seeds the global generators and these. The new state of each also depends on its old state, so generators stay
-    different from each other, in whatever order they are listed."""
+    """Seeds the global generators and `generators`. The new state of each also depends on its old state, so generators
+    stay different from each other, in whatever order they are listed."""
     for generator in {id(generator): generator for generator in generators}.values():
         if isinstance(generator, random.Random):
             generator.seed(_derive(seed, generator.random()))
@@ -62,5 +62,5 @@ def seed_generators(generators: Iterable[Generator], seed: str) -> None:
     torch.manual_seed(_derive(seed, "torch"))
 
 
-def _derive(seed: str, label: object) -> int:
+def _derive(seed: str, label: str | float) -> int:
     return random.Random(f"{seed}:{label}").getrandbits(63)

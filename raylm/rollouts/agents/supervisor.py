@@ -1,6 +1,6 @@
-"""Runs a user's program in a child process, enforces its time limits, and ends all processes that it has started.
+"""Runs an agent in a child process, enforces its time limits, and ends all processes that it has started.
 
-The parent keeps the clock, because a program can replace timers and catch exceptions. At a limit it sends a signal,
+The parent keeps the clock, because an agent can replace timers and catch exceptions. At a limit it sends a signal,
 which raises an exception in the child, so that `finally` blocks and `close` run. It kills a child that does not react.
 Each conversation has its own parent, which adopts orphaned processes and therefore also finds daemons. The cost is a
 second fork.
@@ -21,11 +21,12 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, Pipe, wait
-from typing import IO, Any, Generic, NoReturn, TypeVar
+from types import FrameType
+from typing import IO, Generic, NoReturn, TypeVar
 
 import psutil
 
@@ -39,7 +40,7 @@ _GRACE_S = 5.0
 """Time in which a process must react to a signal."""
 _POLL_S = 1.0
 _INTERRUPT_CALL = signal.SIGUSR1
-_INTERRUPT_PROGRAM = signal.SIGUSR2
+_INTERRUPT_AGENT = signal.SIGUSR2
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _FRAME = re.compile(r'File "(.*)", line (\d+) in (.*)')
@@ -50,38 +51,42 @@ class AgentFailure(Exception):
 
 
 class Interrupted(KeyboardInterrupt):
-    """Stops a program. `except Exception` does not catch a KeyboardInterrupt, and event loops pass it on."""
+    """Stops an agent. `except Exception` does not catch a KeyboardInterrupt, and event loops pass it on."""
 
 
 class _CallInterrupted(KeyboardInterrupt):
-    """Stops one call of a program."""
+    """Stops one call of an agent, such as a tool call."""
 
 
 @dataclass
 class SupervisedResult(Generic[T]):
-    """The result of a supervised function. failure: why there is no value. problems: what else went wrong."""
+    """The result of a supervised function."""
 
     value: T | None = None
     failure: str = ""
+    """Reason why there is no value."""
     problems: list[str] = field(default_factory=list)
+    """Errors that did not make the function fail."""
 
 
 @dataclass(frozen=True)
 class _CallStart:
+    """Message from the child: a call with a time limit of its own begins."""
+
     name: str
     deadline: float
 
 
 class _CallEnd:
-    pass
+    """Message from the child: the call has returned."""
 
 
 class _ClockRestart:
-    pass
+    """Message from the child: `rollout.timeout_s` starts again."""
 
 
 def supervise(
-    work: "Callable[[AgentContext], T]", section: RolloutConfig, caller: socket.socket | None
+    work: "Callable[[AgentContext], T]", config: RolloutConfig, caller: socket.socket | None
 ) -> SupervisedResult[T]:
     """Calls `work` in a child process. Returns when all descendants of this process have ended.
 
@@ -95,13 +100,13 @@ def supervise(
             if caller:
                 caller.close()
             reader.close()
-            AgentContext(writer, section.tool_timeout_s).run(work, trace)
+            AgentContext(writer, config.tool_timeout_s).run(work, trace)
         writer.close()
-        return _Supervisor(process_id, reader, caller, trace, section).watch()
+        return _Supervisor[T](process_id, reader, caller, trace, config).watch()
 
 
 class AgentContext:
-    """The event loop, the time limits and the cleanup of a program. Is used in the child process."""
+    """The event loop, the time limits and the cleanup of an agent. It is used in the child process."""
 
     def __init__(self, writer: Connection, call_timeout_s: float) -> None:
         self._writer = writer
@@ -112,13 +117,13 @@ class AgentContext:
         self._loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self._loop)
 
-    def wait(self, value: Any) -> Any:
+    def wait(self, value: Awaitable[T] | T) -> T:
         """Returns the result of an awaitable, which runs in the event loop of the conversation, or any other value."""
         if not inspect.isawaitable(value):
             return value
-        if self._loop.is_closed():  # by the program
+        if self._loop.is_closed():  # by the agent
             self._loop = asyncio.new_event_loop()
-        asyncio.set_event_loop(self._loop)  # asyncio.run in the program removes it
+        asyncio.set_event_loop(self._loop)  # asyncio.run in the agent removes it
         task = asyncio.ensure_future(value, loop=self._loop)
         with _hide_running_loop():
             try:
@@ -127,7 +132,7 @@ class AgentContext:
                 if task.cancel():  # it was interrupted, and its `finally` blocks have not run
                     self._loop.run_until_complete(asyncio.wait([task]))
 
-    def call(self, name: str, function: Callable[[], Any]) -> Any:
+    def call(self, name: str, function: Callable[[], Awaitable[T] | T]) -> T:
         """Returns the result of a function, which can be asynchronous. Raises TimeoutError after
         `rollout.tool_timeout_s`. name: for messages."""
         try:
@@ -155,24 +160,24 @@ class AgentContext:
         """Registers a function, which can be asynchronous, that runs after the work. name: for messages."""
         self._cleanups.append((name, function))
 
-    def run(self, work: "Callable[[AgentContext], object]", trace: IO[bytes]) -> NoReturn:
-        """Does the work, sends its report, cleans up, and ends the process. trace: gets the stack at a timeout."""
+    def run(self, work: "Callable[[AgentContext], T]", trace: IO[bytes]) -> NoReturn:
+        """Does the work, sends its result, cleans up, and ends the process. trace: gets the stack at a timeout."""
         try:
             os.setsid()
             _set_process_option(_PR_SET_PDEATHSIG, signal.SIGKILL)
             os.register_at_fork(after_in_child=self._writer.close)
             signal.signal(_INTERRUPT_CALL, self._interrupt_call)
-            signal.signal(_INTERRUPT_PROGRAM, self._interrupt_program)
-            faulthandler.register(_INTERRUPT_PROGRAM, trace, all_threads=False, chain=True)  # works in C code too
-            atexit.register(_kill_awaited_children)  # runs after the handlers of the program
-            former_modules = set(sys.modules)
+            signal.signal(_INTERRUPT_AGENT, self._interrupt_agent)
+            faulthandler.register(_INTERRUPT_AGENT, trace, all_threads=False, chain=True)  # works in C code too
+            atexit.register(_kill_awaited_children)  # runs after the handlers of the agent
+            initial_modules = set(sys.modules)
             self._writer.send(self._try(work))
             self._clean_up()
-            _finalize(former_modules)
+            _finalize(initial_modules)
         finally:
             os._exit(0)  # Python's own exit would wait for threads, and is slow with PyTorch
 
-    def _try(self, work: "Callable[[AgentContext], object]") -> SupervisedResult[object]:
+    def _try(self, work: "Callable[[AgentContext], T]") -> SupervisedResult[T]:
         try:
             return SupervisedResult(work(self))
         except AgentFailure as failure:
@@ -198,11 +203,11 @@ class AgentContext:
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._loop.shutdown_asyncgens()
 
-    def _interrupt_call(self, *_: object) -> None:
+    def _interrupt_call(self, number: int, frame: FrameType | None) -> None:
         if time.monotonic() >= self._call_deadline:  # else the call has ended in the meantime
             raise _CallInterrupted
 
-    def _interrupt_program(self, *_: object) -> None:
+    def _interrupt_agent(self, number: int, frame: FrameType | None) -> None:
         if self._is_working:
             raise Interrupted
 
@@ -226,11 +231,11 @@ def _kill_awaited_children() -> None:
             child.kill()
 
 
-def _finalize(former_modules: set[str]) -> None:
+def _finalize(initial_modules: set[str]) -> None:
     """Runs exit handlers and destructors as Python does at its exit, but only deletes the modules of the user."""
     atexit._run_exitfuncs()
     gc.collect()
-    for name in [name for name in reversed(sys.modules) if name not in former_modules]:
+    for name in [name for name in reversed(sys.modules) if name not in initial_modules]:
         namespace = getattr(sys.modules.get(name), "__dict__", {})
         if namespace.get("__file__") and is_user_file(namespace["__file__"]):
             while namespace:
@@ -240,7 +245,7 @@ def _finalize(former_modules: set[str]) -> None:
     sys.stderr.flush()
 
 
-class _Supervisor:
+class _Supervisor(Generic[T]):
     """The parent's side of `supervise`."""
 
     def __init__(
@@ -249,35 +254,35 @@ class _Supervisor:
         reader: Connection,
         caller: socket.socket | None,
         trace: IO[bytes],
-        section: RolloutConfig,
+        config: RolloutConfig,
     ) -> None:
         self._process_id = process_id
         self._reader = reader
         self._sources: list[Connection | socket.socket] = [reader, caller] if caller else [reader]
         self._trace = trace
-        self._section = section
+        self._config = config
         self._problems: list[str] = []
         self._exit_code: int | None = None
 
-    def watch(self) -> SupervisedResult[Any]:
+    def watch(self) -> SupervisedResult[T]:
         try:
-            report = self._wait_for_report()
+            result = self._wait_for_result()
             self._wait_for_cleanup()
         except TimeoutError as error:
             self._interrupt()
-            report = SupervisedResult(failure=f"{error}{self._describe_place()}")
+            result = SupervisedResult(failure=f"{error}{self._describe_location()}")
         except EOFError:
-            report = SupervisedResult(failure=f"ended its process with exit code {self._kill()}")
+            result = SupervisedResult(failure=f"ended its process with exit code {self._kill()}")
         self._kill()
         _end_descendants()
         if sys.platform != "linux":  # orphans were not adopted
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process_id, signal.SIGKILL)
-        report.problems = self._problems
-        return report
+        result.problems = self._problems
+        return result
 
-    def _wait_for_report(self) -> SupervisedResult[Any]:
-        deadline = time.monotonic() + self._section.timeout_s
+    def _wait_for_result(self) -> SupervisedResult[T]:
+        deadline = time.monotonic() + self._config.timeout_s
         while True:
             message = self._receive(deadline)
             if isinstance(message, SupervisedResult):
@@ -285,7 +290,7 @@ class _Supervisor:
             if isinstance(message, _CallStart):
                 self._wait_for_call(message, deadline)
             elif isinstance(message, _ClockRestart):
-                deadline = time.monotonic() + self._section.timeout_s
+                deadline = time.monotonic() + self._config.timeout_s
 
     def _wait_for_call(self, call: _CallStart, deadline: float) -> None:
         try:
@@ -298,11 +303,11 @@ class _Supervisor:
         try:
             self._receive(time.monotonic() + _GRACE_S)
         except TimeoutError:
-            limit_s = self._section.tool_timeout_s
+            limit_s = self._config.tool_timeout_s
             raise TimeoutError(f"{call.name} could not be interrupted after {limit_s:g} s") from None
 
     def _interrupt(self) -> None:
-        os.kill(self._process_id, _INTERRUPT_PROGRAM)
+        os.kill(self._process_id, _INTERRUPT_AGENT)
         deadline = time.monotonic() + _GRACE_S
         with suppress(TimeoutError, EOFError):
             while not isinstance(self._receive(deadline), SupervisedResult):
@@ -310,7 +315,7 @@ class _Supervisor:
             self._wait_for_cleanup()
 
     def _wait_for_cleanup(self) -> None:
-        limit_s = min(self._section.tool_timeout_s, self._section.timeout_s) + _GRACE_S
+        limit_s = min(self._config.tool_timeout_s, self._config.timeout_s) + _GRACE_S
         deadline = time.monotonic() + limit_s
         with suppress(EOFError):
             while time.monotonic() < deadline:  # also if the caller has gone
@@ -318,7 +323,7 @@ class _Supervisor:
                     self._receive(deadline)
             self._problems.append(f"did not finish its cleanup within {limit_s:g} s")
 
-    def _receive(self, deadline: float) -> object:
+    def _receive(self, deadline: float) -> SupervisedResult[T] | _CallStart | _CallEnd | _ClockRestart:
         """Returns the next message that is not a problem. Raises EOFError if the child has ended, and TimeoutError at
         the deadline, or once when the caller has gone."""
         while True:
@@ -336,7 +341,7 @@ class _Supervisor:
                 self._sources = [self._reader]
                 raise TimeoutError("was stopped")
             elif remaining_s <= 0:
-                raise TimeoutError(f"did not end within {self._section.timeout_s:g} s")
+                raise TimeoutError(f"did not end within {self._config.timeout_s:g} s")
 
     def _has_ended(self, options: int) -> bool:
         if self._exit_code is None:
@@ -352,7 +357,7 @@ class _Supervisor:
             self._has_ended(0)
         return self._exit_code
 
-    def _describe_place(self) -> str:
+    def _describe_location(self) -> str:
         """Returns the line of the user's code at which the child was interrupted, or an empty text."""
         self._trace.seek(0)
         for file, line, name in _FRAME.findall(self._trace.read().decode(errors="replace")):

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from websockets.sync.server import serve
 
-from raylm.rollouts.agents.openenv import Actions, describe_observation
+from raylm.rollouts.agents.openenv import ActionParser, describe_observation
 from raylm.rollouts.agents.runner import AgentOutcome, Seeds
 from raylm.rollouts.agents.supervisor import AgentFailure
 from tests.rollouts.agents.conversations import Message, run, scripted_model
@@ -39,16 +39,16 @@ def schema_of(*required: str, **fields: Message) -> Message:
     ],
 )
 def test_an_answer_becomes_an_action(schema: Message | None, field: str | None, answer: str, action: Message) -> None:
-    assert Actions(schema, field).parse(answer) == action
+    assert ActionParser(schema, field).parse(answer) == action
 
 
 def test_the_model_is_shown_an_action_of_several_fields() -> None:
-    assert '"required": ["x", "y"]' in Actions(schema_of("x", "y", x=NUMBER, y=NUMBER), None).instruction
+    assert '"required": ["x", "y"]' in ActionParser(schema_of("x", "y", x=NUMBER, y=NUMBER), None).instruction
 
 
 def test_a_field_that_the_server_lacks_is_refused() -> None:
     with pytest.raises(AgentFailure, match="The server expects code"):
-        Actions(schema_of("code", code=TEXT), "text")
+        ActionParser(schema_of("code", code=TEXT), "text")
 
 
 @pytest.mark.parametrize(
