@@ -17,21 +17,21 @@ from typing import Any
 
 from raylm.config.limits import LimitsConfig
 from raylm.serving.middleware import access_log
-from raylm.serving.middleware.admission import Guard, GuardSettings
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.asgi import CONSENT
-from raylm.serving.middleware.auth import ApiKey, digest
-from raylm.serving.middleware.usage import Metered, engine_states
-from raylm.serving.recording.recorder import Recorded, Recorder, assign_id
+from raylm.serving.middleware.auth import ApiKey, hash_key
+from raylm.serving.middleware.usage import UsageMiddleware, get_engine_states
+from raylm.serving.recording.recorder import Recorder, RecordingMiddleware, assign_id
 
-KEY = ApiKey("one", digest("s3cret"))
-HUNDRED = (*(ApiKey(str(number), digest(str(number))) for number in range(99)), KEY)
+KEY = ApiKey("one", hash_key("s3cret"))
+HUNDRED = (*(ApiKey(str(number), hash_key(str(number))) for number in range(99)), KEY)
 PLENTY = LimitsConfig(max_concurrent=64, request_timeout_s=60, requests_per_minute=10**9, tokens_per_minute=10**9)
-KINDS: dict[str, GuardSettings | None] = {
+KINDS: dict[str, AdmissionSettings | None] = {
     "no guard": None,
-    "one key, no access log": GuardSettings((KEY,), access_log=False),
-    "one key, access log (as shipped)": GuardSettings((KEY,)),
-    "100 keys, access log": GuardSettings(HUNDRED),
-    "one key, access log, all limits": GuardSettings((KEY,), PLENTY),
+    "one key, no access log": AdmissionSettings((KEY,), access_log=False),
+    "one key, access log (as shipped)": AdmissionSettings((KEY,)),
+    "100 keys, access log": AdmissionSettings(HUNDRED),
+    "one key, access log, all limits": AdmissionSettings((KEY,), PLENTY),
 }
 SCOPE = {
     CONSENT: "one",
@@ -69,12 +69,12 @@ def recorded_app(chunks: int, recorder: Recorder | None) -> Any:
     async def answer(scope: Any, _receive: Any, send: Any) -> None:
         assign_id(scope, content)
         state.external_req_id = f"chatcmpl-{content['request_id']}"
-        engine_states().append(state)
+        get_engine_states().append(state)
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
         for event in events:
             await send({"type": "http.response.body", "body": event, "more_body": True})
 
-    return Metered(Recorded(answer, "m", recorder, None), None, "m")
+    return UsageMiddleware(RecordingMiddleware(answer, "m", recorder, None), None, "m")
 
 
 def app_of(chunks: int) -> Any:
@@ -118,14 +118,14 @@ def main() -> None:
     options = parser.parse_args()
     table: dict[str, dict[str, float]] = {}
     with tempfile.TemporaryDirectory() as folder:
-        access_log.write_to(Path(folder) / "access.log")
+        access_log.open_access_log(Path(folder) / "access.log")
         recorder = Recorder(f"{folder}/traffic")
         for chunks, requests in ((1, 4000), (101, 400)):
             best = dict.fromkeys((*KINDS, "not recorded", RECORDED), float("inf"))
             for _ in range(options.rounds):
                 for kind, settings in KINDS.items():
                     app = app_of(chunks)
-                    app = Guard(app, settings) if settings else app
+                    app = AdmissionMiddleware(app, settings) if settings else app
                     best[kind] = min(best[kind], asyncio.run(microseconds(app, requests)))
                 for kind, target in (("not recorded", None), (RECORDED, recorder)):
                     app = recorded_app(chunks, target)
@@ -134,7 +134,7 @@ def main() -> None:
             for kind, value in best.items():
                 base = without if kind == RECORDED else best["no guard"]
                 table.setdefault(kind, {})["µs, complete" if chunks == 1 else "µs, 100 chunks"] = round(value - base, 1)
-        access_log.write_to(None)
+        access_log.open_access_log(None)
     print(f"{'microseconds a request':36}{'1 chunk':>10}{'101 chunks':>12}")
     for kind, row in table.items():
         print(f"{kind:36}{row['µs, complete']:10.1f}{row['µs, 100 chunks']:12.1f}")

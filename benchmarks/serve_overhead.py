@@ -34,7 +34,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
 from raylm.models.folder import resolve_model_folder
-from raylm.serving.application import replica_environment
+from raylm.serving.application import make_replica_environment
 from raylm.serving.server import serve
 from tests.ports import free_port
 
@@ -164,7 +164,7 @@ def bare_server(config: ServeConfig, name: str) -> Iterator[str]:
     command += ["--served-model-name", name, "--dtype", config.dtype, *EAGER]
     command += ["--kv-cache-memory-bytes", str(KV_CACHE_BYTES), "--max-model-len", str(config.max_model_len)]
     command += ["--host", "127.0.0.1", "--port", str(port), "--disable-uvicorn-access-log"]
-    with running(command, os.environ | replica_environment(config, on_cpu=ON_CPU), port):
+    with running(command, os.environ | make_replica_environment(config, on_cpu=ON_CPU), port):
         yield f"http://127.0.0.1:{port}"
 
 
@@ -242,7 +242,7 @@ def run_ray_llm(folder: str, port: int) -> None:
             "max_model_len": config.max_model_len,
         },
         placement_group_config={"bundles": [{"CPU": 1}]},
-        runtime_env={"env_vars": dict(replica_environment(config, on_cpu=ON_CPU))},
+        runtime_env={"env_vars": dict(make_replica_environment(config, on_cpu=ON_CPU))},
     )
     ray_serve.run(build_openai_app({"llm_configs": [model]}), blocking=True)
 
@@ -267,7 +267,7 @@ def compare_loads(name: str, bare: str, other: str, loads: list[Load], rounds: i
 def measure_start(folder: str) -> dict[str, dict[str, float]]:
     """Of `raylm serve` and of the bare server: seconds to the first answer, and idle, MiB and share of a core."""
     config = config_of("tiny", folder)
-    environment = os.environ | replica_environment(config, on_cpu=ON_CPU)
+    environment = os.environ | make_replica_environment(config, on_cpu=ON_CPU)
     bare = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", "--model", folder, "--dtype", "float32"]
     bare += [*EAGER, "--kv-cache-memory-bytes", str(KV_CACHE_BYTES), "--max-model-len", "1024", "--port"]
     ours = [

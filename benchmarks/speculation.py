@@ -34,8 +34,8 @@ from raylm.config.serving import ServeConfig
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.acceptance_rate import compute_acceptance, parse_draft_counts
 from raylm.models.folder import resolve_model_folder
-from raylm.serving.application import replica_environment
-from raylm.serving.engine_args import command_line
+from raylm.serving.application import make_replica_environment
+from raylm.serving.engine_args import build_vllm_argv
 from raylm.utils.dtypes import has_native_bf16
 from tests.serving.servers import bare_server
 
@@ -117,10 +117,10 @@ def measure_load(url: str, tasks: Sequence[Messages], *, concurrency: int, max_t
 @contextmanager
 def server(config: ServeConfig) -> Iterator[str]:
     """vLLM's server with the arguments and variables of our replica's engine. Yields its address when it answers."""
-    words = command_line(
+    words = build_vllm_argv(
         config, resolve_model_folder(config.model), on_cpu=True, native_bf16=has_native_bf16(torch.device("cpu"))
     )
-    variables = replica_environment(config, on_cpu=True)
+    variables = make_replica_environment(config, on_cpu=True)
     with tempfile.TemporaryDirectory() as folder, bare_server(words, variables, Path(folder) / "log") as url:
         yield url
 

@@ -309,14 +309,14 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> "Abstrac
     return connect_to_ray(address, num_cpus=num_cpus or (os.cpu_count() or 1) + 1)
 
 
-def verify(address: str, model: str | Path, api_key: str | None = None) -> "Verification":
+def verify_server(address: str, model: str | Path, api_key: str | None = None) -> "Verification":
     """Says whether a server runs a trained model, with its tokenizer and chat template (docs/serving.md).
 
     address: of a server of raylm or vLLM, also with `#NAME` for one of its models. model: run directory, or folder of
     an exported model or adapter. The `verdict` of the result is `yes`, `no` or `cannot tell`, and only
     the first result is true. Raises RaylmError if the server does not answer, refuses the key or has no model NAME.
     """
-    from raylm.serving.verify import verify as verify_server
+    from raylm.serving.verify import verify_server as verify_server
 
     return verify_server(address, Path(model).expanduser(), api_key)
 

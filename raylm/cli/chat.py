@@ -10,7 +10,7 @@ from typing import Any
 from raylm.data.formats.images import as_data_url
 from raylm.data.schema import RowProblem
 from raylm.errors import ServingError
-from raylm.serving.client import connect
+from raylm.serving.client import connect_to_server
 from raylm.utils.urls import hide_secrets
 
 HELP = "/image FILE adds an image, /reset starts over, /quit leaves, ctrl-c stops an answer."
@@ -37,7 +37,7 @@ def chat_in_terminal(
     Raises ServingError if the server does not answer or does not serve the model.
     """
     write = write or _write
-    client, model = connect(url, api_key, model)
+    client, model = connect_to_server(url, api_key, model)
     beginning: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
     if once is not None:
         for text in _stream_answer(client, model, [*beginning, _question(once, images)], max_tokens):

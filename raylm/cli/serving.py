@@ -86,7 +86,7 @@ def _with_adapter(options: Any) -> list[str]:
 
 def _deploy(options: Any) -> None:
     from raylm.config.serving import load_server
-    from raylm.serving.deploy import delete, deployed, plan_deployment, roll_back
+    from raylm.serving.deploy import delete_deployment, describe_deployment, plan_deployment, roll_back
 
     arguments = [item for item in (options.model, *options.overrides) if item is not None]
     if options.status or options.rollback or options.delete:
@@ -96,10 +96,13 @@ def _deploy(options: Any) -> None:
             raise ConfigError(settings[0], "cannot be combined with this option.", "Only cluster_address=… can.")
         address = addresses[-1].partition("=")[2] if addresses else None
         if options.delete:
-            delete(address)
+            delete_deployment(address)
             _print({"deleted": True}, options)
         else:
-            _print(dataclasses.asdict(roll_back(address, settings) if options.rollback else deployed(address)), options)
+            _print(
+                dataclasses.asdict(roll_back(address, settings) if options.rollback else describe_deployment(address)),
+                options,
+            )
         return
     if not arguments or "=" in arguments[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status, --rollback or --delete.")

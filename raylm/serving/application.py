@@ -7,10 +7,10 @@ from typing import Any
 from raylm.config.engine import gpus_of_engine, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
-from raylm.serving.plan import PlannedModel, ServePlan, fingerprint, plan_server, warn_if_open
+from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server, warn_if_open
 from raylm.utils.ray_internals import set_deployment_options
 
-GATEWAY = "gateway"
+GATEWAY_DEPLOYMENT = "gateway"
 
 DeploymentOptions = Mapping[str, Mapping[str, Any]]
 """Name of a deployment -> arguments of Serve's `Deployment.options`."""
@@ -70,12 +70,12 @@ def build_application(
     cors = _cors([model.args.engine for model in plan.models])
     gateway = serve.deployment(
         serve.ingress()(Gateway),
-        name=GATEWAY,
+        name=GATEWAY_DEPLOYMENT,
         ray_actor_options={"num_cpus": 0},
         graceful_shutdown_timeout_s=max(model.args.drain_timeout_s for model in running),
         **_COMMON,
     )
-    version = fingerprint(routes, plan.guard, cors, sorted(engines))
+    version = compute_version(routes, plan.guard, cors, sorted(engines))
     return bind(set_deployment_options(gateway, version=version), routes, engines, plan.guard, cors, plan=plan)
 
 
@@ -113,7 +113,7 @@ def _deployment(replica: type, model: PlannedModel) -> Any:
         options["placement_group_bundles"] = [{"CPU": args.num_cpus, "GPU": 1}, *ranks]
         options["placement_group_strategy"] = "PACK"
         gpus = 0
-    environment = replica_environment(args, on_cpu=model.num_gpus == 0, alone=model.is_alone)
+    environment = make_replica_environment(args, on_cpu=model.num_gpus == 0, alone=model.is_alone)
     deployment = serve.deployment(
         replica,
         name=model.deployment,
@@ -141,7 +141,7 @@ _COMMON: dict[str, Any] = {
 }
 
 
-def replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = True) -> dict[str, str]:
+def make_replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = True) -> dict[str, str]:
     """Returns the environment variables of a replica and its engine.
 
     Without a GPU, the engine runs the model in its own process instead of a worker process, which saves one process

@@ -14,14 +14,14 @@ from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ClusterError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_config_json
 from raylm.models.rope import check_lengths
-from raylm.serving.engine_check import template_warning
+from raylm.serving.engine_check import describe_template_mismatch
 from raylm.utils.formatting import format_count
 from raylm.utils.imports import load_function
 
 logger = logging.getLogger(__name__)
 
 
-def check_model(args: ModelArgs, folder: str) -> None:
+def check_servable_model(args: ModelArgs, folder: str) -> None:
     """Raises ModelError for an adapter, and ConfigError for a `max_model_len` above the model's limit or a
     `record_filter` that cannot be loaded.
 
@@ -44,7 +44,7 @@ _PURPOSES = {
 """What each format of quantized weights is good for."""
 
 
-def check_fewer_bits(model: str, folder: str, *, use_gpu: bool) -> None:
+def check_quantization(model: str, folder: str, *, use_gpu: bool) -> None:
     """Logs what the type of a quantized model is good for. Raises ModelError if this processor cannot run it."""
     form = (read_config_json(folder).get("quantization_config") or {}).get("format")
     if form in _PURPOSES:
@@ -67,7 +67,7 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
         )
     if not args.verify:
         logger.info("%s: verify=false, so replicas do not check the weights of the model and its adapters", args.model)
-    if warning := template_warning(args, find_probe(folder, args.engine.get("revision")), args.model):
+    if warning := describe_template_mismatch(args, find_probe(folder, args.engine.get("revision")), args.model):
         logger.warning("%s", warning)
     if args.engine.get("trust_remote_code"):
         logger.warning(

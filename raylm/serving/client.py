@@ -6,7 +6,7 @@ from raylm.errors import ServingError, suggest_name
 from raylm.utils.urls import LOOPBACK, hide_secrets
 
 
-def connect(url: str, api_key: str | None, wanted: str | None) -> tuple[Any, str]:
+def connect_to_server(url: str, api_key: str | None, wanted: str | None) -> tuple[Any, str]:
     """Returns a client, and the name of the wanted model or adapter, by default the first that the server lists.
 
     Raises ServingError if the server does not answer, refuses the key, or does not serve the model.

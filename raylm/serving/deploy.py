@@ -18,12 +18,12 @@ from raylm.errors import ClusterError, ServingError
 from raylm.runs.fingerprint import File, fingerprint_content
 from raylm.runs.progress import show_phases
 from raylm.serving import revisions
-from raylm.serving.application import GATEWAY, build_application
+from raylm.serving.application import GATEWAY_DEPLOYMENT, build_application
 from raylm.serving.plan import ServePlan, plan_server, warn_if_open
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
-from raylm.serving.status import APP_NAME, find_application, hide_serve_log, loading_phase, run_application
-from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
+from raylm.serving.status import APP_NAME, describe_loading, find_application, hide_serve_log, run_application
+from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
 from raylm.utils.cluster import call_on_nodes, connect_to_ray, list_other_nodes
 from raylm.utils.code_files import find_code_files
 from raylm.utils.formatting import join_names
@@ -63,7 +63,7 @@ def deploy_app(config: ServeConfig) -> Deployment:
     """
     with show_phases("connecting to the cluster") as begin, _cluster(config.cluster_address), _exclusively():
         running = read_running_plans()
-        plan = _plan(config, running, named_settings(config))
+        plan = _plan(config, running, list_explicit_settings(config))
         previous = running[0] if running else None
         revisions.store(revisions.including(previous))  # first, for a rollback after this process was killed
         _replace(plan, previous, begin)
@@ -74,7 +74,7 @@ def deploy_app(config: ServeConfig) -> Deployment:
 def plan_deployment(config: ServeConfig) -> ServePlan:
     """Returns the plan that `deploy_app` would run, without starting anything. Raises RaylmError."""
     with _cluster(config.cluster_address):
-        return _plan(config, read_running_plans(), named_settings(config))
+        return _plan(config, read_running_plans(), list_explicit_settings(config))
 
 
 def _plan(config: ServeConfig, running: Sequence[ServePlan], named: Collection[str]) -> ServePlan:
@@ -107,7 +107,7 @@ def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> 
         if len(stored) < 2:
             raise ServingError("rollback", "there is no previous version.", "Deploy the version that you want.")
         config = stored[-2].load_config(changes)
-        plan = _plan(config, running, named_overrides(changes))
+        plan = _plan(config, running, list_explicit_overrides(changes))
         _replace(plan, current, begin)
         restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.guard.keys))
         revisions.store([*stored[:-2], restored])
@@ -115,13 +115,13 @@ def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> 
         return _describe()
 
 
-def deployed(cluster_address: str | None = None) -> Deployment:
+def describe_deployment(cluster_address: str | None = None) -> Deployment:
     """Returns the deployed application. Raises ServingError if there is none."""
     with _cluster(cluster_address):
         return _describe()
 
 
-def delete(cluster_address: str | None = None) -> None:
+def delete_deployment(cluster_address: str | None = None) -> None:
     """Deletes the application and its stored configurations. Shuts Serve down if no other application runs on it."""
     from ray import serve
 
@@ -146,10 +146,10 @@ def _replace(plan: ServePlan, previous: ServePlan | None, begin: Callable[[str],
     options = read_running_options(previous) if previous else {}
     if all(options.get(model.deployment, {}).get("version") == model.version for model in plan.models):
         logger.info("no model restarts, because their settings and files are the same")
-    of_removed = {name: values for name, values in options.items() if name not in (*deployments, GATEWAY)}
+    of_removed = {name: values for name, values in options.items() if name not in (*deployments, GATEWAY_DEPLOYMENT)}
     begin("starting Ray Serve")
     proxy = start_proxy(plan.config, lasting=True)
-    begin(loading_phase(plan))
+    begin(describe_loading(plan))
     try:
         run_application(build_application(plan, removed, of_removed), plan, proxy.url)
         if removed:

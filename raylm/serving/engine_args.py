@@ -10,7 +10,7 @@ from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import make_tool_options
 from raylm.engines.vllm_engine import resolve_cpu_dtype
 from raylm.models.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
-from raylm.serving.lora.checks import engine_settings
+from raylm.serving.lora.checks import make_lora_options
 
 # Arguments that users cannot set in `engine`, and the options that set them instead.
 RESERVED = {
@@ -40,12 +40,12 @@ def is_pooling(args: ModelArgs) -> bool:
     return is_embedding_model(args.model) or has_score_head(read_config_json(args.model).get("architectures"))
 
 
-def model_name(args: ModelArgs) -> str:
+def get_served_name(args: ModelArgs) -> str:
     """Returns the name that clients send as `model`: `name`, or that of the folder, file or run."""
     return args.name or derive_model_name(args.model)
 
 
-def command_line(
+def build_vllm_argv(
     args: ModelArgs, folder: str, *, on_cpu: bool, native_bf16: bool, tokenizer: str | None = None
 ) -> list[str]:
     """Returns arguments for vLLM's `make_arg_parser`. Values in `engine` override our defaults.
@@ -54,7 +54,7 @@ def command_line(
     tokenizer: folder of the tokenizer, if it is not `folder`. Raises ModelError if the draft of `speculation` does not
     fit the model, and ConfigError if `engine` sets an argument that speculation needs.
     """
-    names = [model_name(args), *args.aliases]
+    names = [get_served_name(args), *args.aliases]
     settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": args.dtype}
     if args.max_model_len is not None:
         settings["max_model_len"] = args.max_model_len
@@ -66,7 +66,7 @@ def command_line(
     settings |= make_speculation_options(
         args.speculation, folder, use_gpu=not on_cpu, max_model_len=args.max_model_len, engine=args.engine
     )
-    settings |= engine_settings(args, on_cpu=on_cpu)  # its worker extension includes that of speculation
+    settings |= make_lora_options(args, on_cpu=on_cpu)  # its worker extension includes that of speculation
     settings |= make_tool_options(args.tool_call_parser, args.engine, tokenizer or folder) | args.engine
     settings["allowed_media_domains"] = settings.get("allowed_media_domains") or [NO_DOMAIN]
     return [word for key, value in settings.items() for word in _words(key, value)]

@@ -60,7 +60,7 @@ class EngineCheck:
         """Raises ModelError if a loaded adapter gives other log-probabilities than its files. request: its
         LoRARequest."""
         probe = read_probe(Path(request.lora_path))
-        if warning := await asyncio.to_thread(template_warning, self._args, probe, f"adapter {name}"):
+        if warning := await asyncio.to_thread(describe_template_mismatch, self._args, probe, f"adapter {name}"):
             logger.warning("%s", warning)
         if probe := await self._usable(probe, f"adapter {name}"):
             remedy = "Serve it with the model that it was trained on, and copy all of its files from one export."
@@ -143,7 +143,7 @@ class EngineCheck:
         return SHORT_NAMES[str(self._engine.model_config.dtype).removeprefix("torch.")]
 
 
-def template_warning(args: ModelArgs, probe: Probe | None, where: str) -> str | None:
+def describe_template_mismatch(args: ModelArgs, probe: Probe | None, where: str) -> str | None:
     """Returns a warning if a server has another chat template than the training of a model or adapter."""
     if not (args.verify and probe and probe.template):
         return None

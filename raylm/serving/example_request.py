@@ -15,7 +15,7 @@ from raylm.serving.engine_args import is_pooling
 from raylm.serving.middleware.auth import KEY_VARIABLE
 
 
-def curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
+def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
     """Returns a curl command for a first request to a server.
 
     The shell reads the API key, so the command does not contain it. url: `http://HOST:PORT`. model: name that clients

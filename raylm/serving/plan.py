@@ -28,16 +28,16 @@ from raylm.engines.vllm_engine import resolve_cpu_dtype
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.runs.fingerprint import Code, Model, fingerprint_content, fingerprint_engine_files
-from raylm.serving.checks import check_cluster, check_fewer_bits, check_model, check_tls, warn_about_model
-from raylm.serving.engine_args import RESERVED, command_line, is_pooling, model_name
+from raylm.serving.checks import check_cluster, check_quantization, check_servable_model, check_tls, warn_about_model
+from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name, is_pooling
 from raylm.serving.lora.checks import resolve_adapters
-from raylm.serving.middleware.admission import GuardSettings, guard_settings
+from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.utils.urls import LOOPBACK
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
-DIRECT = "engine"
+DIRECT_DEPLOYMENT = "engine"
 """Name of the deployment that clients reach without a gateway."""
 _MODEL_KEYS = set(ModelArgs.model_fields)
 _KEYS_OF_ONE_ENTRY = {"model", "name", "aliases"}
@@ -79,7 +79,7 @@ class ServePlan(BaseConfig):
     config: ServeConfig
     """The configuration with absolute paths and with all models in `models`, from which it can be planned again."""
     models: tuple[PlannedModel, ...]
-    guard: GuardSettings = Field(exclude=True)
+    guard: AdmissionSettings = Field(exclude=True)
     has_gateway: bool
 
     @property
@@ -112,8 +112,8 @@ def plan_server(
     whether the cluster may get more nodes, so that the replicas do not have to fit yet. Raises ConfigError, ModelError,
     ServingError or ClusterError. Their message names the entry of `models`.
     """
-    nodes = cluster_nodes() if nodes is None else nodes
-    guard = guard_settings(config)
+    nodes = list_node_resources() if nodes is None else nodes
+    guard = load_admission_settings(config)
     if config.tls_cert_file and config.tls_key_file:
         check_tls(config.tls_cert_file, config.tls_key_file)
     warn_if_open(guard, config.host)
@@ -130,13 +130,13 @@ def plan_server(
     return ServePlan(config=resolved, models=tuple(models), guard=guard, has_gateway=has_gateway)
 
 
-def warn_if_open(guard: GuardSettings, host: str) -> None:
+def warn_if_open(guard: AdmissionSettings, host: str) -> None:
     """Logs a warning if other machines can use the server without an API key. host: address on which it listens."""
     if not guard.keys and host not in LOOPBACK:
         logger.warning("host %s is reachable from other machines without an API key: set api_key_file", host)
 
 
-def cluster_nodes() -> list[dict[str, float]]:
+def list_node_resources() -> list[dict[str, float]]:
     """Returns the resources of each node of the connected Ray, else of this machine, where a local Ray would start."""
     import ray
 
@@ -169,7 +169,10 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
         explicit = entry.model_dump(include=_MODEL_KEYS, exclude_unset=True)
         replaced = _ADAPTER_KEYS if _ADAPTER_KEYS & explicit.keys() else set()
         settings = {key: value for key, value in shared.items() if key not in replaced} | explicit
-        settings |= {"engine": {**shared.get("engine", {}), **explicit.get("engine", {})}, "name": model_name(entry)}
+        settings |= {
+            "engine": {**shared.get("engine", {}), **explicit.get("engine", {})},
+            "name": get_served_name(entry),
+        }
         with _errors_of_entry(config, index, entry):
             settings["model"] = locate_model(find_exported_model(entry.model)).path
             model = load_config(ModelArgs, settings)
@@ -180,7 +183,7 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
                 model = model.model_copy(update={"record": None, "record_filter": None})
             if model.speculation:
                 model = model.model_copy(update={"speculation": make_draft_path_absolute(model.speculation)})
-            for name in (model_name(model), *model.aliases):
+            for name in (get_served_name(model), *model.aliases):
                 other = owners.setdefault(_without_punctuation(name), index)
                 if other != index or [model.name, *model.aliases].count(name) > 1:
                     problem = f"is also the name of models.{other}, or too similar to it."
@@ -189,21 +192,21 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
     return models
 
 
-def deployment_name(model: ModelArgs) -> str:
+def make_deployment_name(model: ModelArgs) -> str:
     """Returns the name of a model's Serve deployment behind a gateway."""
-    return f"engine-{_without_punctuation(model_name(model))}"
+    return f"engine-{_without_punctuation(get_served_name(model))}"
 
 
 def _without_punctuation(name: str) -> str:
     return re.sub(r"[^\w.-]", "-", name)
 
 
-def fingerprint(*parts: Any) -> str:
+def compute_version(*parts: Any) -> str:
     """Returns 16 hexadecimal digits that change with the parts and with the version of raylm."""
     return hashlib.sha256(repr([__version__, *parts]).encode()).hexdigest()[:16]
 
 
-def version_of(args: ModelArgs, guard: GuardSettings | None = None) -> str:
+def compute_replica_version(args: ModelArgs, guard: AdmissionSettings | None = None) -> str:
     """Returns the version of a model's replicas, which changes with their settings and the content that these name.
 
     If deployments had no explicit version, Serve would restart every model at each upgrade. Adapters do not count,
@@ -216,17 +219,17 @@ def version_of(args: ModelArgs, guard: GuardSettings | None = None) -> str:
         contents.append(Code([args.record_filter]))
     identities = [fingerprint_content(content) for content in contents]
     settings = args.model_dump_json(exclude=_DEPLOYMENT_KEYS)
-    return fingerprint(settings, identities, fingerprint_engine_files(args.engine), guard)
+    return compute_version(settings, identities, fingerprint_engine_files(args.engine), guard)
 
 
-def _plan_model(entry: ModelArgs, guard: GuardSettings | None, has_gpus: bool, *, is_alone: bool) -> PlannedModel:
+def _plan_model(entry: ModelArgs, guard: AdmissionSettings | None, has_gpus: bool, *, is_alone: bool) -> PlannedModel:
     """Checks and plans one model. guard: admission control in its replicas; None behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
     folder = resolve_model_folder(entry.model)
-    check_model(entry, folder)
+    check_servable_model(entry, folder)
     warn_about_model(entry, folder)
     num_gpus = float(gpus_of_engine(entry.engine) * has_gpus if entry.num_gpus == "auto" else entry.num_gpus)
-    check_fewer_bits(entry.model, folder, use_gpu=num_gpus > 0)
+    check_quantization(entry.model, folder, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if num_gpus == 0:
         resolve_cpu_dtype(entry.dtype, folder)
@@ -237,11 +240,11 @@ def _plan_model(entry: ModelArgs, guard: GuardSettings | None, has_gpus: bool, *
     args = entry.model_copy(update=survey.settings)
     return PlannedModel(
         args=args,
-        deployment=DIRECT if guard else deployment_name(args),
+        deployment=DIRECT_DEPLOYMENT if guard else make_deployment_name(args),
         num_gpus=num_gpus,
         adapters=survey.accepted,
         is_alone=is_alone,
-        version=version_of(args, guard),
+        version=compute_replica_version(args, guard),
     )
 
 
@@ -255,10 +258,10 @@ def _engine_words(model: PlannedModel) -> list[str]:
     folder = resolve_model_folder(args.model)
     native_bf16 = has_native_bf16(torch.device("cpu"))
     tokenizer = find_tokenizer_folder(folder, args.engine)
-    return command_line(args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer)
+    return build_vllm_argv(args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer)
 
 
-def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], guard: GuardSettings) -> bool:
+def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], guard: AdmissionSettings) -> bool:
     """Returns whether requests must be routed or counted before they reach an engine."""
     has_limits = any(getattr(item, key, None) for item in (config.limits, *guard.keys) for key in _COUNTED)
     return (
@@ -276,5 +279,5 @@ def _errors_of_entry(config: ServeArgs, index: int, entry: ModelArgs) -> Iterato
     try:
         yield
     except RaylmError as error:
-        where = f"models.{index} ({model_name(entry)}): {error.where}" if config.models else error.where
+        where = f"models.{index} ({get_served_name(entry)}): {error.where}" if config.models else error.where
         raise type(error)(where, error.problem, error.remedy) from None

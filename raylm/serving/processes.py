@@ -21,7 +21,7 @@ _GRACE_S = 5.0
 _LOOK_S = 0.25
 
 
-class Descendants:
+class ChildProcesses:
     """Processes that this one has started, directly or indirectly, since the object was created."""
 
     def __init__(self) -> None:
@@ -74,12 +74,12 @@ class Descendants:
 
 
 @contextmanager
-def no_process_left(*, has_own_ray: bool = False) -> Iterator[Descendants]:
+def clean_up_processes(*, has_own_ray: bool = False) -> Iterator[ChildProcesses]:
     """Ends the processes that a Ray session in the block leaves behind. SIGTERM ends the block as ctrl-c does.
 
     has_own_ray: whether the block starts a local Ray.
     """
-    descendants = Descendants()
+    descendants = ChildProcesses()
 
     def unwind(*_: Any) -> NoReturn:
         import ray

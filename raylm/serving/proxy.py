@@ -51,7 +51,7 @@ class HttpProxy:
 
 
 @contextmanager
-def http_proxy(config: ServeConfig) -> Iterator[HttpProxy]:
+def run_proxy(config: ServeConfig) -> Iterator[HttpProxy]:
     """Calls `start_proxy`, and shuts Serve down at the end of the block if that call has started it."""
     proxy = start_proxy(config, lasting=False)
     try:
@@ -86,7 +86,7 @@ def start_proxy(config: ServeConfig, *, lasting: bool) -> HttpProxy:
     scratch = tempfile.mkdtemp(prefix="raylm-serve-", dir="/tmp")
     call_on_nodes([node["NodeID"] for node in list_other_nodes()], make_private, scratch)
     drains = lasting or any(model.is_autoscaled for model in (config, *config.models))
-    variables = controller_environment(proxy, scratch, port=config.port, drains=drains)
+    variables = make_controller_environment(proxy, scratch, port=config.port, drains=drains)
     tls = {"ssl_certfile": config.tls_cert_file, "ssl_keyfile": config.tls_key_file}
     try:
         serve.start(
@@ -141,7 +141,7 @@ def choose_proxy(config: ServeConfig, *, num_nodes: int) -> str:
     return "haproxy" if installed and reachable else "python"
 
 
-def controller_environment(proxy: str, scratch: str, *, port: int, drains: bool = False) -> dict[str, str]:
+def make_controller_environment(proxy: str, scratch: str, *, port: int, drains: bool = False) -> dict[str, str]:
     """Returns environment variables for the Serve controller, which proxies and replicas inherit.
 
     scratch: a private folder for HAProxy's configuration and sockets. port: the server's own port. drains: whether

@@ -32,19 +32,19 @@ from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool
 from raylm.engines.vllm_engine import check_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
 from raylm.models.folder import resolve_model_folder
-from raylm.serving.engine_args import command_line, model_name
+from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
-from raylm.serving.lora.routes import check_bases, serve_adapters
-from raylm.serving.middleware.access_log import write_beside_the_replica_log
-from raylm.serving.middleware.admission import Guard, GuardSettings
-from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
-from raylm.serving.middleware.metrics import request_counters
-from raylm.serving.middleware.usage import Metered, watch
+from raylm.serving.lora.routes import check_base_models, serve_adapters
+from raylm.serving.middleware.access_log import open_replica_access_log
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.auth import DEFAULT_KEY_NAME, KEY_VARIABLE, ApiKey, hash_key
+from raylm.serving.middleware.metrics import make_request_counter
+from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
 from raylm.serving.recording.feedback import add_feedback_route
-from raylm.serving.recording.recorder import Recorded, Recorder
-from raylm.serving.request_validation import check_requests
+from raylm.serving.recording.recorder import Recorder, RecordingMiddleware
+from raylm.serving.request_validation import add_request_validation
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
@@ -62,7 +62,7 @@ class Replica:
     async def __init__(  # type: ignore[misc]  # Serve awaits it
         self,
         args: ModelArgs,
-        guard: GuardSettings | None,
+        guard: AdmissionSettings | None,
         adapters: Mapping[str, str] | None = None,
         plan: object = None,
     ) -> None:
@@ -72,7 +72,11 @@ class Replica:
         if args.adapter or args.adapters:  # vLLM's own routes would load any path that a client sends
             os.environ.pop("VLLM_ALLOW_RUNTIME_LORA_UPDATING", None)
         os.environ.setdefault("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
-        self._guard = guard.or_key(ApiKey(ONLY_KEY, digest(node_key), record=True)) if guard and node_key else guard
+        self._guard = (
+            guard.with_fallback_key(ApiKey(DEFAULT_KEY_NAME, hash_key(node_key), record=True))
+            if guard and node_key
+            else guard
+        )
         self._exit_stack = AsyncExitStack()
         kill_group_at_exit()
         if socket := os.environ.get("RAY_SERVE_HAPROXY_SOCKET_PATH"):  # on a node that joined after the start of Serve
@@ -107,27 +111,31 @@ class Replica:
         """
         app = await build_openai_app(self._engine, self._namespace)
         remove_elastic_scaling_routes(app)
-        await check_bases(self._check, self._args, self._adapters)
+        await check_base_models(self._check, self._args, self._adapters)
         models = app.state.openai_serving_models
         load_adapter = await serve_adapters(
             models, self._engine, self._args, self._exit_stack, self._check, self._adapters
         )
-        check_requests(app, supports_auto_tool_choice=self._model_may_choose, load_adapter=load_adapter)
+        add_request_validation(app, supports_auto_tool_choice=self._model_may_choose, load_adapter=load_adapter)
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)
-        watch(self._engine, share_prefix_cache=self._args.share_prefix_cache)
-        name = model_name(self._args)
+        track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)
+        name = get_served_name(self._args)
         add_feedback_route(app, self._recorder, [name, *self._args.aliases])
         set_http_server(app, ReplicaProcess())
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
         vllm_app: Any = app.middleware_stack or app.build_middleware_stack()
         tokenizer = self._engine.output_processor.tokenizer
-        recorded_app = Recorded(vllm_app, name, self._recorder, tokenizer, self._namespace.default_chat_template_kwargs)
-        app.middleware_stack = Metered(recorded_app, self._engine, name)
+        recorded_app = RecordingMiddleware(
+            vllm_app, name, self._recorder, tokenizer, self._namespace.default_chat_template_kwargs
+        )
+        app.middleware_stack = UsageMiddleware(recorded_app, self._engine, name)
         if self._guard is not None:
             if self._guard.access_log:
-                write_beside_the_replica_log()
-            app.middleware_stack = Guard(app.middleware_stack, self._guard, observe=request_counters())
+                open_replica_access_log()
+            app.middleware_stack = AdmissionMiddleware(
+                app.middleware_stack, self._guard, observe=make_request_counter()
+            )
         vllm_lifespan = app.router.lifespan_context
 
         @asynccontextmanager
@@ -183,7 +191,7 @@ def build_server_args(args: ModelArgs, folder: str, find_tokenizer_folder: str |
 
     on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
-    argv = command_line(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=find_tokenizer_folder)
+    argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=find_tokenizer_folder)
     return parse_server_args(argv)
 
 

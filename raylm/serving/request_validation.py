@@ -26,7 +26,7 @@ _PART_LISTS = ("content", "content_parts", "output")
 """Keys under which vLLM's routes accept content parts, such as images."""
 
 
-def check_requests(
+def add_request_validation(
     app: "FastAPI", *, supports_auto_tool_choice: bool, load_adapter: Callable[[Any], Awaitable[None]] | None = None
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
@@ -37,7 +37,7 @@ def check_requests(
 
     async def validate(raw_request: "Request", content: dict[str, Any]) -> None:
         may_choose = supports_auto_tool_choice or raw_request.url.path not in _CHOICE_ROUTES  # others only count tokens
-        if problem := too_many(content) or check_tools(content, may_choose) or costly_schema(content):
+        if problem := find_too_many_entries(content) or check_tools(content, may_choose) or find_costly_schema(content):
             parameter, message = problem
             raise make_validation_error(message, parameter)
         remove_media_ids(content)
@@ -63,7 +63,7 @@ def remove_media_ids(content: Mapping[str, Any]) -> None:
                     part.pop("uuid", None)
 
 
-def too_many(content: Mapping[str, Any]) -> tuple[str, str] | None:
+def find_too_many_entries(content: Mapping[str, Any]) -> tuple[str, str] | None:
     """Returns the parameter and the message of the error if a request has too many prompts or answers, else None."""
     for key, value in content.items():
         # A list of token ids is one prompt, and so is a list of messages.
@@ -82,7 +82,8 @@ def too_many(content: Mapping[str, Any]) -> tuple[str, str] | None:
 
 
 def check_tools(content: Mapping[str, Any], supports_auto_tool_choice: bool) -> tuple[str, str] | None:
-    """Same as `too_many`, for requests that let the model choose a tool although `supports_auto_tool_choice` is False.
+    """Same as `find_too_many_entries`, for requests that let the model choose a tool although
+    `supports_auto_tool_choice` is False.
 
     If the request forces a call, sets `strict` for each tool that does not set it, so that the arguments follow the
     schema. vLLM's `tool_strict_level=parameter` would do this for all requests with tools. One schema that xgrammar
@@ -102,8 +103,8 @@ def check_tools(content: Mapping[str, Any], supports_auto_tool_choice: bool) -> 
     return None
 
 
-def costly_schema(content: Mapping[str, Any]) -> tuple[str, str] | None:
-    """Same as `too_many`, for JSON schemas that would block the server for seconds or exhaust its memory.
+def find_costly_schema(content: Mapping[str, Any]) -> tuple[str, str] | None:
+    """Same as `find_too_many_entries`, for JSON schemas that would block the server for seconds or exhaust its memory.
 
     xgrammar's time grows with the square of a repetition in `pattern`, and llguidance allocates memory for `minItems`
     and `maxItems`. The schema of a tool is compiled only if a call is forced or the tool is strict.

@@ -13,7 +13,7 @@ from typing import Any
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
-from raylm.serving.middleware.admission import guard_settings
+from raylm.serving.middleware.admission import load_admission_settings
 from raylm.serving.plan import ServePlan
 from raylm.utils.ray_internals import read_from_cluster, write_to_cluster
 
@@ -56,7 +56,7 @@ class Revision:
             unfiltered = {"record_filter": None} if changes.get("record", "") in (None, "none") else {}
             entries.append(load_config(ModelArgs, {**entry, **unfiltered}, of_models))
         config = load_config(ServeConfig, {**stored, "models": entries, "drop_names": []}, others)
-        if self.has_key and config.api_key_file is None and not guard_settings(config).keys:
+        if self.has_key and config.api_key_file is None and not load_admission_settings(config).keys:
             problem = "needs the API key in VLLM_API_KEY, which is not set."
             raise ServingError(f"revision {self.number}", problem, "Set it.")
         return config

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raylm.errors import ServingError, first_line
-from raylm.serving.application import GATEWAY, DeploymentOptions
-from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
-from raylm.serving.plan import DIRECT, ServePlan
+from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions
+from raylm.serving.middleware.auth import DEFAULT_KEY_NAME, KEY_VARIABLE, ApiKey, hash_key
+from raylm.serving.plan import DIRECT_DEPLOYMENT, ServePlan
 from raylm.serving.status import APP_NAME, find_application
 from raylm.utils.ray_internals import DeploymentTarget, list_route_prefixes, read_deployment_target
 
@@ -39,7 +39,9 @@ def read_running_plans() -> list[ServePlan]:
         plans = [_assemble(deployments, read_answering)]
         if application.status == "DEPLOYING":
             plans.append(_assemble(deployments, _read_target))
-        ingress = read_deployment_target(GATEWAY if GATEWAY in deployments else DIRECT, APP_NAME)
+        ingress = read_deployment_target(
+            GATEWAY_DEPLOYMENT if GATEWAY_DEPLOYMENT in deployments else DIRECT_DEPLOYMENT, APP_NAME
+        )
     except Exception as error:  # other code has made the arguments, so unpickling can raise anything
         problem = (
             f"cannot find out what the application {APP_NAME!r} runs ({type(error).__name__}: {first_line(error)}). "
@@ -57,7 +59,7 @@ def read_running_options(running: ServePlan) -> DeploymentOptions:
     """
     application = find_application()
     deployments = application.deployments if application else {}
-    names = {GATEWAY, *(model.deployment for model in running.models)} & deployments.keys()
+    names = {GATEWAY_DEPLOYMENT, *(model.deployment for model in running.models)} & deployments.keys()
     settled = [name for name in names if not _has_older_replicas(deployments[name])]
     return {name: read_deployment_target(name, APP_NAME).options for name in settled}
 
@@ -72,14 +74,16 @@ def _with_key_of_deployment(plan: ServePlan, target: DeploymentTarget) -> ServeP
     key = target.env_vars.get(KEY_VARIABLE)
     if not key:
         return plan
-    return plan.model_copy(update={"guard": plan.guard.or_key(ApiKey(ONLY_KEY, digest(key), record=True))})
+    return plan.model_copy(
+        update={"guard": plan.guard.with_fallback_key(ApiKey(DEFAULT_KEY_NAME, hash_key(key), record=True))}
+    )
 
 
 def _assemble(deployments: Mapping[str, Any], read: Callable[[str], ServePlan]) -> ServePlan:
     """Returns the plan of an application. read: returns the plan of the deployment with this name."""
-    if GATEWAY not in deployments:
-        return read(DIRECT)
-    plan = read(GATEWAY)
+    if GATEWAY_DEPLOYMENT not in deployments:
+        return read(DIRECT_DEPLOYMENT)
+    plan = read(GATEWAY_DEPLOYMENT)
     names = [model.deployment for model in plan.models if model.deployment in deployments]
     models = [model for name in names for model in read(name).models if model.deployment == name]
     if tuple(models) == plan.models:

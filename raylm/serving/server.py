@@ -13,11 +13,11 @@ from raylm.runs.progress import show_phases
 from raylm.serving import revisions
 from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
-from raylm.serving.example_request import curl_command
+from raylm.serving.example_request import make_curl_command
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.processes import Descendants, no_process_left
-from raylm.serving.proxy import http_proxy
-from raylm.serving.status import APP_NAME, find_application, hide_serve_log, is_ready, loading_phase, run_application
+from raylm.serving.processes import ChildProcesses, clean_up_processes
+from raylm.serving.proxy import run_proxy
+from raylm.serving.status import APP_NAME, describe_loading, find_application, hide_serve_log, is_ready, run_application
 from raylm.utils.cluster import connect_to_ray, is_local
 from raylm.utils.formatting import join_names
 
@@ -77,7 +77,7 @@ def serve(config: ServeConfig) -> Iterator[Endpoint]:
     begin = startup.enter_context(show_phases("starting Ray"))
     with (
         startup,  # ends the progress if Ray does not start
-        no_process_left(has_own_ray=has_own_ray) as descendants,
+        clean_up_processes(has_own_ray=has_own_ray) as descendants,
         connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1),
     ):
         begin("starting Ray Serve")
@@ -86,9 +86,9 @@ def serve(config: ServeConfig) -> Iterator[Endpoint]:
         if find_application() is not None:
             remedy = "Delete it first: raylm deploy --delete"
             raise ServingError("cluster", f"already runs an application {APP_NAME!r}.", remedy)
-        with http_proxy(config) as proxy, _deleted_at_the_end(descendants), startup:
+        with run_proxy(config) as proxy, _deleted_at_the_end(descendants), startup:
             descendants.folder = proxy.scratch
-            begin(loading_phase(plan))
+            begin(describe_loading(plan))
             run_application(build_application(plan), plan, proxy.url)
             begin(f"{join_names(plan.names)}: ready at {proxy.url}/v1")
             startup.close()
@@ -96,7 +96,7 @@ def serve(config: ServeConfig) -> Iterator[Endpoint]:
             adapter = first.adapter_names[0] if first.args.adapter else None
             name = adapter or first.names[0]
             with _recorded(plan):
-                example = curl_command(first.args, config.api_key_file, proxy.url, name)
+                example = make_curl_command(first.args, config.api_key_file, proxy.url, name)
                 models = tuple(plan.names)
                 yield Endpoint(proxy.url, first.names[0], proxy.kind, adapter, models, example)
 
@@ -116,7 +116,7 @@ def _recorded(plan: ServePlan) -> Iterator[None]:
 
 
 @contextmanager
-def _deleted_at_the_end(descendants: Descendants) -> Iterator[None]:
+def _deleted_at_the_end(descendants: ChildProcesses) -> Iterator[None]:
     """Deletes the application at the end of the block. Records its processes first."""
     from ray import serve
 

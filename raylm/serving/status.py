@@ -23,7 +23,7 @@ def find_application() -> Any:
     return serve.status().applications.get(APP_NAME)
 
 
-def loading_phase(plan: ServePlan) -> str:
+def describe_loading(plan: ServePlan) -> str:
     """Returns the phase in the progress line while the engines of a plan start."""
     return f"loading {join_names([model.args.model for model in plan.models])} and starting vLLM"
 
@@ -45,7 +45,7 @@ def run_application(app: Any, plan: ServePlan, url: str) -> None:
             parts = [application.message, *(deployment.message for deployment in application.deployments.values())]
             message, previous = "\n".join(filter(None, parts)), message
             if application.status == "DEPLOY_FAILED":
-                raise ServingError(where, engine_reason(message))
+                raise ServingError(where, extract_failure_reason(message))
             if application.status == "RUNNING" and is_ready(url):
                 return
             if message and message != previous and "to initialize" not in message:  # engines take over 30 s to start
@@ -54,7 +54,7 @@ def run_application(app: Any, plan: ServePlan, url: str) -> None:
     raise ServingError(where, f"did not answer within {plan.config.start_timeout_s:g} s. {message}".strip())
 
 
-def engine_reason(message: str) -> str:
+def extract_failure_reason(message: str) -> str:
     """Returns our own error from Serve's report of a failed deployment, or else the report's last line."""
     reasons = re.findall(r"ServingError: (?:.*?: )?(the engine did not start: .+|engine: .+)", message)
     return reasons[-1].strip() if reasons else last_line(message) or "the deployment failed."

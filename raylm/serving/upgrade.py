@@ -30,7 +30,7 @@ class _Loss:
     argument: str | None = None
 
 
-def named_settings(config: ServeConfig) -> set[str]:
+def list_explicit_settings(config: ServeConfig) -> set[str]:
     """Returns the settings that the user has written, whatever their values are.
 
     Limits have the key `limits.NAME`. Settings of an entry of `models` have the key `models.INDEX.NAME`.
@@ -42,15 +42,15 @@ def named_settings(config: ServeConfig) -> set[str]:
     return keys
 
 
-def named_overrides(changes: Mapping[str, Any]) -> set[str]:
-    """Returns the same as `named_settings` for the settings of a command line. changes: dotted key -> value."""
+def list_explicit_overrides(changes: Mapping[str, Any]) -> set[str]:
+    """Returns the same as `list_explicit_settings` for the settings of a command line. changes: dotted key -> value."""
     keys = set(flatten(changes))
     return keys | {f"limits.{name}" for name in LimitsConfig.model_fields if "limits" in keys}
 
 
 def check_upgrade(running: ServePlan, plan: ServePlan, named: Collection[str]) -> None:
     """Raises ServingError that lists everything that the running server has, the plan lacks, and the user has not
-    dropped. named: see `named_settings`."""
+    dropped. named: see `list_explicit_settings`."""
     losses = [*_lost_keys(running, plan, named), *_lost_limits(running, plan, named)]
     for model in running.models:
         losses += _losses_of_model(model, running, plan, named)

@@ -16,7 +16,7 @@ from raylm.models.export.comparison import Comparison, Verdict, compare_with_tra
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.models.folder import find_exported_model
 from raylm.runs.run_dir import RunDir
-from raylm.serving.client import connect
+from raylm.serving.client import connect_to_server
 from raylm.utils.urls import hide_secrets
 
 _RETRIES = 4
@@ -44,12 +44,12 @@ class Verification:
         return self.verdict == "yes"
 
 
-def verify(address: str, model: Path, api_key: str | None) -> Verification:
+def verify_server(address: str, model: Path, api_key: str | None) -> Verification:
     """Finds the model on a server. See `raylm.verify`."""
     if not model.is_dir():
         raise ModelError(str(model), "is not a folder.", "Use a run directory, or an exported model or adapter.")
     url, _, wanted = address.partition("#")
-    client, first_name = connect(url, api_key, wanted or None)
+    client, first_name = connect_to_server(url, api_key, wanted or None)
     probes = find_probes(model)
     if not probes:
         return Verification("cannot tell", first_name, None, f"it has no {PROBE_FILE}, which `raylm export` writes")

@@ -18,7 +18,7 @@ from raylm.cli.chat import chat_in_terminal
 from raylm.config.serving import ServeConfig
 from raylm.data.formats.images import as_data_url
 from raylm.errors import ServingError
-from raylm.serving.client import connect
+from raylm.serving.client import connect_to_server
 from tests.tiny import CHATML
 
 ASKED: list[Any] = []
@@ -76,14 +76,14 @@ def test_sampling_is_left_to_the_server(caplog: pytest.LogCaptureFixture) -> Non
 )
 def test_a_name_is_the_model_of_that_name_before_an_adapter_of_it(wanted: str | None, found: str) -> None:
     with listing("support", "support:large", "support:polite", "large") as url:
-        assert connect(url, None, wanted)[1] == found
+        assert connect_to_server(url, None, wanted)[1] == found
 
 
 def test_what_a_server_says_instead_of_its_models_is_an_error_of_one_line() -> None:
     with listing(status=503) as url, pytest.raises(ServingError, match=r"does not list its models: .*starting"):
-        connect(url, None, None)
+        connect_to_server(url, None, None)
     with listing("support") as url, pytest.raises(ServingError, match="does not serve other"):
-        connect(url, None, "other")
+        connect_to_server(url, None, "other")
 
 
 def test_a_question_on_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -17,7 +17,7 @@ from raylm.engines.tool_parsers import (
     supports_auto_tool_choice,
 )
 from raylm.errors import ConfigError
-from raylm.serving.engine_args import command_line
+from raylm.serving.engine_args import build_vllm_argv
 
 # How each family writes calls, as its own template says; shortened.
 LLAMA = '{% if tools %}Respond in the format {"name": function name, "parameters": {}}<|start_header_id|>{% endif %}'
@@ -74,7 +74,7 @@ def test_a_folder_decides_and_engine_has_the_last_word(tmp_path: Path) -> None:
     assert make_tool_options("hermes", {}, folder) == {**mistral, "tool_call_parser": "hermes"}
     assert make_tool_options("auto", {"tool_call_parser": "xlam"}, folder) == {}
     assert make_tool_options("auto", {}, "org/model") == {}
-    words = command_line(ServeArgs(model=folder), folder, on_cpu=True, native_bf16=False)
+    words = build_vllm_argv(ServeArgs(model=folder), folder, on_cpu=True, native_bf16=False)
     assert words[words.index("--tool-call-parser") + 1] == "mistral"
     assert "--enable-auto-tool-choice" in words
 
@@ -94,7 +94,7 @@ def test_the_template_of_a_hub_id_decides_too(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     folder = find_tokenizer_folder("org/model", {})
     args = ServeArgs(model="org/model")
-    words = command_line(args, "org/model", on_cpu=True, native_bf16=False, tokenizer=folder)
+    words = build_vllm_argv(args, "org/model", on_cpu=True, native_bf16=False, tokenizer=folder)
     assert words[words.index("--tool-call-parser") + 1] == "mistral"
     assert find_tokenizer_folder("org/other", {}) == "org/other"
 

@@ -25,7 +25,7 @@ from raylm.errors import RunDirError
 from raylm.inference.fingerprint import describe
 from raylm.inference.result_log import ResultLog
 from raylm.runs.fingerprint import File, Model, fingerprint_content
-from raylm.serving.lora.checks import open_adapters
+from raylm.serving.lora.checks import open_adapter_store
 from raylm.serving.plan import plan_server
 from tests.serving.lora.support import build_adapter
 
@@ -194,7 +194,7 @@ def identity_of_training(settings: dict[str, Any]) -> Any:
 def identity_of_server(settings: dict[str, Any]) -> Any:
     """A replica loads another version of an adapter without a restart."""
     [model] = plan_server(load_config(ServeConfig, settings), [{"CPU": 2}]).models
-    root = open_adapters(model.args)
+    root = open_adapter_store(model.args)
     return model.version, root and root.version("polite")
 
 

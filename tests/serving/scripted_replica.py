@@ -13,15 +13,15 @@ import httpx
 from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 
-from raylm.serving.middleware.admission import Guard, GuardSettings
-from raylm.serving.middleware.auth import ApiKey, digest
-from raylm.serving.middleware.usage import Metered, watch
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.auth import ApiKey, hash_key
+from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from raylm.serving.recording.feedback import add_feedback_route
-from raylm.serving.recording.recorder import Recorded, Recorder
-from raylm.serving.request_validation import check_requests
+from raylm.serving.recording.recorder import Recorder, RecordingMiddleware
+from raylm.serving.request_validation import add_request_validation
 from tests.serving.middleware.test_usage import Engine
 
-KEYS = tuple(ApiKey(name, digest(name), record=name != "private") for name in ("alice", "bob", "private"))
+KEYS = tuple(ApiKey(name, hash_key(name), record=name != "private") for name in ("alice", "bob", "private"))
 """Each key is its name."""
 
 
@@ -35,7 +35,7 @@ def call(app: Any, path: str, body: Any, key: str = "alice", keys: tuple[ApiKey,
     """Sends a request through admission control: POST, or GET if the body is None."""
 
     async def send() -> httpx.Response:
-        transport = httpx.ASGITransport(Guard(app, GuardSettings(keys, access_log=False)))
+        transport = httpx.ASGITransport(AdmissionMiddleware(app, AdmissionSettings(keys, access_log=False)))
         headers = {"authorization": f"Bearer {key}", "content-type": "application/json", "x-request-id": "trace"}
         async with httpx.AsyncClient(transport=transport, base_url="http://t", headers=headers) as client:
             return await (client.get(path) if body is None else client.post(path, content=json.dumps(body)))
@@ -45,7 +45,7 @@ def call(app: Any, path: str, body: Any, key: str = "alice", keys: tuple[ApiKey,
 
 class ScriptedReplica:
     """folder: `record`, or None. function: `record_filter`. names: name and aliases of the model. options: of
-    `Recorded`."""
+    `RecordingMiddleware`."""
 
     def __init__(
         self, folder: Any, tokenizer: Any, function: str | None = None, names: Sequence[str] = ("m",), **options: Any
@@ -59,7 +59,7 @@ class ScriptedReplica:
         self._tokenizer = tokenizer
         self._name = names[0]
         self._engine = Engine(tokenizer)
-        watch(self._engine)
+        track_engine_requests(self._engine)
         recorder = Recorder(str(folder), function) if folder else None
         app = FastAPI()
         app.state.args = Namespace(log_error_stack=False)
@@ -67,9 +67,11 @@ class ScriptedReplica:
             "/v1/chat/completions", self._chat, methods=["POST"], dependencies=[Depends(validate_json_request)]
         )
         init_exception_handler(app)
-        check_requests(app, supports_auto_tool_choice=True)
+        add_request_validation(app, supports_auto_tool_choice=True)
         add_feedback_route(app, recorder, names)
-        self._app = Metered(Recorded(app, self._name, recorder, tokenizer, **options), self._engine, self._name)
+        self._app = UsageMiddleware(
+            RecordingMiddleware(app, self._name, recorder, tokenizer, **options), self._engine, self._name
+        )
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         async def observe(message: Any) -> None:

@@ -17,7 +17,7 @@ import psutil
 from openai import OpenAI
 
 from raylm.config.serving import ModelArgs
-from raylm.serving.application import replica_environment
+from raylm.serving.application import make_replica_environment
 from tests.conftest import command_line, is_running, long_temp_dir
 from tests.ports import free_port
 from tests.vllm_programs import VllmPrograms
@@ -207,7 +207,7 @@ from raylm.serving.plan import plan_server
 async def main():
     config = load_config(ServeConfig, {}, sys.argv[2:])
     plan = plan_server(config)
-    replica.write_beside_the_replica_log = lambda: write_to(Path(sys.argv[1]))  # Serve has the folder
+    replica.open_replica_access_log = lambda: write_to(Path(sys.argv[1]))  # Serve has the folder
     own = replica.Replica.__new__(replica.Replica)
     await own.__init__(plan.models[0].args, plan.guard, plan.models[0].adapters)
     app = await own.__serve_build_asgi_app__()
@@ -223,7 +223,7 @@ def replica_process(vllm: VllmPrograms, options: Sequence[str], folder: Path, **
     """Runs a replica with these settings (KEY=VALUE) without Ray Serve, which starts in half of the time."""
     port = free_port()
     arguments = [str(folder / "access_raylm_engine_0.log"), f"port={port}", *options]
-    variables = replica_environment(ModelArgs(model="m"), on_cpu=True) | variables
+    variables = make_replica_environment(ModelArgs(model="m"), on_cpu=True) | variables
     with vllm.running(REPLICA, folder, arguments, variables) as pid:
         process = psutil.Process(pid)
         url = f"http://127.0.0.1:{port}"

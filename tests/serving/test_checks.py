@@ -16,14 +16,14 @@ from safetensors.torch import save_file
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ClusterError, ConfigError, ModelError, RaylmError, ServingError
-from raylm.serving.application import _deployment, plan_for_serve, replica_environment
+from raylm.serving.application import _deployment, make_replica_environment, plan_for_serve
 from raylm.serving.checks import check_port
-from raylm.serving.engine_args import command_line
+from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.processes import _wait, no_process_left
-from raylm.serving.proxy import choose_proxy, controller_environment, make_private, start_proxy
-from raylm.serving.status import engine_reason
+from raylm.serving.processes import _wait, clean_up_processes
+from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
+from raylm.serving.status import extract_failure_reason
 from tests.ports import free_port
 
 TWO_CORES = [{"CPU": 2.0}]
@@ -83,7 +83,7 @@ def test_what_will_surprise_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptu
             plan(model=path, engine=engine)
         assert warning in caplog.text
         assert bool(warning) == bool(caplog.text)
-    words = command_line(ServeArgs(model="m"), "m", on_cpu=True, native_bf16=True)
+    words = build_vllm_argv(ServeArgs(model="m"), "m", on_cpu=True, native_bf16=True)
     assert "--trust-remote-code" not in words  # vLLM's default is off
 
 
@@ -168,10 +168,10 @@ def test_a_replica_has_a_gpu_for_each_rank_of_its_engine(settings: dict[str, Any
 def test_several_replicas_do_not_bind_to_the_same_cores() -> None:
     private = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
     private |= {"VLLM_MAX_N_SEQUENCES": "128", "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0"}
-    assert replica_environment(ServeArgs(model="m"), on_cpu=False) == private
-    alone = replica_environment(ServeArgs(model="m"), on_cpu=True)
+    assert make_replica_environment(ServeArgs(model="m"), on_cpu=False) == private
+    alone = make_replica_environment(ServeArgs(model="m"), on_cpu=True)
     assert alone["OMP_NUM_THREADS"] == str(os.cpu_count())
-    several = replica_environment(ServeArgs(model="m", num_replicas=2, num_cpus=4), on_cpu=True)
+    several = make_replica_environment(ServeArgs(model="m", num_replicas=2, num_cpus=4), on_cpu=True)
     assert several == {**alone, "OMP_NUM_THREADS": "4"}
     assert several["VLLM_CPU_OMP_THREADS_BIND"] == "nobind"
 
@@ -179,9 +179,9 @@ def test_several_replicas_do_not_bind_to_the_same_cores() -> None:
 def test_an_engine_on_a_cpu_compiles_nothing_unless_asked_to() -> None:
     """Otherwise, vLLM compiles a function at the first request with log-probabilities, even with enforce_eager."""
     compiles = ServeArgs(model="m", engine={"enforce_eager": False})
-    found = [replica_environment(args, on_cpu=True) for args in (ServeArgs(model="m"), compiles)]
+    found = [make_replica_environment(args, on_cpu=True) for args in (ServeArgs(model="m"), compiles)]
     assert [environment.get("TORCH_COMPILE_DISABLE") for environment in found] == ["1", None]
-    assert "TORCH_COMPILE_DISABLE" not in replica_environment(compiles, on_cpu=False)
+    assert "TORCH_COMPILE_DISABLE" not in make_replica_environment(compiles, on_cpu=False)
 
 
 @pytest.mark.parametrize(
@@ -224,12 +224,12 @@ def internal_ports(environment: dict[str, str]) -> set[int]:
 def test_each_haproxy_has_its_own_folder_and_ports() -> None:
     """With Ray's default port for the fallback proxy, one server would answer for the other. Neither an outgoing
     connection nor a worker or replica of Ray can take these."""
-    one, other = (controller_environment("haproxy", scratch, port=8000) for scratch in ("/tmp/a", "/tmp/b"))
+    one, other = (make_controller_environment("haproxy", scratch, port=8000) for scratch in ("/tmp/a", "/tmp/b"))
     assert one["RAY_SERVE_HAPROXY_SOCKET_PATH"] == "/tmp/a/admin.sock"
     ports = internal_ports(one) | internal_ports(other)
     assert len(ports) == 8
     assert all(20000 <= port < 30000 for port in ports)
-    without_haproxy = controller_environment("python", "/tmp/a", port=8000)
+    without_haproxy = make_controller_environment("python", "/tmp/a", port=8000)
     assert "RAY_SERVE_ENABLE_HA_PROXY" not in without_haproxy
     assert not internal_ports(without_haproxy)
 
@@ -238,10 +238,10 @@ def test_haproxy_gets_neither_a_port_in_use_nor_that_of_its_server(monkeypatch: 
     taken, own, *free = (free_port() for _ in range(6))
     with socket.create_server(("127.0.0.1", taken)):
         monkeypatch.setattr("raylm.serving.proxy._INTERNAL_PORTS", [taken, own, *free])
-        assert internal_ports(controller_environment("haproxy", "/tmp/a", port=own)) == set(free)
+        assert internal_ports(make_controller_environment("haproxy", "/tmp/a", port=own)) == set(free)
         monkeypatch.setattr("raylm.serving.proxy._INTERNAL_PORTS", [taken, own, *free[:3]])
         with pytest.raises(ServingError, match="needs 4 free ports"):
-            controller_environment("haproxy", "/tmp/a", port=own)
+            make_controller_environment("haproxy", "/tmp/a", port=own)
 
 
 def test_only_the_owner_can_open_the_folder_of_the_admin_socket(tmp_path: Path) -> None:
@@ -264,13 +264,13 @@ def test_only_the_owner_can_open_the_folder_of_the_admin_socket(tmp_path: Path) 
     ],
 )
 def test_one_line_says_why_the_engine_failed(message: str, expected: str) -> None:
-    assert engine_reason(message) == expected
+    assert extract_failure_reason(message) == expected
 
 
 @pytest.mark.integration
 def test_a_process_that_outlives_its_parent_is_ended_by_its_id() -> None:
     command = "import subprocess, sys; print(subprocess.Popen(['sleep', '60']).pid, flush=True); sys.stdin.read()"
-    with no_process_left() as descendants:
+    with clean_up_processes() as descendants:
         parent = subprocess.Popen(
             [sys.executable, "-c", command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
@@ -278,7 +278,7 @@ def test_a_process_that_outlives_its_parent_is_ended_by_its_id() -> None:
         orphan = psutil.Process(int(parent.stdout.readline()))
         descendants.note()
     assert orphan.is_running()  # its parent is still there: it is none of ours to end
-    with no_process_left() as descendants:
+    with clean_up_processes() as descendants:
         other = subprocess.Popen(
             [sys.executable, "-c", command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )

@@ -9,8 +9,8 @@ import httpx
 import pytest
 
 from raylm.config.serving import ServeArgs
-from raylm.serving.application import replica_environment
-from raylm.serving.engine_args import command_line
+from raylm.serving.application import make_replica_environment
+from raylm.serving.engine_args import build_vllm_argv
 from tests.serving.comparison import Answer, answer_of, whole_texts
 from tests.serving.request_table import MODEL, ODD_REQUESTS, REFUSED_BY_US, REQUESTS, Request, completion
 from tests.serving.servers import ENGINE, KEY, PLAIN, Running, bare_server
@@ -23,9 +23,9 @@ LIMITED = {"n that is huge"}  # by `limits`, which say so themselves
 def bare(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """vLLM's own server with the same engine arguments and variables."""
     args = ServeArgs(model=str(served_model_dir), name=MODEL, dtype="float32", kv_cache_gib=0.1, engine=ENGINE)
-    words = command_line(args, str(served_model_dir), on_cpu=True, native_bf16=False)
+    words = build_vllm_argv(args, str(served_model_dir), on_cpu=True, native_bf16=False)
     log = tmp_path_factory.mktemp("bare") / "log"
-    with bare_server(words, replica_environment(args, on_cpu=True), log) as url:
+    with bare_server(words, make_replica_environment(args, on_cpu=True), log) as url:
         yield url
 
 

@@ -24,7 +24,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.serving import revisions
-from raylm.serving.deploy import _cluster, _exclusively, delete, deploy_app, deployed, roll_back
+from raylm.serving.deploy import _cluster, _exclusively, delete_deployment, deploy_app, describe_deployment, roll_back
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.revisions import Revision
 from tests.conftest import engine_processes
@@ -107,7 +107,7 @@ def test_only_one_at_a_time_changes_the_application(ray_cluster: Any, monkeypatc
             _exclusively(),
             pytest.raises(ServingError, match=r"another raylm deploy is changing the application\. Wait until"),
         ):
-            delete()
+            delete_deployment()
     address = ray_cluster.get_runtime_context().gcs_address
     holds = f"""
 import os, ray
@@ -249,7 +249,7 @@ def test_a_model_is_upgraded_and_rolled_back_under_load(ray_cluster: Any, models
             with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps answering"):
                 deploy_app(version("broken"))
             assert text_of(first.url, "m") == two
-            assert (deployed().revision, deployed().status) == (2, "RUNNING")
+            assert (describe_deployment().revision, describe_deployment().status) == (2, "RUNNING")
             back = roll_back()
             assert (back.revision, back.before) == (1, [])
             assert text_of(first.url, "m") == one
@@ -263,13 +263,13 @@ def test_a_model_is_upgraded_and_rolled_back_under_load(ray_cluster: Any, models
         assert deploy_app(version("two")).before == [1]
         serve.delete("raylm")
         with pytest.raises(ServingError, match="nothing deployed"):
-            deployed()
+            describe_deployment()
         assert roll_back().revision == 1
         assert text_of(first.url, "m") == one
     finally:
-        delete()
+        delete_deployment()
     with pytest.raises(ServingError, match="nothing deployed"):
-        deployed()
+        describe_deployment()
 
 
 @pytest.mark.slow
@@ -304,4 +304,4 @@ def test_models_come_and_go_behind_a_gateway_while_another_answers(ray_cluster: 
         assert load.failures == []
         assert min(load.answers["stream"], load.answers["plain"]) > 50
     finally:
-        delete()
+        delete_deployment()

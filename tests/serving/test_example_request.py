@@ -10,7 +10,7 @@ import pytest
 from safetensors.torch import save_file
 
 from raylm.config.serving import ServeArgs
-from raylm.serving.example_request import curl_command
+from raylm.serving.example_request import make_curl_command
 
 URL = "http://127.0.0.1:8000"
 
@@ -18,7 +18,7 @@ URL = "http://127.0.0.1:8000"
 def arguments(config: dict[str, Any], model: str = "it's") -> list[str]:
     """Returns the arguments that curl would get from a shell."""
     args = ServeArgs.model_validate(config)
-    command = curl_command(args, args.api_key_file, URL, model)
+    command = make_curl_command(args, args.api_key_file, URL, model)
     done = subprocess.run(["sh", "-c", command.replace("curl", "printf '%s\\n'", 1)], capture_output=True, text=True)
     return done.stdout.splitlines()
 
@@ -27,7 +27,7 @@ def test_it_sends_the_key_of_the_file(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.delenv("VLLM_API_KEY", raising=False)
     file = tmp_path / "a key"
     file.write_text("s3cret\nnot this\n")
-    assert "s3cret" not in curl_command(ServeArgs(model="m"), str(file), URL, "m")
+    assert "s3cret" not in make_curl_command(ServeArgs(model="m"), str(file), URL, "m")
     url, *headers, data, body = arguments({"model": "m", "api_key_file": str(file)})
     assert url == f"{URL}/v1/chat/completions"
     assert headers == ["-H", "content-type: application/json", "-H", "authorization: Bearer s3cret"]
@@ -70,6 +70,6 @@ def test_of_a_reward_model_it_asks_for_a_score(tmp_path: Path) -> None:
 def test_the_example_has_the_system_text_of_the_run(tiny_model_dir: Path, tmp_path: Path) -> None:
     shutil.copytree(tiny_model_dir, tmp_path / "export")
     (tmp_path / "config.yaml").write_text("data: {system: Be short.}")
-    assert '{"role": "system", "content": "Be short."}' in curl_command(
+    assert '{"role": "system", "content": "Be short."}' in make_curl_command(
         ServeArgs(model=str(tmp_path / "export")), None, URL, "m"
     )

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raylm.config.serving import ServeArgs
-from raylm.serving.application import replica_environment
+from raylm.serving.application import make_replica_environment
 from raylm.serving.replica import build_server_args
 
 OPENED: list[str] = []
@@ -61,7 +61,7 @@ def test_no_host_is_allowed_by_default(url: str, kind: str, engine: dict[str, An
 
 
 def test_an_allowed_host_cannot_redirect(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in replica_environment(ServeArgs(model="a/b"), on_cpu=False).items():
+    for name, value in make_replica_environment(ServeArgs(model="a/b"), on_cpu=False).items():
         monkeypatch.setenv(name, value)
     assert os.environ["VLLM_MEDIA_URL_ALLOW_REDIRECTS"] == "0"
     fetch("image", f"{url}/to", allowed_media_domains=["127.0.0.1"])

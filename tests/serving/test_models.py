@@ -14,8 +14,8 @@ from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.serving.engine_args import command_line
-from raylm.serving.plan import deployment_name, plan_server, split_models, version_of
+from raylm.serving.engine_args import build_vllm_argv
+from raylm.serving.plan import compute_replica_version, make_deployment_name, plan_server, split_models
 
 
 def args(*models: dict[str, Any], **shared: Any) -> ServeConfig:
@@ -139,12 +139,12 @@ def test_a_gateway_is_there_when_it_is_needed(config: dict[str, Any], needed: bo
 def test_aliases_are_served_names_of_the_engine() -> None:
     [model] = split_models(ServeArgs(model="org/m", aliases=["n", "o/p"]))
     assert [model.name, *model.aliases] == ["m", "n", "o/p"]
-    words = command_line(model, "m", on_cpu=False, native_bf16=False)
+    words = build_vllm_argv(model, "m", on_cpu=False, native_bf16=False)
     assert words[words.index("--served-model-name") :][:4] == ["--served-model-name", "m", "n", "o/p"]
 
 
 def test_a_deployment_is_named_after_its_model() -> None:
-    assert deployment_name(ServeArgs(model="m", name="org/m:1.5 b")) == "engine-org-m-1.5-b"
+    assert make_deployment_name(ServeArgs(model="m", name="org/m:1.5 b")) == "engine-org-m-1.5-b"
 
 
 def test_a_version_follows_from_settings_and_files(tmp_path: Path) -> None:
@@ -153,15 +153,15 @@ def test_a_version_follows_from_settings_and_files(tmp_path: Path) -> None:
     (folder / "config.json").write_text("{}")
     weights = folder / "model.safetensors"
     save_file({}, weights)
-    first = version_of(ServeArgs(model=str(folder)))
-    assert version_of(ServeArgs(model=str(folder), num_replicas=2)) == first
-    assert version_of(ServeArgs(model=str(folder), max_model_len=64)) != first
+    first = compute_replica_version(ServeArgs(model=str(folder)))
+    assert compute_replica_version(ServeArgs(model=str(folder), num_replicas=2)) == first
+    assert compute_replica_version(ServeArgs(model=str(folder), max_model_len=64)) != first
     save_file({}, weights, {"format": "pt"})
-    assert version_of(ServeArgs(model=str(folder))) != first
+    assert compute_replica_version(ServeArgs(model=str(folder))) != first
 
 
 def test_a_template_in_the_settings_is_not_a_path() -> None:
-    version_of(ServeArgs(model="m", engine={"chat_template": "{{ messages }}" * 1000}))
+    compute_replica_version(ServeArgs(model="m", engine={"chat_template": "{{ messages }}" * 1000}))
 
 
 def test_the_shipped_yaml_of_two_models_is_valid() -> None:
@@ -180,7 +180,7 @@ def test_a_checkout_that_is_not_installed_can_be_served(monkeypatch: pytest.Monk
         raise importlib.metadata.PackageNotFoundError(name)
 
     monkeypatch.setattr(importlib.metadata, "version", not_installed)
-    assert version_of(ServeArgs(model="org/m")) != version_of(ServeArgs(model="org/n"))
+    assert compute_replica_version(ServeArgs(model="org/m")) != compute_replica_version(ServeArgs(model="org/n"))
 
 
 def test_a_dry_run_prints_the_plan_and_starts_nothing(

@@ -16,9 +16,9 @@ from raylm.errors import ServingError
 from raylm.serving.application import _COMMON, _deployment
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.gateway.ingress import EngineRoute, Gateway
-from raylm.serving.middleware.admission import Guard, GuardSettings
-from raylm.serving.plan import DIRECT, PlannedModel, ServePlan
-from raylm.serving.proxy import http_proxy
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.plan import DIRECT_DEPLOYMENT, PlannedModel, ServePlan
+from raylm.serving.proxy import run_proxy
 from raylm.serving.status import run_application
 from tests.ports import free_port
 from tests.serving.admission_support import access_lines
@@ -72,10 +72,10 @@ def classes(begun: Path) -> tuple[type, type, type]:
 
     class Direct:
         async def __serve_build_asgi_app__(self) -> Any:
-            from raylm.serving.middleware.access_log import write_beside_the_replica_log
+            from raylm.serving.middleware.access_log import open_replica_access_log
 
-            write_beside_the_replica_log()
-            return Guard(report_usage(app), GuardSettings())
+            open_replica_access_log()
+            return AdmissionMiddleware(report_usage(app), AdmissionSettings())
 
     return ReportingGateway, Engine, Direct
 
@@ -93,12 +93,12 @@ def port(request: pytest.FixtureRequest, ray_cluster: Any, begun: Path) -> Itera
     config = load_config(ServeConfig, {"model": "m", "port": free_port(), "proxy": request.param})
     reporting, engine, direct = classes(begun)
     options: dict[str, Any] = {"ray_actor_options": {"num_cpus": 0}, "graceful_shutdown_timeout_s": 1, **_COMMON}
-    with http_proxy(config):
+    with run_proxy(config):
         bound = serve.deployment(engine, name="engine-m", **options).bind()
         gateway = serve.deployment(serve.ingress()(reporting), name="gateway", **options)
         routes = [EngineRoute("engine-m", ("m",))]
         serve.run(serve.deployment(serve.ingress()(direct), **options).bind(), name="direct", route_prefix="/direct")
-        serve.run(gateway.bind(routes, {"engine-m": bound}, GuardSettings(), {}), name="raylm", route_prefix="/")
+        serve.run(gateway.bind(routes, {"engine-m": bound}, AdmissionSettings(), {}), name="raylm", route_prefix="/")
         yield config.port
         serve.delete("direct")
         serve.delete("raylm")
@@ -146,8 +146,8 @@ def test_a_replica_that_cannot_start_is_reported_once(port: int, tmp_path: Path)
             raise ServingError("m", "the engine did not start: no luck")
 
     args = ModelArgs(model="m")
-    model = PlannedModel(args=args, deployment=DIRECT, num_gpus=0, adapters={}, is_alone=True, version="1")
-    plan = ServePlan(config=ServeConfig(model="m"), models=(model,), guard=GuardSettings(), has_gateway=False)
+    model = PlannedModel(args=args, deployment=DIRECT_DEPLOYMENT, num_gpus=0, adapters={}, is_alone=True, version="1")
+    plan = ServePlan(config=ServeConfig(model="m"), models=(model,), guard=AdmissionSettings(), has_gateway=False)
     with pytest.raises(ServingError, match=r"^m: the engine did not start: no luck$"):
         run_application(_deployment(Broken, model).bind(), plan, f"http://127.0.0.1:{port}")
     assert started.read_text() == "x"

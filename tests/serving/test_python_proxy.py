@@ -16,7 +16,7 @@ import pytest
 from openai import OpenAI
 
 from raylm.config.serving import ModelArgs, ServeConfig
-from raylm.serving.application import replica_environment
+from raylm.serving.application import make_replica_environment
 from raylm.serving.server import serve
 from tests.conftest import engine_processes
 from tests.ports import free_port
@@ -92,6 +92,6 @@ def test_a_replica_says_why_its_engine_does_not_start(
     vllm: VllmPrograms, served_model_dir: Path, tmp_path: Path
 ) -> None:
     """The reason is in the log of the engine's process."""
-    variables = replica_environment(ModelArgs(model="m"), on_cpu=True)
+    variables = make_replica_environment(ModelArgs(model="m"), on_cpu=True)
     output = vllm.run(REPLICA, tmp_path, str(served_model_dir), **variables)
     assert f"REASON {served_model_dir}: the engine did not start: ValueError: No available memory" in output

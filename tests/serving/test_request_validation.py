@@ -10,11 +10,11 @@ import pytest
 from fastapi import FastAPI
 
 from raylm.serving.request_validation import (
-    check_requests,
+    add_request_validation,
     check_tools,
-    costly_schema,
+    find_costly_schema,
+    find_too_many_entries,
     remove_media_ids,
-    too_many,
 )
 
 
@@ -22,12 +22,12 @@ from raylm.serving.request_validation import (
     ("value", "found"), [(["x"] * 2049, True), ([[1]] * 2049, True), (["x"] * 2048, False), ([1] * 2049, False)]
 )
 def test_more_prompts_than_a_request_may_have(value: Any, found: bool) -> None:
-    assert (too_many({"model": "m", "prompt": value}) is not None) == found
+    assert (find_too_many_entries({"model": "m", "prompt": value}) is not None) == found
 
 
 @pytest.mark.parametrize(("prompts", "found"), [(["x"] * 17, True), (["x"] * 16, False), ([1] * 17, False)])
 def test_answers_to_all_prompts_are_limited(prompts: list[Any], found: bool) -> None:
-    assert (too_many({"prompt": prompts, "n": 128}) is not None) == found
+    assert (find_too_many_entries({"prompt": prompts, "n": 128}) is not None) == found
 
 
 @pytest.mark.parametrize(
@@ -49,8 +49,8 @@ def test_schemas_that_cost_too_much(schema: dict[str, Any], parameter: str | Non
         {"tools": [strict]},
         {"structured_outputs": {"json": json.dumps(schema)}},
     ):
-        assert (costly_schema(content) or (None,))[0] == parameter
-    assert costly_schema({"messages": [schema], "tools": [tool]}) is None  # compiled for none of them
+        assert (find_costly_schema(content) or (None,))[0] == parameter
+    assert find_costly_schema({"messages": [schema], "tools": [tool]}) is None  # compiled for none of them
 
 
 AUTO = {"type": "allowed_tools", "mode": "auto", "tools": []}
@@ -109,7 +109,7 @@ def test_the_routes_of_vllm_refuse_it_in_their_own_form(path: str, content: byte
     for router in (embed, scoring, tokens):
         app.include_router(router)
     init_exception_handler(app)
-    check_requests(app, supports_auto_tool_choice=True)
+    add_request_validation(app, supports_auto_tool_choice=True)
 
     async def ask() -> httpx.Response:
         transport = httpx.ASGITransport(app=app, raise_app_exceptions=False)

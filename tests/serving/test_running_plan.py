@@ -12,9 +12,9 @@ from raylm.config.serving import ServeArgs, ServeConfig, load_server
 from raylm.errors import ServingError
 from raylm.serving import build_app, revisions
 from raylm.serving.application import _deployment, build_application
-from raylm.serving.deploy import _replace, deploy_app, deployed, plan_deployment, roll_back
+from raylm.serving.deploy import _replace, deploy_app, describe_deployment, plan_deployment, roll_back
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.proxy import http_proxy
+from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options
 from raylm.serving.status import APP_NAME, find_application
 from tests.ports import free_port
@@ -23,7 +23,7 @@ from tests.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def serve_url(ray_cluster: Any) -> Iterator[str]:
-    with http_proxy(ServeConfig(model="m", port=free_port(), proxy="python")) as proxy:
+    with run_proxy(ServeConfig(model="m", port=free_port(), proxy="python")) as proxy:
         yield proxy.url
 
 
@@ -74,7 +74,7 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
     with pytest.raises(ServingError, match="its API keys"):
         roll_back()
     assert revisions.revisions() == stored
-    assert deployed().models == [["m"], ["other"]]
+    assert describe_deployment().models == [["m"], ["other"]]
     plan_deployment(load_server(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
 
 

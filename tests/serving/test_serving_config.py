@@ -11,7 +11,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.engines.speculative import check_speculation_conflicts
 from raylm.errors import ConfigError
-from raylm.serving.engine_args import NO_DOMAIN, RESERVED, command_line, model_name
+from raylm.serving.engine_args import NO_DOMAIN, RESERVED, build_vllm_argv, get_served_name
 
 
 def test_defaults_serve_on_loopback_only() -> None:
@@ -53,12 +53,12 @@ def test_an_unknown_key_names_the_nearest() -> None:
 def test_the_model_name_is_that_of_the_run_or_the_last_part_of_the_path(
     model: str, name: str | None, expected: str
 ) -> None:
-    assert model_name(ServeArgs(model=model, name=name)) == expected
+    assert get_served_name(ServeArgs(model=model, name=name)) == expected
 
 
 def test_on_a_cpu_the_engine_is_eager_with_a_cache_of_fixed_size() -> None:
     args = ServeArgs(model="a/b", kv_cache_gib=0.5, max_model_len=64)
-    assert command_line(args, "/models/b", on_cpu=True, native_bf16=False) == [
+    assert build_vllm_argv(args, "/models/b", on_cpu=True, native_bf16=False) == [
         *("--model", "/models/b", "--served-model-name", "b", "--dtype", "float32"),
         *("--max-model-len", "64", "--enforce-eager", "--kv-cache-memory-bytes", "536870912"),
         *("--worker-extension-cls", "raylm.engines.patches.cpu.CpuWorkerExtension"),
@@ -67,13 +67,13 @@ def test_on_a_cpu_the_engine_is_eager_with_a_cache_of_fixed_size() -> None:
 
 
 def test_on_a_gpu_nothing_is_added() -> None:
-    words = command_line(ServeArgs(model="a/b"), "a/b", on_cpu=False, native_bf16=False)
+    words = build_vllm_argv(ServeArgs(model="a/b"), "a/b", on_cpu=False, native_bf16=False)
     assert words[:6] == ["--model", "a/b", "--served-model-name", "b", "--dtype", "auto"]
     assert words[6:] == ["--allowed-media-domains", NO_DOMAIN]
 
 
 def test_bfloat16_is_the_default_where_the_processor_multiplies_it() -> None:
-    words = command_line(ServeArgs(model="a/b"), "a/b", on_cpu=True, native_bf16=True)
+    words = build_vllm_argv(ServeArgs(model="a/b"), "a/b", on_cpu=True, native_bf16=True)
     assert words[words.index("--dtype") + 1] == "bfloat16"
 
 
@@ -87,7 +87,7 @@ def test_engine_arguments_win_over_our_defaults_and_keep_their_types() -> None:
         "enable_log_requests": True,
         "allowed_media_domains": ["a.example", "b.example"],
     }
-    words = command_line(ServeArgs(model="b", dtype="float16", engine=engine), "b", on_cpu=True, native_bf16=False)
+    words = build_vllm_argv(ServeArgs(model="b", dtype="float16", engine=engine), "b", on_cpu=True, native_bf16=False)
     assert words == [
         *("--model", "b", "--served-model-name", "b", "--dtype", "float16", "--no-enforce-eager"),
         *("--worker-extension-cls", "raylm.engines.patches.cpu.CpuWorkerExtension"),  # vLLM samples wrongly without
@@ -131,7 +131,7 @@ def test_the_shipped_serve_yaml_is_valid() -> None:
 
 def test_speculation_becomes_vllms_own_setting_once() -> None:
     args = ServeArgs.model_validate({"model": "a/b", "speculation": {"method": "ngram", "prompt_lookup_max": 3}})
-    words = command_line(args, "a/b", on_cpu=False, native_bf16=False)
+    words = build_vllm_argv(args, "a/b", on_cpu=False, native_bf16=False)
     assert json.loads(words[words.index("--speculative-config") + 1]) == {
         "method": "ngram",
         "num_speculative_tokens": 6,
@@ -146,5 +146,7 @@ def test_speculation_becomes_vllms_own_setting_once() -> None:
 
 def test_speculation_without_gpu_brings_the_repair_of_its_sampling() -> None:
     args = ServeArgs.model_validate({"model": "a/b", "speculation": {"method": "ngram"}})
-    assert "raylm.engines.patches.cpu.CpuWorkerExtension" in command_line(args, "a/b", on_cpu=True, native_bf16=False)
-    assert "--worker-extension-cls" not in command_line(args, "a/b", on_cpu=False, native_bf16=False)
+    assert "raylm.engines.patches.cpu.CpuWorkerExtension" in build_vllm_argv(
+        args, "a/b", on_cpu=True, native_bf16=False
+    )
+    assert "--worker-extension-cls" not in build_vllm_argv(args, "a/b", on_cpu=False, native_bf16=False)

@@ -15,7 +15,7 @@ from raylm.serving.application import build_application
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.revisions import with_plan
 from raylm.serving.running_plan import _with_key_of_deployment
-from raylm.serving.upgrade import check_upgrade, named_overrides, named_settings
+from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
 from raylm.utils.imports import load_function
 from raylm.utils.ray_internals import describe_deployment
 from tests.serving.lora.support import build_adapter
@@ -52,7 +52,7 @@ def plan_of(command: str | dict[str, Any]) -> ServePlan:
 
 
 def upgrade(running: ServePlan, command: str | dict[str, Any]) -> None:
-    check_upgrade(running, plan_of(command), named_settings(config_of(command)))
+    check_upgrade(running, plan_of(command), list_explicit_settings(config_of(command)))
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_only_its_own_settings_let_a_rollback_drop_something(overrides: str) -> 
     def roll_back(words: list[str]) -> None:
         changes = parse_overrides(ServeConfig, words)
         plan = plan_server(revision.load_config(changes), [{"CPU": 8}])
-        check_upgrade(plan_of(f"a {FILTER} api_key_file=key"), plan, named_overrides(changes))
+        check_upgrade(plan_of(f"a {FILTER} api_key_file=key"), plan, list_explicit_overrides(changes))
 
     with pytest.raises(ServingError, match=r"(?s)its API keys.*the recording.*the filter"):
         roll_back([])

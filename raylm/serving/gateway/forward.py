@@ -19,14 +19,14 @@ _FORWARDED = (
 )
 
 
-def request_of(scope: Message, body: bytes) -> dict[str, Any]:
+def make_forwarded_request(scope: Message, body: bytes) -> dict[str, Any]:
     """Returns the request for the engine: plain values, without the state and extensions of the gateway's server."""
     request = {key: scope[key] for key in _FORWARDED if key in scope}
     request["headers"] = [(bytes(name), bytes(value)) for name, value in scope["headers"]]
     return {"scope": request, "body": body}
 
 
-async def messages_of(app: App, request: dict[str, Any]) -> AsyncIterator[list[Message]]:
+async def stream_app_messages(app: App, request: dict[str, Any]) -> AsyncIterator[list[Message]]:
     """Runs the request through the app and yields the messages that it sends. Raises the errors of the app.
 
     Closing the iterator cancels the app, and reports a disconnect to tasks that the app has started and not ended.
@@ -79,12 +79,13 @@ class EngineReplica(Replica):
         await self._lifespan.startup()
 
     async def handle(self, request: dict[str, Any]) -> AsyncIterator[list[Message]]:
-        """Returns the response to a request of `request_of`. Cancelling the call aborts the request in the engine."""
-        return messages_of(self._app, request)
+        """Returns the response to a request of `make_forwarded_request`. Cancelling the call aborts the request in the
+        engine."""
+        return stream_app_messages(self._app, request)
 
     async def answer(self, request: dict[str, Any]) -> bytes:
         """Returns the body of a short response."""
-        batches = [batch async for batch in messages_of(self._app, request)]
+        batches = [batch async for batch in stream_app_messages(self._app, request)]
         return b"".join(message.get("body", b"") for batch in batches for message in batch)
 
     async def __del__(self) -> None:
@@ -93,7 +94,7 @@ class EngineReplica(Replica):
             await self._lifespan.shutdown()
 
 
-async def relay(handle: Any, request: dict[str, Any], send: Send) -> None:
+async def forward_response(handle: Any, request: dict[str, Any], send: Send) -> None:
     """Forwards the engine's response. If the caller is cancelled, the engine's request is cancelled too.
 
     handle: of `EngineReplica`, with `stream=True`. Raises Ray's errors if the engine's replica is lost.

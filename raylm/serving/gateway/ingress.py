@@ -21,12 +21,21 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from raylm.serving.gateway.forward import relay, request_of
-from raylm.serving.middleware.access_log import write_beside_the_replica_log
-from raylm.serving.middleware.admission import Guard, GuardSettings
-from raylm.serving.middleware.asgi import App, Message, Receive, Send, error_body, is_preflight, route_of, send_json
-from raylm.serving.middleware.auth import KEY_VARIABLE, ONLY_KEY, ApiKey, digest
-from raylm.serving.middleware.metrics import request_counters
+from raylm.serving.gateway.forward import forward_response, make_forwarded_request
+from raylm.serving.middleware.access_log import open_replica_access_log
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.asgi import (
+    App,
+    Message,
+    Receive,
+    Send,
+    get_route,
+    is_preflight,
+    make_error_body,
+    send_json,
+)
+from raylm.serving.middleware.auth import DEFAULT_KEY_NAME, KEY_VARIABLE, ApiKey, hash_key
+from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.recording.completion_ids import parse_id, tag_model
 from raylm.utils.formatting import join_names
 from raylm.utils.ttl_cache import TtlCache
@@ -64,16 +73,18 @@ class Gateway:
         self,
         routes: list[EngineRoute],
         engines: Mapping[str, Any],
-        guard: GuardSettings,
+        guard: AdmissionSettings,
         cors: Mapping[str, Any],
         plan: object = None,
     ) -> None:
         """Returns when every engine is ready. Until then the previous gateway, if there is one, keeps serving."""
         self._plan = plan
         node_key = os.environ.get(KEY_VARIABLE)
-        self._guard = guard.or_key(ApiKey(ONLY_KEY, digest(node_key), record=True)) if node_key else guard
+        self._guard = (
+            guard.with_fallback_key(ApiKey(DEFAULT_KEY_NAME, hash_key(node_key), record=True)) if node_key else guard
+        )
         self._app = GatewayApp([(route, engines[route.deployment]) for route in routes], cors).starlette()
-        while not await are_up(routes):
+        while not await are_engines_up(routes):
             await asyncio.sleep(_POLL_S)
 
     async def read_plan(self) -> object:
@@ -83,11 +94,11 @@ class Gateway:
     async def __serve_build_asgi_app__(self) -> App:
         """Returns the gateway's app behind admission control."""
         if self._guard.access_log:
-            write_beside_the_replica_log()
-        return Guard(self._app, self._guard, observe=request_counters())
+            open_replica_access_log()
+        return AdmissionMiddleware(self._app, self._guard, observe=make_request_counter())
 
 
-async def are_up(routes: Sequence[EngineRoute]) -> bool:
+async def are_engines_up(routes: Sequence[EngineRoute]) -> bool:
     """Returns whether each model has a running replica or may have none. Queries Serve once for all models."""
     from ray import serve
 
@@ -129,8 +140,8 @@ class GatewayApp:
         content = _parse(body)
         name = content.get("model") or _form_value(body) or _query_value(scope)  # /metrics?model=NAME
         engine = self._find(name)
-        needs_name = scope["method"] == "POST" or route_of(scope) == "/metrics"
-        if scope["method"] == "POST" and route_of(scope) == "/v1/feedback":
+        needs_name = scope["method"] == "POST" or get_route(scope) == "/metrics"
+        if scope["method"] == "POST" and get_route(scope) == "/v1/feedback":
             answer_id = parse_id(content.get("id"))
             # Any other engine than the answer's refuses the id.
             engine = self._by_tag.get(answer_id.model_tag, self._default) if answer_id else self._default
@@ -142,10 +153,10 @@ class GatewayApp:
         names = join_names([name for route, _ in self._engines for name in route.names])
         if name:
             message = f"The model `{name}` does not exist. Use one of {names}, or MODEL:ADAPTER."
-            await send_json(send, 404, error_body(message, "NotFoundError", 404, "model"))
+            await send_json(send, 404, make_error_body(message, "NotFoundError", 404, "model"))
         else:
             message = f"model is missing. Use one of {names}."
-            await send_json(send, 400, error_body(message, "BadRequestError", 400, "model"))
+            await send_json(send, 400, make_error_body(message, "BadRequestError", 400, "model"))
 
     def _find(self, name: Any) -> tuple[EngineRoute, Any] | None:
         """Returns the engine for a name, or for MODEL:ADAPTER. A single engine gets all requests."""
@@ -155,7 +166,7 @@ class GatewayApp:
         return self._by_name[max(matches, key=len)] if matches else None  # names can contain colons
 
     async def _check(self) -> bool:
-        return await are_up([route for route, _ in self._engines])
+        return await are_engines_up([route for route, _ in self._engines])
 
     async def _health(self, _: Request) -> Response:
         """Answers 200 if each model has a running replica or may have none, else 503."""
@@ -164,7 +175,9 @@ class GatewayApp:
     async def _models(self, request: Request) -> Response:
         """Lists the models of all engines."""
         scope = {**request.scope, "path": "/v1/models", "raw_path": b"/v1/models"}
-        lists = await asyncio.gather(*(_models_of(engine, request_of(scope, b"")) for engine in self._engines))
+        lists = await asyncio.gather(
+            *(_models_of(engine, make_forwarded_request(scope, b"")) for engine in self._engines)
+        )
         return JSONResponse({"object": "list", "data": [card for cards in lists for card in cards]})
 
 
@@ -188,8 +201,8 @@ async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes,
     from ray.serve.exceptions import RayServeException
 
     route, handle = engine
-    path = route_of(scope)
-    request = request_of({**scope, "path": path, "raw_path": path.encode()}, body)
+    path = get_route(scope)
+    request = make_forwarded_request({**scope, "path": path, "raw_path": path.encode()}, body)
     has_begun = False
 
     async def send_message(message: Message) -> None:
@@ -199,14 +212,14 @@ async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes,
 
     for is_last in (False, True):
         try:
-            await relay(handle.options(stream=True), request, send_message)
+            await forward_response(handle.options(stream=True), request, send_message)
             return
         except (RayError, RayServeException) as error:
             logger.warning("a request to %s failed: %s", route.deployment, type(error).__name__)
             if has_begun:
                 raise  # closes the connection in the middle of the response
             if is_last or not isinstance(error, RayActorError):
-                message = error_body("The engine has died.", "ServiceUnavailable", 503)
+                message = make_error_body("The engine has died.", "ServiceUnavailable", 503)
                 await send_json(send, 503, message, [(b"retry-after", b"1")])
                 return
 

@@ -17,8 +17,8 @@ from raylm.models.lora.files import (
     read_linear_shapes,
     round_up_lora_rank,
 )
-from raylm.serving.engine_check import template_warning
-from raylm.serving.lora.store import AdapterRoot
+from raylm.serving.engine_check import describe_template_mismatch
+from raylm.serving.lora.store import AdapterStore
 from raylm.utils.filesystem import describe_io_error, format_path
 
 logger = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ _ENGINE_KEYS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class ResolvedAdapters:
     """settings: those of ModelArgs that depend on the adapters. accepted: name -> `digest_probe` of each adapter that
     can be served."""
 
@@ -44,23 +44,23 @@ class Survey:
     accepted: dict[str, str]
 
 
-def open_adapters(args: ModelArgs) -> AdapterRoot | None:
+def open_adapter_store(args: ModelArgs) -> AdapterStore | None:
     """Returns the configured root of adapters, or None if there is none. Raises ServingError."""
     if args.adapter is not None:
-        return AdapterRoot(args.adapter, is_single=True)
-    return AdapterRoot(args.adapters) if args.adapters is not None else None
+        return AdapterStore(args.adapter, is_single=True)
+    return AdapterStore(args.adapters) if args.adapters is not None else None
 
 
-def resolve_adapters(args: ModelArgs) -> Survey:
+def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     """Checks the adapters.
 
     A single `adapter` that cannot be served is an error. In `adapters` it is a warning, and the others are served,
     unless none has the shapes of the model. `max_lora_rank` is set to the rank that engines reserve memory for, so
     that all replicas use the same. Raises ConfigError, ModelError and ServingError.
     """
-    root = open_adapters(args)
+    root = open_adapter_store(args)
     if root is None:
-        return Survey({}, {})
+        return ResolvedAdapters({}, {})
     for key, remedy in _ENGINE_KEYS.items():
         if key in args.engine:
             raise ConfigError(f"engine.{key}", "excludes adapter and adapters.", remedy)
@@ -94,7 +94,7 @@ def resolve_adapters(args: ModelArgs) -> Survey:
         raise ModelError(f"adapters {format_path(address)}", problem, "Serve the model that they were trained on.")
     for name, probe in zip(names, probes, strict=True):
         warn_if_adapter_is_lost(f"adapter {name}", probe, args.dtype)
-        if warning := template_warning(args, probe, f"adapter {name}"):
+        if warning := describe_template_mismatch(args, probe, f"adapter {name}"):
             logger.warning("%s", warning)
     for item in refused:
         logger.warning("%s Other adapters are served.", item)
@@ -104,10 +104,10 @@ def resolve_adapters(args: ModelArgs) -> Survey:
         for name, result, probe in zip(names, results, probes, strict=True)
         if isinstance(result, int)
     }
-    return Survey({"max_lora_rank": limit or round_up_lora_rank(highest)}, accepted)
+    return ResolvedAdapters({"max_lora_rank": limit or round_up_lora_rank(highest)}, accepted)
 
 
-def engine_settings(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:
+def make_lora_options(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:
     """Returns vLLM's arguments for the adapters. `args` must contain the settings of `resolve_adapters`."""
     if args.adapter is None and args.adapters is None:
         return {}

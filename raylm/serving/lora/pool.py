@@ -5,7 +5,7 @@ blocks always belong to one version, although the engine may unload an adapter a
 change in the meantime. The cost is the copy.
 
 Replicas do not communicate. Each checks the files when a request names the adapter, at most once in
-`AdapterRoot.fresh_s` seconds.
+`AdapterStore.fresh_s` seconds.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from raylm.engines.vllm_engine import make_lora_request
 from raylm.engines.vllm_errors import is_engine_dead
 from raylm.errors import DataError, ModelError, ServingError
 from raylm.models.lora.files import WEIGHTS_FILE, Shape
-from raylm.serving.lora.store import AdapterRoot
+from raylm.serving.lora.store import AdapterStore
 from raylm.utils.filesystem import describe_io_error
 from raylm.utils.ttl_cache import TtlCache
 
@@ -45,7 +45,7 @@ class AdapterPool:
 
     def __init__(
         self,
-        root: AdapterRoot,
+        root: AdapterStore,
         engine: Any,
         folder: Path,
         *,

@@ -23,7 +23,7 @@ from raylm.models.export.probe import Probe, digest_probe
 from raylm.models.folder import resolve_model_folder
 from raylm.models.lora.files import read_linear_shapes
 from raylm.serving.engine_check import EngineCheck
-from raylm.serving.lora.checks import DEFAULT_RANK, open_adapters
+from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
 
 if TYPE_CHECKING:
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ray.serve")  # the replica's log
 
 
-async def check_bases(check: EngineCheck, args: ModelArgs, planned: Mapping[str, str]) -> None:
+async def check_base_models(check: EngineCheck, args: ModelArgs, planned: Mapping[str, str]) -> None:
     """Raises ServingError if a planned adapter was trained on another model, so that an upgrade to it fails.
 
     planned: `PlannedModel.adapters`. Versions that were exported since then are checked only when they are loaded.
     """
-    root = open_adapters(args)
+    root = open_adapter_store(args)
     if root is None:
         return
     probes = await asyncio.gather(*(asyncio.to_thread(root.probe, name) for name in planned))
@@ -64,10 +64,10 @@ async def serve_adapters(
 ) -> Callable[[JsonValue], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
 
-    planned: see `check_bases`. A single `adapter` is loaded immediately. Raises
+    planned: see `check_base_models`. A single `adapter` is loaded immediately. Raises
     ServingError if that fails, unless another export has replaced it.
     """
-    root = open_adapters(args)
+    root = open_adapter_store(args)
     if root is None:
         return None
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))

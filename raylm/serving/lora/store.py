@@ -34,7 +34,7 @@ _FILES = (CONFIG_FILE, WEIGHTS_FILE)
 _VERSION_DIGITS = 16
 
 
-class AdapterRoot:
+class AdapterStore:
     """The adapters at an address, by name. Methods raise OSError or DataError if the storage does not answer."""
 
     def __init__(self, address: str, *, is_single: bool = False) -> None:

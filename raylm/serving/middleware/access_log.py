@@ -46,7 +46,7 @@ def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def json_line(value: Any) -> bytes:
+def encode_json_line(value: Any) -> bytes:
     """Returns a value as a line of JSON. The module `json` would need most of the time of admission control."""
     try:
         return msgspec.json.encode(value) + b"\n"
@@ -57,7 +57,7 @@ def json_line(value: Any) -> bytes:
 _file: _PrivateFile | None = None
 
 
-def write_to(file: Path | None) -> None:
+def open_access_log(file: Path | None) -> None:
     """Sends the access log to this file from now on. Without one, nothing is logged."""
     global _file
     if _file:
@@ -65,20 +65,20 @@ def write_to(file: Path | None) -> None:
     _file = _PrivateFile(file, maxBytes=MAX_FILE_BYTES, backupCount=NUM_FILES) if file else None
 
 
-def write_line(fields: Mapping[str, Any]) -> None:
+def log_request(fields: Mapping[str, Any]) -> None:
     """Writes one line. A full disk does not end the request."""
     try:
         if _file:
-            _file.write(json_line(fields))
+            _file.write(encode_json_line(fields))
     except OSError as error:
         logger.error("the access log cannot be written: %s", error.strerror)
 
 
-def write_beside_the_replica_log() -> None:
+def open_replica_access_log() -> None:
     """Sends the access log of a Serve replica to `logs/serve/access_APP_DEPLOYMENT_REPLICA.log` of Ray's session."""
     from ray import serve
 
     replica = serve.get_replica_context()
     file = find_serve_logs() / f"access_{replica.app_name}_{replica.deployment}_{replica.replica_tag}.log"
     file.parent.mkdir(parents=True, exist_ok=True)
-    write_to(file)
+    open_access_log(file)

@@ -15,7 +15,7 @@ from typing import Any
 
 from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ServeArgs
-from raylm.serving.middleware.access_log import write_line
+from raylm.serving.middleware.access_log import log_request
 from raylm.serving.middleware.asgi import (
     CONSENT,
     DISCONNECT,
@@ -25,26 +25,26 @@ from raylm.serving.middleware.asgi import (
     Message,
     Receive,
     Send,
-    error_body,
+    get_route,
     is_preflight,
-    route_of,
+    make_error_body,
     send_body,
     send_json,
 )
 from raylm.serving.middleware.auth import ApiKey, find_key, read_api_keys
-from raylm.serving.middleware.queue import Slots
-from raylm.serving.middleware.rate_limit import Allowance
+from raylm.serving.middleware.queue import RequestQueue
+from raylm.serving.middleware.rate_limit import RateLimiter
 
 BODY_IDLE_S = 30.0
 """Seconds that a client may pause while it sends the body of a request."""
 CLIENT_CLOSED_REQUEST = 499  # nginx's code, which Serve uses too; appears only in the log
 MAX_LOGGED_BODY_BYTES = 16 * 2**10
 _CHAT_PAGE = Path(__file__).with_name("chat.html").read_bytes()
-_UNLIMITED = Allowance(None, None, 0)
+_UNLIMITED = RateLimiter(None, None, 0)
 
 
 @dataclass(frozen=True, slots=True)
-class GuardSettings:
+class AdmissionSettings:
     """Settings of admission control. Can be pickled; contains digests of keys, but no keys."""
 
     keys: tuple[ApiKey, ...] = ()
@@ -53,17 +53,17 @@ class GuardSettings:
     access_log: bool = True
     log_prompts: bool = False
 
-    def or_key(self, key: ApiKey) -> "GuardSettings":
+    def with_fallback_key(self, key: ApiKey) -> "AdmissionSettings":
         """Returns the settings, with this key if they have no keys."""
         return self if self.keys else replace(self, keys=(key,))
 
 
-def guard_settings(args: ServeArgs) -> GuardSettings:
+def load_admission_settings(args: ServeArgs) -> AdmissionSettings:
     """Returns the settings of a server. Reads the keys, so it must run on the driver. Raises ServingError."""
-    return GuardSettings(read_api_keys(args.api_key_file), args.limits, args.access_log, args.log_prompts)
+    return AdmissionSettings(read_api_keys(args.api_key_file), args.limits, args.access_log, args.log_prompts)
 
 
-class Guard:
+class AdmissionMiddleware:
     """ASGI app that applies admission control to another one. Charges its `raylm.usage` messages (usage.py) to the key.
 
     clock: seconds of a monotonic clock. observe: called after each request, including refused ones, with its fields in
@@ -73,7 +73,7 @@ class Guard:
     def __init__(
         self,
         app: App,
-        settings: GuardSettings,
+        settings: AdmissionSettings,
         *,
         clock: Callable[[], float] = time.monotonic,
         observe: Callable[[Mapping[str, Any]], None] = lambda _: None,
@@ -83,9 +83,9 @@ class Guard:
         self._clock = clock
         self._observe = observe
         limits = self._limits = settings.limits
-        self._slots = Slots(limits.max_concurrent, limits.max_waiting) if limits.max_concurrent else None
+        self._slots = RequestQueue(limits.max_concurrent, limits.max_waiting) if limits.max_concurrent else None
         self._allowances = {
-            key.name if key else None: Allowance(
+            key.name if key else None: RateLimiter(
                 (key and key.requests_per_minute) or limits.requests_per_minute,
                 (key and key.tokens_per_minute) or limits.tokens_per_minute,
                 clock(),
@@ -97,7 +97,7 @@ class Guard:
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
-        exchange = Exchange(scope, send, self._clock)
+        exchange = RequestContext(scope, send, self._clock)
         try:
             await (self._answer_in_time if scope["type"] == "http" else self._connect)(exchange, receive)
         except asyncio.CancelledError:
@@ -109,7 +109,7 @@ class Guard:
         finally:
             self._report(exchange)
 
-    def _report(self, exchange: "Exchange") -> None:
+    def _report(self, exchange: "RequestContext") -> None:
         """Counts and logs a finished request. Of health checks, only those that fail."""
         log = exchange.log
         if exchange.is_health_check and log["status"] == 200:
@@ -119,9 +119,9 @@ class Guard:
         log["seconds"] = exchange.seconds()
         self._observe(log)
         if self._settings.access_log:
-            write_line(log)
+            log_request(log)
 
-    async def _answer_in_time(self, exchange: "Exchange", receive: Receive) -> None:
+    async def _answer_in_time(self, exchange: "RequestContext", receive: Receive) -> None:
         """Cancels the request after the time limit, and informs the client. Only POST requests have a time limit."""
         timeout_s = self._limits.request_timeout_s
         if timeout_s is None or exchange.scope["method"] != "POST":
@@ -136,7 +136,7 @@ class Guard:
         if deadline.expired():
             await exchange.end_late(timeout_s)
 
-    async def _answer(self, exchange: "Exchange", receive: Receive) -> None:
+    async def _answer(self, exchange: "RequestContext", receive: Receive) -> None:
         """Refuses the request or passes it to the app. Only POST requests count against rate limits and queue."""
         scope = exchange.scope
         send = exchange.send
@@ -147,7 +147,7 @@ class Guard:
             await send_body(send, 200, b"text/html; charset=utf-8", _CHAT_PAGE)
             return
         if not self._authorize(exchange):
-            body = error_body("A valid API key is required as bearer token.", "Unauthorized", 401)
+            body = make_error_body("A valid API key is required as bearer token.", "Unauthorized", 401)
             await send_json(send, 401, body, [(b"www-authenticate", b"Bearer")])
             return
         received = await self._receive_body(exchange, receive)
@@ -167,7 +167,7 @@ class Guard:
             finally:
                 self._slots.release()
 
-    def _authorize(self, exchange: "Exchange") -> bool:
+    def _authorize(self, exchange: "RequestContext") -> bool:
         """Assigns the request to its key. Returns False if a key is needed and the request has no valid one."""
         headers = exchange.headers
         # Clients of Anthropic's API send the key without a scheme.
@@ -183,7 +183,7 @@ class Guard:
         exchange.allowance = self._allowances[exchange.log["key"]]
         return True
 
-    async def _receive_body(self, exchange: "Exchange", receive: Receive) -> Receive | None:
+    async def _receive_body(self, exchange: "RequestContext", receive: Receive) -> Receive | None:
         """Reads the full body first, so that a slow client does not occupy a slot of the engine.
 
         Returns a `receive` that repeats the body, or None if the client has disconnected or was refused.
@@ -197,7 +197,7 @@ class Guard:
                     message = await receive()
             except TimeoutError:
                 text = f"No part of the request body arrived for {BODY_IDLE_S:g} s."
-                await send_json(exchange.send, 408, error_body(text, "timeout_error", "request_timeout"))
+                await send_json(exchange.send, 408, make_error_body(text, "timeout_error", "request_timeout"))
                 return None
             if message["type"] == "http.disconnect":
                 return None
@@ -205,7 +205,7 @@ class Guard:
             exchange.log["request_bytes"] += len(parts[-1])
             if max(exchange.log["request_bytes"], int(exchange.headers.get(b"content-length", 0))) > limit:
                 text = f"The request body is larger than {self._limits.max_request_mib:g} MiB, the server's maximum."
-                await send_json(exchange.send, 413, error_body(text, "invalid_request_error", "request_too_large"))
+                await send_json(exchange.send, 413, make_error_body(text, "invalid_request_error", "request_too_large"))
                 return None
             has_more = message.get("more_body", False)
         body = b"".join(parts)
@@ -221,7 +221,7 @@ class Guard:
 
         return repeat
 
-    async def _enter(self, slots: Slots, exchange: "Exchange", receive: Receive) -> bool:
+    async def _enter(self, slots: RequestQueue, exchange: "RequestContext", receive: Receive) -> bool:
         """Waits for a slot of the engine. Returns False if the queue is full or the client disconnects first.
 
         A request that gets no slot does not count against the rate limit.
@@ -246,7 +246,7 @@ class Guard:
                 slots.leave(key, slot)
         return has_entered
 
-    async def _connect(self, exchange: "Exchange", receive: Receive) -> None:
+    async def _connect(self, exchange: "RequestContext", receive: Receive) -> None:
         """Accepts a websocket if it has a key. It counts as one request, and has neither queue nor time limit."""
         if self._authorize(exchange) and exchange.allowance.admit(self._clock()) is None:
             exchange.log |= {"status": 101, "outcome": "complete"}
@@ -257,7 +257,7 @@ class Guard:
         await exchange.send({"type": "websocket.close", "code": 1008})
 
 
-class Exchange:
+class RequestContext:
     """One request and its response: what admission control needs of them."""
 
     def __init__(self, scope: Message, send: Send, clock: Callable[[], float]) -> None:
@@ -269,7 +269,7 @@ class Exchange:
         self.allowance = _UNLIMITED
         self.has_ended = False
         self._response_headers: list[tuple[bytes, bytes]] = []
-        path = route_of(scope)
+        path = get_route(scope)
         self.is_health_check = path == "/health" and scope.get("method") in ("GET", "HEAD")
         self.log: dict[str, Any] = {
             "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
@@ -320,7 +320,7 @@ class Exchange:
     async def refuse_for_now(self, reason: str, code: str, retry_after_s: float) -> None:
         """Answers 429."""
         seconds = max(1, math.ceil(retry_after_s))
-        body = error_body(f"Try again in {seconds} s: {reason}.", "rate_limit_error", code)
+        body = make_error_body(f"Try again in {seconds} s: {reason}.", "rate_limit_error", code)
         await send_json(self.send, 429, body, [(b"retry-after", str(seconds).encode())])
 
     async def end_late(self, timeout_s: float) -> None:
@@ -331,7 +331,7 @@ class Exchange:
         if self.has_ended:
             return
         self.log["outcome"] = "timeout"
-        body = error_body(f"The request took longer than {timeout_s:g} s.", "timeout_error", "request_timeout")
+        body = make_error_body(f"The request took longer than {timeout_s:g} s.", "timeout_error", "request_timeout")
         if not self.log["status"]:
             await send_json(self.send, 504, body)
         elif dict(self._response_headers).get(b"content-type", b"").startswith(b"text/event-stream"):

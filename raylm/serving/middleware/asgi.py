@@ -20,7 +20,7 @@ CONSENT = "raylm.consent"
 for a server without keys."""
 
 
-def error_body(message: str, kind: str, code: str | int, param: str | None = None) -> bytes:
+def make_error_body(message: str, kind: str, code: str | int, param: str | None = None) -> bytes:
     """Returns OpenAI's error object. kind: the value of `error.type`."""
     return json.dumps({"error": {"message": message, "type": kind, "param": param, "code": code}}).encode()
 
@@ -48,6 +48,6 @@ def is_preflight(scope: Message) -> bool:
     return scope["method"] == "OPTIONS" and needed <= {name for name, _ in scope["headers"]}
 
 
-def route_of(scope: Message) -> str:
+def get_route(scope: Message) -> str:
     """Returns the path without the prefix of the application."""
     return str(scope["path"]).removeprefix(scope.get("root_path", ""))

@@ -20,7 +20,7 @@ from raylm.config.limits import Positive
 from raylm.errors import ServingError
 
 KEY_VARIABLE = "VLLM_API_KEY"
-ONLY_KEY = "default"
+DEFAULT_KEY_NAME = "default"
 NO_KEY = "none"
 """Value of `api_key_file` for a server without keys."""
 _REMEDY = "Write a list of entries such as `{name: alice, key: …}` or `{name: bob, sha256: …}`."
@@ -66,7 +66,7 @@ def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
     """
     if file is None or not _is_yaml(file):
         only = read_api_key(file)
-        return (ApiKey(ONLY_KEY, digest(only), record=True),) if only else ()
+        return (ApiKey(DEFAULT_KEY_NAME, hash_key(only), record=True),) if only else ()
     keys: list[ApiKey] = []
     for number, entry in enumerate(_read_list(file), start=1):
         name = entry.get("name") if isinstance(entry, dict) else None
@@ -84,7 +84,7 @@ def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
     return tuple(keys)
 
 
-def digest(key: str) -> bytes:
+def hash_key(key: str) -> bytes:
     """Returns the SHA-256 digest of a key."""
     return hashlib.sha256(key.encode()).digest()
 
@@ -125,7 +125,7 @@ class _Entry(BaseConfig):
 
     def api_key(self) -> ApiKey:
         """Returns the name, digest and limits of the entry."""
-        value = bytes.fromhex(self.sha256) if self.sha256 else digest(self.key or "")
+        value = bytes.fromhex(self.sha256) if self.sha256 else hash_key(self.key or "")
         return ApiKey(self.name, value, self.requests_per_minute, self.tokens_per_minute, self.record)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 
-def request_counters() -> Callable[[Mapping[str, Any]], None]:
+def make_request_counter() -> Callable[[Mapping[str, Any]], None]:
     """Returns a function that counts one request, finished or refused, from its fields in the access log."""
     from ray.util.metrics import Counter
 

@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 
 
-class Slots:
+class RequestQueue:
     """Slots for requests in the engine. If all are taken, requests wait in one queue for each key."""
 
     def __init__(self, count: int, max_waiting: int) -> None:

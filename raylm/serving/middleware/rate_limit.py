@@ -10,7 +10,7 @@ import math
 MINUTE_S = 60.0
 
 
-class Bucket:
+class TokenBucket:
     """Holds up to `per_minute`, and fills at that rate. Times are seconds of any monotonic clock."""
 
     def __init__(self, per_minute: int, now: float) -> None:
@@ -33,12 +33,12 @@ class Bucket:
         return max(0.0, (amount - self.balance(now)) * MINUTE_S / self.per_minute)
 
 
-class Allowance:
+class RateLimiter:
     """The buckets of one key. A request needs one request and one token that are left."""
 
     def __init__(self, requests_per_minute: int | None, tokens_per_minute: int | None, now: float) -> None:
         limits = {"requests": requests_per_minute, "tokens": tokens_per_minute}
-        self._buckets = {unit: Bucket(limit, now) for unit, limit in limits.items() if limit}
+        self._buckets = {unit: TokenBucket(limit, now) for unit, limit in limits.items() if limit}
 
     def admit(self, now: float) -> tuple[str, float] | None:
         """Spends one request and returns None, or returns the reason for a refusal and the seconds to wait."""

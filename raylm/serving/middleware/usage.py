@@ -52,13 +52,13 @@ class RequestUsage:
 _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", default=None)
 
 
-def engine_states() -> list["RequestState"]:
+def get_engine_states() -> list["RequestState"]:
     """Returns the states of the engine requests of the current HTTP request, also of those that have ended."""
     current = _CURRENT.get()
     return current.states if current else []
 
 
-def watch(engine: "AsyncLLM", *, share_prefix_cache: bool = False) -> None:
+def track_engine_requests(engine: "AsyncLLM", *, share_prefix_cache: bool = False) -> None:
     """Records from now on which HTTP request has created each engine request.
 
     Unless share_prefix_cache is set, the `cache_salt` of a request is combined with the name of its API key. Every
@@ -85,7 +85,7 @@ def watch(engine: "AsyncLLM", *, share_prefix_cache: bool = False) -> None:
     add_request_hooks(engine, before=prepare, after=record)
 
 
-class Metered:
+class UsageMiddleware:
     """ASGI middleware around vLLM's app that reports token counts before each part of a response.
 
     The message `{"type": "raylm.usage", "model": name, "prompt_tokens": n, "completion_tokens": m}` is for admission

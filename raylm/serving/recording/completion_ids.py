@@ -20,7 +20,7 @@ _SIGNATURE_BYTES = 8
 _PATTERN = re.compile(PREFIX + "([a-z2-7]{48})")
 
 
-class Storage(IntEnum):
+class RecordingStatus(IntEnum):
     """Whether a request is to be recorded, or why not."""
 
     RECORDED = 0
@@ -30,7 +30,7 @@ class Storage(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class AnswerId:
+class CompletionId:
     """The content of an id.
 
     model_tag, key_tag: digests of the names of the model and the API key. storage: a Storage. day, writer: name the
@@ -49,7 +49,7 @@ class AnswerId:
         """Returns the id without PREFIX."""
         return base64.b32encode(self._pack() + self.signature).decode().lower()
 
-    def is_signed_with(self, secret: bytes) -> bool:
+    def has_valid_signature(self, secret: bytes) -> bool:
         """Returns whether the id was made with this secret, and has not been changed."""
         return hmac.compare_digest(self.signature, _sign(secret, b"id", self._pack()))
 
@@ -61,20 +61,20 @@ class AnswerId:
         return _FIELDS.pack(*astuple(self)[:-1])
 
 
-def make_id(model: str, key: str, storage: Storage, *, day: int, writer: bytes, secret: bytes) -> AnswerId:
+def make_id(model: str, key: str, storage: RecordingStatus, *, day: int, writer: bytes, secret: bytes) -> CompletionId:
     """Returns a new id. model: the served name, without an adapter. key: name of the API key. writer: 3 bytes."""
     nonce = secrets.token_bytes(6)
-    unsigned = AnswerId(tag_model(model), _tag_key(key, nonce, secret), storage, day, writer, nonce)
+    unsigned = CompletionId(tag_model(model), _tag_key(key, nonce, secret), storage, day, writer, nonce)
     return replace(unsigned, signature=_sign(secret, b"id", unsigned._pack()))
 
 
-def parse_id(text: object) -> AnswerId | None:
+def parse_id(text: object) -> CompletionId | None:
     """Returns the content of an id, without checking its signature. None for any other value."""
     match = _PATTERN.fullmatch(text) if isinstance(text, str) else None
     if match is None:
         return None
     content = base64.b32decode(match[1].upper())
-    return replace(AnswerId(*_FIELDS.unpack(content[: _FIELDS.size])), signature=content[_FIELDS.size :])
+    return replace(CompletionId(*_FIELDS.unpack(content[: _FIELDS.size])), signature=content[_FIELDS.size :])
 
 
 def tag_model(name: str) -> bytes:

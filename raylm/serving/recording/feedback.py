@@ -17,16 +17,16 @@ from raylm.data.schema import RowProblem, as_utf8
 from raylm.data.sources.feedback import MergedFeedback, can_use_tokens, make_rows
 from raylm.data.sources.records import ChatRecord, FeedbackRecord, RecordedCompletion, format_timestamp
 from raylm.serving.middleware.asgi import CONSENT
-from raylm.serving.recording.completion_ids import AnswerId, Storage, parse_id, tag_model
-from raylm.serving.recording.filter import FAILED, NotKept
+from raylm.serving.recording.completion_ids import CompletionId, RecordingStatus, parse_id, tag_model
+from raylm.serving.recording.filter import FAILED, RecordDroppedError
 from raylm.serving.recording.recorder import CHAT_ROUTE, Recorder
 
 ROUTE = "/v1/feedback"
 _UNKNOWN = f"The id is not that of an answer of this server. Only answers of {CHAT_ROUTE} can be rated."
 _NOT_RECORDED = {
-    Storage.NO_FOLDER: "The answer was not recorded, because the server of this model has no setting `record`.",
-    Storage.NO_CONSENT: "The answer was not recorded, because its API key did not allow it at that time.",
-    Storage.NOT_STORED: "The answer was not recorded, because its request had store=false.",
+    RecordingStatus.NO_FOLDER: "The answer was not recorded, because the server of this model has no setting `record`.",
+    RecordingStatus.NO_CONSENT: "The answer was not recorded, because its API key did not allow it at that time.",
+    RecordingStatus.NOT_STORED: "The answer was not recorded, because its request had store=false.",
 }
 
 
@@ -90,21 +90,21 @@ def add_feedback_route(app: Any, recorder: Recorder | None, names: Sequence[str]
     app.add_api_route(ROUTE, rate, methods=["POST"])
 
 
-def _check_id(text: str, key: str, secret: bytes, names: Sequence[str]) -> AnswerId:
+def _check_id(text: str, key: str, secret: bytes, names: Sequence[str]) -> CompletionId:
     """Returns the id of an answer that this model was to record for this key. Raises HTTPException."""
     answer_id = parse_id(text)
     if answer_id is None:
         raise HTTPException(404, _UNKNOWN)
     if answer_id.model_tag not in map(tag_model, names):  # this model's filter must not get the feedback
         raise HTTPException(404, "The id is not that of an answer of a model that this server has now.")
-    if answer_id.storage == Storage.NO_FOLDER and answer_id.is_signed_with(b""):
-        raise HTTPException(409, _NOT_RECORDED[Storage.NO_FOLDER])
-    if not answer_id.is_signed_with(secret):
+    if answer_id.storage == RecordingStatus.NO_FOLDER and answer_id.has_valid_signature(b""):
+        raise HTTPException(409, _NOT_RECORDED[RecordingStatus.NO_FOLDER])
+    if not answer_id.has_valid_signature(secret):
         raise HTTPException(404, _UNKNOWN)
     if not answer_id.belongs_to(key, secret):
         raise HTTPException(403, "Another API key has asked for this answer, and only that key can rate it.")
-    if answer_id.storage != Storage.RECORDED:
-        raise HTTPException(409, _NOT_RECORDED[Storage(answer_id.storage)])
+    if answer_id.storage != RecordingStatus.RECORDED:
+        raise HTTPException(409, _NOT_RECORDED[RecordingStatus(answer_id.storage)])
     return answer_id
 
 
@@ -117,7 +117,7 @@ def _store(recorder: Recorder, feedback: Feedback, record: ChatRecord | None, ke
     entry = FeedbackRecord(feedback.id, key, feedback.index, now, feedback.rating, feedback.better, feedback.comment)
     try:
         entry = recorder.filter.filter_feedback(entry) if recorder.filter else entry
-    except NotKept as refusal:
+    except RecordDroppedError as refusal:
         if refusal.reason == FAILED:
             raise HTTPException(500, "The server's record_filter has failed, so the feedback is not stored.") from None
         raise HTTPException(422, "The server's record_filter has dropped the feedback.") from None

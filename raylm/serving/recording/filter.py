@@ -31,7 +31,7 @@ _ESCAPED_CHARACTERS = re.compile(r"(?:\\u(?!00[01]|0022|005[cC])[0-9a-fA-F]{4})+
 _PADDED_ESCAPES = {"\\n": "\\n ", "\\r": "\\r ", "\\t": "\\t "}
 
 
-class NotKept(Exception):
+class RecordDroppedError(Exception):
     """The filter has dropped a record or has failed. reason: DROPPED or FAILED."""
 
     def __init__(self, reason: str) -> None:
@@ -64,7 +64,7 @@ class RecordFilter:
                 break
             try:
                 answers.append(self._filter_answer(record, answer, requests))
-            except NotKept as refusal:
+            except RecordDroppedError as refusal:
                 reason = refusal.reason
                 if reason == FAILED:
                     answers = []
@@ -85,14 +85,14 @@ class RecordFilter:
         )
 
     def filter_feedback(self, record: FeedbackRecord) -> FeedbackRecord:
-        """Returns what may be stored of feedback. Raises NotKept."""
+        """Returns what may be stored of feedback. Raises RecordDroppedError."""
         fixed = {"feedback": record.feedback, "key": record.key, "index": record.index, "time": record.time}
         return self._call(record, lambda values: msgspec.convert({**values, **fixed}, FeedbackRecord))
 
     def _filter_answer(
         self, record: ChatRecord, answer: RecordedCompletion, requests: list[dict[str, Any]]
     ) -> RecordedCompletion:
-        """Returns an answer with filtered texts. Raises NotKept.
+        """Returns an answer with filtered texts. Raises RecordDroppedError.
 
         requests: gets the filtered request of the first answer that is kept. It is stored once for all answers.
         """
@@ -104,7 +104,7 @@ class RecordFilter:
                 versions.append(filtered.request)
             elif filtered.request != versions[0]:
                 logger.error("record_filter has changed the request of %s in two ways; an answer is dropped", record.id)
-                raise NotKept(DROPPED)
+                raise RecordDroppedError(DROPPED)
             return filtered.answer
 
         is_content_needed = answer.answer or not (answer.reasoning or answer.tool_calls)
@@ -135,7 +135,7 @@ class RecordFilter:
                 self._filter_text(record, answer, request, text) == _FilteredText(request, text)
                 for answer, text in texts
             )
-        except NotKept:
+        except RecordDroppedError:
             return False
 
     def _filter_text(
@@ -145,7 +145,8 @@ class RecordFilter:
         return self._call({**fixed, "request": request, "answer": text, "is_cut": answer.is_cut}, _read_filtered_text)
 
     def _call(self, values: object, read: Callable[[dict[str, Any]], Result]) -> Result:
-        """Calls the function with a copy of the values. read: validates a copy of its result. Raises NotKept."""
+        """Calls the function with a copy of the values. read: validates a copy of its result. Raises
+        RecordDroppedError."""
         originals: dict[str, str] = {}
 
         def show(text: str) -> str:
@@ -168,8 +169,8 @@ class RecordFilter:
             logger.error(
                 "record_filter failed or returned no valid record: %s (%s, line %s)", name, frame.filename, frame.lineno
             )
-            raise NotKept(FAILED) from None
-        raise NotKept(DROPPED)
+            raise RecordDroppedError(FAILED) from None
+        raise RecordDroppedError(DROPPED)
 
 
 def _read_filtered_text(values: dict[str, Any]) -> _FilteredText:

@@ -30,11 +30,11 @@ from raylm.data.sources.records import (
     open_locked,
 )
 from raylm.errors import ServingError
-from raylm.serving.middleware.access_log import json_line
-from raylm.serving.middleware.asgi import CONSENT, KEY_NAME, App, Message, Receive, Send, route_of
-from raylm.serving.middleware.usage import engine_states
+from raylm.serving.middleware.access_log import encode_json_line
+from raylm.serving.middleware.asgi import CONSENT, KEY_NAME, App, Message, Receive, Send, get_route
+from raylm.serving.middleware.usage import get_engine_states
 from raylm.serving.recording.chat_response import ChatResponse
-from raylm.serving.recording.completion_ids import PREFIX, AnswerId, Storage, make_id
+from raylm.serving.recording.completion_ids import PREFIX, CompletionId, RecordingStatus, make_id
 from raylm.serving.recording.filter import RecordFilter
 
 logger = logging.getLogger("ray.serve")  # the replica's log
@@ -80,9 +80,9 @@ class Recorder:
                 self.secret = bytes.fromhex(json.loads(file.read())["secret"])
             except (ValueError, KeyError, TypeError):
                 file.truncate(0)
-                file.write(json_line({"secret": self.secret.hex()}))
+                file.write(encode_json_line({"secret": self.secret.hex()}))
 
-    def write_chat(self, answer_id: AnswerId, record: ChatRecord, decoded: Mapping[tuple[int, ...], str]) -> None:
+    def write_chat(self, answer_id: CompletionId, record: ChatRecord, decoded: Mapping[tuple[int, ...], str]) -> None:
         """Filters, validates and writes a record. decoded: see `RecordFilter.filter_chat`. Raises OSError."""
         problem = find_problem(record.request)
         request = {name: value for name, value in record.request.items() if name not in _NOT_STORED}
@@ -99,7 +99,7 @@ class Recorder:
         """Writes feedback that has passed the filter. Raises OSError."""
         append_record(self._path(_today(), self.writer), record)
 
-    def find_chat(self, answer_id: AnswerId) -> ChatRecord | None:
+    def find_chat(self, answer_id: CompletionId) -> ChatRecord | None:
         """Returns the record of a signed id, from the file that the id names. Raises OSError."""
         return find_record(self._path(answer_id.day, answer_id.writer), PREFIX + answer_id.encode())
 
@@ -115,20 +115,20 @@ class _Chat:
     key: str
     has_consent: bool
     recorder: Recorder | None
-    id: AnswerId | None = None
+    id: CompletionId | None = None
     request: bytes = b""
 
-    def begin(self, content: Mapping[str, Any]) -> AnswerId:
+    def begin(self, content: Mapping[str, Any]) -> CompletionId:
         if self.recorder is None:  # there is no feedback to check
-            self.id = make_id(self.model, self.key, Storage.NO_FOLDER, day=0, writer=b"", secret=b"")
+            self.id = make_id(self.model, self.key, RecordingStatus.NO_FOLDER, day=0, writer=b"", secret=b"")
             return self.id
         if not self.has_consent:
-            storage = Storage.NO_CONSENT
+            storage = RecordingStatus.NO_CONSENT
         elif not read_flag(content, "store", default=True):
-            storage = Storage.NOT_STORED
+            storage = RecordingStatus.NOT_STORED
         else:
-            storage = Storage.RECORDED
-            self.request = json_line(content)  # a copy, because vLLM changes the body
+            storage = RecordingStatus.RECORDED
+            self.request = encode_json_line(content)  # a copy, because vLLM changes the body
         recorder = self.recorder
         self.id = make_id(self.model, self.key, storage, day=_today(), writer=recorder.writer, secret=recorder.secret)
         return self.id
@@ -142,7 +142,7 @@ def assign_id(scope: Message, content: MutableMapping[str, Any]) -> None:
         content["request_id"] = chat.begin(content).encode()
 
 
-class Recorded:
+class RecordingMiddleware:
     """ASGI middleware around vLLM's app and inside `Metered`. Hides the header from which vLLM would take the id of a
     response, and records chat completions.
 
@@ -169,7 +169,7 @@ class Recorded:
             await self._app(scope, receive, send)
             return
         scope = {**scope, "headers": [header for header in scope["headers"] if header[0].lower() != b"x-request-id"]}
-        if route_of(scope) != CHAT_ROUTE:
+        if get_route(scope) != CHAT_ROUTE:
             await self._app(scope, receive, send)
             return
         chat = _Chat(self._model, scope.get(KEY_NAME, ""), CONSENT in scope, self._recorder)
@@ -197,7 +197,7 @@ class Recorded:
         if self._template_defaults:
             request["chat_template_kwargs"] = _merge_template_variables(request, self._template_defaults)
         record = ChatRecord(PREFIX + answer_id.encode(), chat.key, response.model, "", request, response.answers())
-        record = _with_tokens(record, engine_states())
+        record = _with_tokens(record, get_engine_states())
         decoded = {}
         if recorder.filter is not None and record.prompt_ids:
             sequences = (record.prompt_ids, *(answer.completion_ids for answer in record.answers))

@@ -20,7 +20,7 @@ from raylm.errors import ConfigError, ModelError
 from raylm.models.export import read_back, save
 from raylm.models.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.serving.engine_args import command_line
+from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
 from raylm.serving.verify import find_probes
 from raylm.training import export
@@ -155,7 +155,7 @@ def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pyte
 
 def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     save = str(train_and_export(base, tmp_path, *LORA, "optimizer.learning_rate=3e-6") / "export")
-    words = command_line(ServeArgs(model=save), save, on_cpu=True, native_bf16=True)
+    words = build_vllm_argv(ServeArgs(model=save), save, on_cpu=True, native_bf16=True)
     assert words[words.index("--dtype") + 1] == "float32"
     gpu = [{"CPU": 4, "GPU": 1}]
     plan_server(ServeConfig(model=str(tmp_path), dtype="float32"), gpu)

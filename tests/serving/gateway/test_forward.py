@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raylm.serving.gateway.forward import messages_of, request_of
+from raylm.serving.gateway.forward import make_forwarded_request, stream_app_messages
 from raylm.serving.middleware.asgi import Message, Receive, Send
 from tests.waiting import run_in_virtual_time
 
@@ -27,11 +27,11 @@ def body(text: bytes, *, more: bool = True) -> Message:
 
 
 async def collected(app: Any, content: bytes = b"") -> list[list[Message]]:
-    return [batch async for batch in messages_of(app, request_of(SCOPE, content))]
+    return [batch async for batch in stream_app_messages(app, make_forwarded_request(SCOPE, content))]
 
 
 def test_only_plain_values_travel() -> None:
-    request = request_of(SCOPE, b"text")
+    request = make_forwarded_request(SCOPE, b"text")
     assert request == {
         "scope": {
             "type": "http",
@@ -68,7 +68,7 @@ def test_the_first_message_is_not_held_back_and_late_ones_come_together() -> Non
             await send(message)
 
     async def steps() -> None:
-        messages = messages_of(app, request_of(SCOPE, b""))
+        messages = stream_app_messages(app, make_forwarded_request(SCOPE, b""))
         assert await anext(messages) == [START]
         go.set()
         assert [message async for batch in messages for message in batch] == late
@@ -94,7 +94,7 @@ def test_a_call_that_ends_early_cancels_the_app_and_what_it_left_behind(how: str
 
     async def steps() -> None:
         if how == "closed":
-            messages = messages_of(app, request_of(SCOPE, b""))
+            messages = stream_app_messages(app, make_forwarded_request(SCOPE, b""))
             assert await anext(messages) == [START]
             await messages.aclose()  # type: ignore[attr-defined]
         else:
@@ -115,7 +115,7 @@ def test_what_the_app_raises_comes_after_what_it_sent() -> None:
         raise ValueError("no")
 
     async def steps() -> None:
-        messages = messages_of(app, request_of(SCOPE, b""))
+        messages = stream_app_messages(app, make_forwarded_request(SCOPE, b""))
         assert await anext(messages) == [START]
         with pytest.raises(ValueError, match="no"):
             await anext(messages)

@@ -11,16 +11,16 @@ from ray.exceptions import RayActorError
 
 from raylm.config.limits import LimitsConfig
 from raylm.serving.gateway import ingress as gateway_module
-from raylm.serving.gateway.forward import messages_of
+from raylm.serving.gateway.forward import stream_app_messages
 from raylm.serving.gateway.ingress import EngineRoute, GatewayApp
 from raylm.serving.middleware import access_log
-from raylm.serving.middleware.admission import Guard, GuardSettings
-from raylm.serving.middleware.auth import ApiKey, digest
-from raylm.serving.middleware.usage import Metered, watch
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.auth import ApiKey, hash_key
+from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from tests.serving.middleware.test_usage import Engine
 from tests.waiting import run_in_virtual_time
 
-KEY = ApiKey("alice", digest("al1ce"), tokens_per_minute=1000)
+KEY = ApiKey("alice", hash_key("al1ce"), tokens_per_minute=1000)
 
 
 class Handle:
@@ -37,7 +37,7 @@ class Handle:
         return self
 
     def remote(self, request: Any) -> "Responses":
-        return Responses(messages_of(self._app, request))
+        return Responses(stream_app_messages(self._app, request))
 
     def broadcast(self, method: str, request: Any) -> "Handle":
         assert method == "answer"
@@ -45,7 +45,7 @@ class Handle:
         return self
 
     async def results_async(self, **_: Any) -> list[bytes]:
-        messages = [message async for batch in messages_of(self._app, self._request) for message in batch]
+        messages = [message async for batch in stream_app_messages(self._app, self._request) for message in batch]
         return [b"".join(message.get("body", b"") for message in messages)]
 
 
@@ -228,12 +228,14 @@ def test_the_address_is_healthy_while_each_model_has_a_replica(
     """The route needs no key, so Serve is queried at most once per second."""
     checked: list[list[str]] = []
 
-    async def are_up(routes: list[EngineRoute]) -> bool:
+    async def are_engines_up(routes: list[EngineRoute]) -> bool:
         checked.append([route.names[0] for route in routes])
         return checked[-1] == up
 
-    monkeypatch.setattr(gateway_module, "are_up", are_up)
-    app = Guard(gateway(("a", named("a")), ("b", named("b"))), GuardSettings((KEY,), access_log=False))
+    monkeypatch.setattr(gateway_module, "are_engines_up", are_engines_up)
+    app = AdmissionMiddleware(
+        gateway(("a", named("a")), ("b", named("b"))), AdmissionSettings((KEY,), access_log=False)
+    )
 
     async def endless() -> Any:
         await asyncio.sleep(0)
@@ -255,7 +257,7 @@ def test_a_preflight_learns_of_no_model_and_reaches_no_engine(origins: list[str]
         raise AssertionError("an engine was asked")
 
     app = gateway(("secret", never), ("other", never), allow_origins=origins, allow_methods=["*"])
-    guard = Guard(app, GuardSettings((KEY,), access_log=False))
+    guard = AdmissionMiddleware(app, AdmissionSettings((KEY,), access_log=False))
 
     async def steps() -> Visit:
         visit = Visit("/v1/models", b'{"model": "nobody"}', method="OPTIONS", key="none")
@@ -271,7 +273,7 @@ def test_a_preflight_learns_of_no_model_and_reaches_no_engine(origins: list[str]
 @pytest.fixture
 def engine(tokenizer: Any) -> Engine:
     engine = Engine(tokenizer)
-    watch(engine)
+    track_engine_requests(engine)
     return engine
 
 
@@ -297,9 +299,11 @@ def test_tokens_that_were_received_are_charged(engine: Engine, tmp_path: Path, h
             await send(start)
         await send({"type": "http.response.body", "body": b""})
 
-    access_log.write_to(tmp_path / "access.log")
+    access_log.open_access_log(tmp_path / "access.log")
     limits = LimitsConfig(request_timeout_s=0.5 if how == "late" else None)
-    guard = Guard(gateway(("a", Metered(app, engine, "m"))), GuardSettings((KEY,), limits), clock=lambda: 0.0)
+    guard = AdmissionMiddleware(
+        gateway(("a", UsageMiddleware(app, engine, "m"))), AdmissionSettings((KEY,), limits), clock=lambda: 0.0
+    )
 
     async def steps() -> None:
         visit = Visit("/v1/completions", b'{"model": "a"}')
@@ -314,7 +318,7 @@ def test_tokens_that_were_received_are_charged(engine: Engine, tmp_path: Path, h
         assert how == "complete" or engine.output_processor.request_states == {}
 
     run_in_virtual_time(steps())
-    access_log.write_to(None)
+    access_log.open_access_log(None)
     [line] = [json.loads(line) for line in (tmp_path / "access.log").read_text().splitlines()]
     outcome = {"complete": "complete", "late": "timeout"}.get(how, "disconnect")
     assert (line["outcome"], line["prompt_tokens"]) == (outcome, 3)

@@ -8,7 +8,7 @@ from typing import Any
 
 from raylm.models.lora.files import read_linear_shapes
 from raylm.serving.lora.pool import AdapterPool
-from raylm.serving.lora.store import AdapterRoot
+from raylm.serving.lora.store import AdapterStore
 
 LINEAR = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 
@@ -99,7 +99,7 @@ def pool_of(
     root: Path | str, tmp_path: Path, model: Path, *, max_rank: int = 16, fresh_s: float = 0.0
 ) -> tuple[AdapterPool, CountingEngine]:
     engine = CountingEngine()
-    adapters = AdapterRoot(str(root))
+    adapters = AdapterStore(str(root))
     adapters.fresh_s = fresh_s
     shapes = read_linear_shapes(str(model))
     return AdapterPool(adapters, engine, tmp_path / "copies", linear=shapes, max_rank=max_rank), engine

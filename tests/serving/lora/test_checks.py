@@ -19,9 +19,9 @@ from raylm.config.serving import ServeArgs
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.export.probe import Probe
 from raylm.models.lora.files import round_up_lora_rank
-from raylm.serving.engine_args import command_line
+from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.engine_check import EngineCheck
-from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION, engine_settings, resolve_adapters
+from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION, make_lora_options, resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
 from tests.serving.lora.support import edit_config
 
@@ -70,14 +70,14 @@ def test_a_later_export_of_the_single_adapter_does_not_prevent_a_restart(
 def test_the_engine_is_told_ranks_and_numbers(served_model_dir: Path) -> None:
     args = ServeArgs(model="/m", adapters="/a", max_loras=3, max_lora_rank=12)
     settings = {"enable_lora": True, "max_loras": 3, "max_cpu_loras": 3, "max_lora_rank": 16}
-    assert engine_settings(args, on_cpu=False) == settings
-    assert engine_settings(args, on_cpu=True) == {**settings, "worker_extension_cls": CPU_LORA_WORKER_EXTENSION}
-    words = command_line(args, "/m", on_cpu=False, native_bf16=False)
+    assert make_lora_options(args, on_cpu=False) == settings
+    assert make_lora_options(args, on_cpu=True) == {**settings, "worker_extension_cls": CPU_LORA_WORKER_EXTENSION}
+    words = build_vllm_argv(args, "/m", on_cpu=False, native_bf16=False)
     assert words[words.index("--enable-lora") :][:7] == [
         *("--enable-lora", "--max-loras", "3", "--max-cpu-loras", "3", "--max-lora-rank", "16")
     ]
-    assert engine_settings(ServeArgs(model="/m", adapter="/a", max_lora_rank=8), on_cpu=False)["max_loras"] == 2
-    assert engine_settings(ServeArgs(model="/m"), on_cpu=True) == {}
+    assert make_lora_options(ServeArgs(model="/m", adapter="/a", max_lora_rank=8), on_cpu=False)["max_loras"] == 2
+    assert make_lora_options(ServeArgs(model="/m"), on_cpu=True) == {}
 
 
 @pytest.mark.parametrize(

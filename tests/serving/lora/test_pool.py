@@ -12,7 +12,7 @@ from raylm.errors import ModelError, ServingError
 from raylm.serving.lora import pool as pool_module
 from raylm.serving.lora.pool import UnknownAdapterError
 from raylm.serving.lora.routes import AdapterResolver
-from raylm.serving.lora.store import AdapterRoot
+from raylm.serving.lora.store import AdapterStore
 from tests.serving.lora.support import edit_config, pool_of, replace_adapter
 
 WEIGHTS = "adapter_model.safetensors"
@@ -74,14 +74,14 @@ def test_files_that_are_being_written_are_not_loaded(
 ) -> None:
     pool, engine = pool_of(adapter_root, tmp_path, served_model_dir)
     weights = adapter_root / "one" / WEIGHTS
-    copy = AdapterRoot.copy
+    copy = AdapterStore.copy
 
     def copy_and_write(*given: Any) -> None:
         copy(*given)
         weights.write_bytes(weights.read_bytes()[:-4])
 
     with monkeypatch.context() as patch:
-        patch.setattr(AdapterRoot, "copy", copy_and_write)
+        patch.setattr(AdapterStore, "copy", copy_and_write)
         with pytest.raises(ServingError, match="its files are being written"):
             asyncio.run(pool.get("one"))
     with pytest.raises(ModelError, match="is not a complete safetensors file"):
@@ -131,10 +131,10 @@ def test_a_root_that_does_not_answer_leaves_what_is_loaded(
     def unplugged(*_: Any) -> Any:
         raise OSError("Transport endpoint is not connected")
 
-    monkeypatch.setattr(AdapterRoot, "version", unplugged)
+    monkeypatch.setattr(AdapterStore, "version", unplugged)
     with pytest.raises(ServingError, match="adapter two: cannot be read: Transport endpoint"):
         asyncio.run(pool.get("two"))
-    monkeypatch.setattr(AdapterRoot, "names", unplugged)
+    monkeypatch.setattr(AdapterStore, "names", unplugged)
     assert asyncio.run(pool.get("one")) is first
     with pytest.raises(ServingError, match="does not answer: Transport endpoint"):
         asyncio.run(pool.get("two"))
@@ -144,8 +144,8 @@ def test_unknown_names_cost_one_listing_and_no_memory(
     adapter_root: Path, served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listings: list[int] = []
-    names = AdapterRoot.names
-    monkeypatch.setattr(AdapterRoot, "names", lambda root: listings.append(1) or names(root))
+    names = AdapterStore.names
+    monkeypatch.setattr(AdapterStore, "names", lambda root: listings.append(1) or names(root))
     pool, _ = pool_of(adapter_root, tmp_path, served_model_dir, fresh_s=60)
     for number in range(200):
         with pytest.raises(UnknownAdapterError):
@@ -165,7 +165,7 @@ def test_the_list_of_models_reads_no_adapter(
     def read(*_: Any) -> Any:
         raise AssertionError("an adapter's file was opened")
 
-    monkeypatch.setattr(AdapterRoot, "version", read)
+    monkeypatch.setattr(AdapterStore, "version", read)
     pool, _ = pool_of(adapter_root, tmp_path, served_model_dir)
     model_config = AsyncEngineArgs(model=str(served_model_dir)).create_model_config()
     client: Any = SimpleNamespace(model_config=model_config, renderer=None, input_processor=None)

@@ -6,10 +6,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raylm.config.limits import LimitsConfig
-from raylm.serving.middleware.admission import Guard, GuardSettings
-from raylm.serving.middleware.auth import ApiKey, digest
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.auth import ApiKey, hash_key
 
-KEYS = (ApiKey("alice", digest("al1ce")), ApiKey("bob", digest("b0b"), requests_per_minute=2, tokens_per_minute=100))
+KEYS = (
+    ApiKey("alice", hash_key("al1ce")),
+    ApiKey("bob", hash_key("b0b"), requests_per_minute=2, tokens_per_minute=100),
+)
 
 
 @dataclass
@@ -137,9 +140,9 @@ def behind(
     prompts: bool = False,
     **limits: Any,
 ) -> Any:
-    settings = GuardSettings(keys, LimitsConfig(**limits), log, prompts)
+    settings = AdmissionSettings(keys, LimitsConfig(**limits), log, prompts)
     given = {name: value for name, value in {"clock": clock, "observe": observe}.items() if value}
-    return Guard(app, settings, **given)
+    return AdmissionMiddleware(app, settings, **given)
 
 
 class Slow:

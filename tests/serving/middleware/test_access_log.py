@@ -17,9 +17,9 @@ from tests.waiting import run_in_virtual_time
 @pytest.fixture
 def log_file(tmp_path: Path) -> Iterator[Path]:
     file = tmp_path / "access.log"
-    access_log.write_to(file)
+    access_log.open_access_log(file)
     yield file
-    access_log.write_to(None)
+    access_log.open_access_log(None)
 
 
 def lines(file: Path) -> list[dict[str, Any]]:
@@ -67,10 +67,10 @@ def test_each_request_leaves_one_line_without_its_prompt(log_file: Path) -> None
 
 def test_a_rotated_log_is_its_owners_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(access_log, "MAX_FILE_BYTES", 100)
-    access_log.write_to(tmp_path / "access.log")
+    access_log.open_access_log(tmp_path / "access.log")
     for _ in range(4):
-        access_log.write_line({"path": "/v1/completions" * 4})
-    access_log.write_to(None)
+        access_log.log_request({"path": "/v1/completions" * 4})
+    access_log.open_access_log(None)
     files = sorted(tmp_path.iterdir())
     assert len(files) > 2
     assert [file.stat().st_mode & 0o777 for file in files] == [0o600] * len(files)
@@ -78,7 +78,7 @@ def test_a_rotated_log_is_its_owners_too(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_the_log_survives_a_new_configuration_of_logging(log_file: Path) -> None:
     for number in range(2):
-        access_log.write_line({"number": number})
+        access_log.log_request({"number": number})
         logging.config.dictConfig({"version": 1, "disable_existing_loggers": False})  # as uvicorn does
     assert [line["number"] for line in lines(log_file)] == [0, 1]
 

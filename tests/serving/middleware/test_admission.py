@@ -12,8 +12,8 @@ from raylm.config.limits import LimitsConfig
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
 from raylm.errors import ConfigError
-from raylm.serving.middleware.admission import GuardSettings, guard_settings
-from raylm.serving.middleware.auth import ApiKey, digest
+from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
+from raylm.serving.middleware.auth import ApiKey, hash_key
 from tests.serving.middleware.support import KEYS, ask, behind, costing, echo, respond
 from tests.waiting import run_in_virtual_time
 
@@ -107,14 +107,14 @@ def test_the_settings_of_a_server_travel_without_keys(tmp_path: Path) -> None:
             "access_log": False,
         }
     )
-    settings = guard_settings(args)
+    settings = load_admission_settings(args)
     sent = pickle.dumps(settings)
     assert b"al1ce" not in sent
     assert pickle.loads(sent) == settings  # noqa: S301
-    assert settings.keys == (ApiKey("alice", digest("al1ce"), requests_per_minute=3),)
+    assert settings.keys == (ApiKey("alice", hash_key("al1ce"), requests_per_minute=3),)
     assert (settings.limits.max_concurrent, settings.access_log, settings.log_prompts) == (2, False, False)
-    assert settings.or_key(KEYS[0]) is settings
-    assert GuardSettings().or_key(KEYS[0]).keys == (KEYS[0],)
+    assert settings.with_fallback_key(KEYS[0]) is settings
+    assert AdmissionSettings().with_fallback_key(KEYS[0]).keys == (KEYS[0],)
 
 
 @pytest.mark.parametrize("size", [2**20, 2**20 + 1])

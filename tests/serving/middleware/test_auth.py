@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from raylm.errors import ServingError
-from raylm.serving.middleware.auth import ApiKey, digest, find_key, read_api_key, read_api_keys
+from raylm.serving.middleware.auth import ApiKey, find_key, hash_key, read_api_key, read_api_keys
 
 
 def test_the_key_is_the_first_line_of_the_file(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text("s3cret \nmore\n")
     assert read_api_key(str(file)) == "s3cret"
-    assert read_api_keys(str(file)) == (ApiKey("default", digest("s3cret"), record=True),)
+    assert read_api_keys(str(file)) == (ApiKey("default", hash_key("s3cret"), record=True),)
 
 
 def test_without_a_file_the_key_is_that_of_vllm(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,7 +23,7 @@ def test_without_a_file_the_key_is_that_of_vllm(monkeypatch: pytest.MonkeyPatch)
     assert read_api_keys(None) == ()
     monkeypatch.setenv("VLLM_API_KEY", "s3cret")
     assert read_api_key(None) == "s3cret"
-    assert read_api_keys(None) == (ApiKey("default", digest("s3cret"), record=True),)
+    assert read_api_keys(None) == (ApiKey("default", hash_key("s3cret"), record=True),)
 
 
 @pytest.mark.parametrize("name", ["absent", "absent.yaml"])
@@ -54,9 +54,9 @@ def test_a_list_of_keys(tmp_path: Path) -> None:
 - {{name: carl, key: 0123}}
 """
     alice, bob, carl = read_yaml(tmp_path, text, "keys.yml")
-    assert carl == ApiKey("carl", digest("0123"))
-    assert alice == ApiKey("alice", digest("al1ce"), requests_per_minute=60)
-    assert bob == ApiKey("bob", digest("b0b"), tokens_per_minute=1000)
+    assert carl == ApiKey("carl", hash_key("0123"))
+    assert alice == ApiKey("alice", hash_key("al1ce"), requests_per_minute=60)
+    assert bob == ApiKey("bob", hash_key("b0b"), tokens_per_minute=1000)
     assert find_key([alice, bob], b"Bearer al1ce") is alice
     assert find_key([alice, bob], b"bearer  b0b ") is bob
     for other in (b"Bearer carol", b"Basic al1ce", b"Bearer", b"al1ce", b"", b"Bearer al1c", b"Bearer al1ce2"):
@@ -110,9 +110,9 @@ def test_a_client_cannot_send_a_list_of_keys(tmp_path: Path) -> None:
 
 
 def test_what_travels_does_not_hold_the_key() -> None:
-    key = ApiKey("a", digest("s3cret"))
+    key = ApiKey("a", hash_key("s3cret"))
     assert b"s3cret" not in pickle.dumps(key)
     assert pickle.loads(pickle.dumps(key)) == key  # noqa: S301
     assert key.digest.hex()[:8] not in repr(key)
-    assert repr(key) == repr(ApiKey("a", digest("s3cret")))
-    assert repr(key) != repr(ApiKey("a", digest("other")))  # a deployment with another key is another one
+    assert repr(key) == repr(ApiKey("a", hash_key("s3cret")))
+    assert repr(key) != repr(ApiKey("a", hash_key("other")))  # a deployment with another key is another one

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylm.serving.middleware.rate_limit import Allowance, Bucket
+from raylm.serving.middleware.rate_limit import RateLimiter, TokenBucket
 from tests.serving.middleware.support import KEYS, Clock, ask, behind, costing, echo
 from tests.waiting import run_in_virtual_time
 
@@ -20,7 +20,7 @@ def test_a_bucket_gives_no_more_than_its_minute_and_what_flowed_in(
     per_minute: int, steps: list[tuple[float, int]]
 ) -> None:
     """In every interval, the amount spent is at most capacity + rate x time. The suggested wait is long enough."""
-    bucket = Bucket(per_minute, 0.0)
+    bucket = TokenBucket(per_minute, 0.0)
     now = 0.0
     spent = []
     for wait, amount in steps:
@@ -44,7 +44,7 @@ def test_a_bucket_gives_no_more_than_its_minute_and_what_flowed_in(
 @settings(deadline=None)
 @given(costs=st.lists(st.integers(1, 500), min_size=1, max_size=30))
 def test_tokens_are_paid_afterwards_and_a_debt_is_waited_for(costs: list[int]) -> None:
-    allowance = Allowance(None, 600, 0.0)
+    allowance = RateLimiter(None, 600, 0.0)
     now = 0.0
     booked = 0
     for cost in costs:
@@ -59,7 +59,7 @@ def test_tokens_are_paid_afterwards_and_a_debt_is_waited_for(costs: list[int]) -
 
 
 def test_a_refused_request_costs_nothing() -> None:
-    allowance = Allowance(2, 10, 0.0)
+    allowance = RateLimiter(2, 10, 0.0)
     assert allowance.admit(0.0) is None
     allowance.spend("tokens", 100, 0.0)
     for _ in range(5):

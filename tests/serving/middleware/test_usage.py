@@ -11,13 +11,13 @@ import pytest
 from fastapi import FastAPI, Request
 
 from raylm.config.limits import LimitsConfig
-from raylm.serving.middleware.admission import Guard, GuardSettings
-from raylm.serving.middleware.usage import Metered, watch
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from tests.waiting import run_in_virtual_time
 
 
 class Engine:
-    """The attributes of AsyncLLM that `Metered` uses."""
+    """The attributes of AsyncLLM that `UsageMiddleware` uses."""
 
     def __init__(self, tokenizer: Any) -> None:
         from vllm.v1.engine.output_processor import OutputProcessor
@@ -81,7 +81,7 @@ def total(sent: list[Any]) -> tuple[int, int]:
 @pytest.fixture
 def engine(tokenizer: Any) -> Engine:
     engine = Engine(tokenizer)
-    watch(engine)
+    track_engine_requests(engine)
     return engine
 
 
@@ -108,7 +108,7 @@ def test_a_cancelled_request_is_counted_and_ends_in_the_engine(engine: Engine) -
         sent.append(message)
 
     async def test() -> None:
-        request = asyncio.create_task(Metered(app, engine, "m")({"type": "http"}, None, send))  # type: ignore[arg-type]
+        request = asyncio.create_task(UsageMiddleware(app, engine, "m")({"type": "http"}, None, send))  # type: ignore[arg-type]
         await asyncio.sleep(0.05)
         request.cancel()
         await asyncio.wait([request])
@@ -139,8 +139,8 @@ def test_a_route_of_vllm_that_ends_early_ends_in_the_engine(engine: Engine, how:
         return {"finished": output.finished}
 
     limits = LimitsConfig(request_timeout_s=0.3 if how == "late" else 60)
-    app.middleware_stack = Guard(
-        Metered(app.build_middleware_stack(), engine, "m"), GuardSettings(limits=limits, access_log=False)
+    app.middleware_stack = AdmissionMiddleware(
+        UsageMiddleware(app.build_middleware_stack(), engine, "m"), AdmissionSettings(limits=limits, access_log=False)
     )
 
     async def test() -> None:
@@ -203,7 +203,7 @@ def test_requests_beside_each_other_are_counted_apart(engine: Engine) -> None:
         async def send(message: Any) -> None:
             sent.append(message)
 
-        await Metered(app, engine, "m")({"type": "http", "name": f"r{number}", "tokens": number}, None, send)  # type: ignore[arg-type]
+        await UsageMiddleware(app, engine, "m")({"type": "http", "name": f"r{number}", "tokens": number}, None, send)  # type: ignore[arg-type]
         return total(sent)[1]
 
     async def test() -> list[int]:
@@ -225,7 +225,7 @@ def test_usage_names_the_model_as_clients_do(engine: Engine, lora: str | None, m
     async def send(message: Any) -> None:
         sent.append(message)
 
-    asyncio.run(Metered(app, engine, "base")({"type": "http"}, None, send))  # type: ignore[arg-type]
+    asyncio.run(UsageMiddleware(app, engine, "base")({"type": "http"}, None, send))  # type: ignore[arg-type]
     assert sent == [{"type": "raylm.usage", "model": model, "prompt_tokens": 3, "completion_tokens": 4}]
 
 
@@ -235,5 +235,5 @@ def test_what_has_no_tokens_says_nothing(engine: Engine) -> None:
     async def app(_scope: Any, _receive: Any, _send: Any) -> None:
         pass
 
-    asyncio.run(Metered(app, engine, "m")({"type": "http"}, None, sent.append))  # type: ignore[arg-type]
+    asyncio.run(UsageMiddleware(app, engine, "m")({"type": "http"}, None, sent.append))  # type: ignore[arg-type]
     assert sent == []

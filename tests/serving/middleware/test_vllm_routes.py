@@ -13,10 +13,10 @@ import pytest
 
 from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ServeArgs
-from raylm.serving.middleware.admission import Guard, GuardSettings
-from raylm.serving.middleware.auth import ApiKey, digest
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.auth import ApiKey, hash_key
 
-KEYS = (ApiKey("main", digest("s3cret")),)
+KEYS = (ApiKey("main", hash_key("s3cret")),)
 MESSAGES = [{"role": "user", "content": "hello"}]
 WithClient = Callable[[httpx.AsyncClient], Coroutine[Any, Any, None]]
 
@@ -43,8 +43,8 @@ def ask_renderer(model: Path, test: WithClient, *, limits: LimitsConfig | None =
         app, namespace = vllm_app(model, **engine)
         config = VllmConfig(model_config=AsyncEngineArgs.from_cli_args(namespace).create_model_config())
         await init_render_app_state(config, app.state, namespace)
-        settings = GuardSettings(KEYS, limits or LimitsConfig(), access_log=False)
-        app.middleware_stack = Guard(app.middleware_stack or app.build_middleware_stack(), settings)
+        settings = AdmissionSettings(KEYS, limits or LimitsConfig(), access_log=False)
+        app.middleware_stack = AdmissionMiddleware(app.middleware_stack or app.build_middleware_stack(), settings)
         headers = {"authorization": "Bearer s3cret"}
         transport = httpx.ASGITransport(app=app)
         async with httpx.AsyncClient(transport=transport, base_url="http://t", headers=headers) as client:
@@ -68,7 +68,9 @@ def test_every_route_of_vllm_but_health_needs_a_key(served_model_dir: Path) -> N
     found = [(route.path, method) for route in app.routes for method in getattr(route, "methods", None) or ["GET"]]
     assert {"/metrics", "/docs", "/openapi.json", "/v1/models", "/tokenize", "/ping", "/load"} <= {p for p, _ in found}
     assert len(found) > 30
-    stack = Guard(app.middleware_stack or app.build_middleware_stack(), GuardSettings(KEYS, access_log=False))
+    stack = AdmissionMiddleware(
+        app.middleware_stack or app.build_middleware_stack(), AdmissionSettings(KEYS, access_log=False)
+    )
 
     async def test() -> None:
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app=stack), base_url="http://t") as client:

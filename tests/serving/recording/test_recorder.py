@@ -14,11 +14,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raylm.errors import ServingError
-from raylm.serving.gateway.forward import request_of
-from raylm.serving.middleware.admission import Guard, GuardSettings
+from raylm.serving.gateway.forward import make_forwarded_request
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.asgi import CONSENT, KEY_NAME
-from raylm.serving.middleware.auth import ApiKey, digest, read_api_keys
-from raylm.serving.middleware.usage import Metered, watch
+from raylm.serving.middleware.auth import ApiKey, hash_key, read_api_keys
+from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from raylm.serving.recording.recorder import Recorder
 from tests.data.traffic import Traffic
 from tests.serving.admission_support import PRIVACY_FILTER
@@ -281,7 +281,7 @@ def test_whatever_is_answered_becomes_a_row_or_a_reason(tokenizer: Any, tiny_mod
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_no_salt_of_a_client_reaches_the_prefix_cache_of_another_key(is_shared: bool, tokenizer: Any) -> None:
     engine = Engine(tokenizer)
-    watch(engine, share_prefix_cache=is_shared)
+    track_engine_requests(engine, share_prefix_cache=is_shared)
 
     def salt_in_engine(key: str, salt: str | None) -> str | None:
         async def app(*_: Any) -> None:
@@ -290,7 +290,7 @@ def test_no_salt_of_a_client_reaches_the_prefix_cache_of_another_key(is_shared: 
         async def send(_: Any) -> None:
             pass
 
-        asyncio.run(Metered(app, engine, "m")({"type": "http", KEY_NAME: key}, None, send))  # type: ignore[arg-type]
+        asyncio.run(UsageMiddleware(app, engine, "m")({"type": "http", KEY_NAME: key}, None, send))  # type: ignore[arg-type]
         return engine.last_request.cache_salt
 
     of_alice = salt_in_engine("alice", None)
@@ -310,8 +310,8 @@ def test_a_folder_that_cannot_be_written_is_refused(tmp_path: Path) -> None:
     ("keys", "sent", "consent"),
     [
         ((), None, ""),
-        ((ApiKey("default", digest("one"), record=True),), "one", "default"),
-        ((ApiKey("alice", digest("one")),), "one", None),
+        ((ApiKey("default", hash_key("one"), record=True),), "one", "default"),
+        ((ApiKey("alice", hash_key("one")),), "one", None),
     ],
 )
 def test_admission_control_says_whose_answers_may_be_recorded(
@@ -321,11 +321,11 @@ def test_admission_control_says_whose_answers_may_be_recorded(
     scopes: list[Any] = []
 
     async def app(scope: Any, _receive: Any, send: Any) -> None:
-        scopes.append(request_of(scope, b"")["scope"])
+        scopes.append(make_forwarded_request(scope, b"")["scope"])
         await send({"type": "http.response.start", "status": 200, "headers": []})
         await send({"type": "http.response.body", "body": b""})
 
-    asyncio.run(ask(Guard(app, GuardSettings(keys, access_log=False)), key=sent))
+    asyncio.run(ask(AdmissionMiddleware(app, AdmissionSettings(keys, access_log=False)), key=sent))
     assert scopes[0].get(CONSENT) == consent
     assert scopes[0].get(KEY_NAME) == (keys[0].name if keys else None)
 

@@ -22,8 +22,8 @@ from raylm.errors import ConfigError, ModelError
 from raylm.models.export.log_probs import compute_probe_log_probs
 from raylm.models.load import load_for_sharding
 from raylm.models.quantized_layers import find_quantized_layers
-from raylm.serving.checks import check_fewer_bits
-from raylm.serving.engine_args import command_line
+from raylm.serving.checks import check_quantization
+from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
 from raylm.weights.quantization import int4_int8
 from raylm.weights.quantization.gptq import quantize_gptq
@@ -123,7 +123,7 @@ def test_vllm_answers_with_each_type_that_a_server_accepts(
     data.write_text(json.dumps([{"text": f"this is row number {number}"} for number in range(40)]))
     monkeypatch.setitem(int4_int8._LARGEST, "int8", 64.0)
     raylm.quantize(model, folder, kind, str(data))
-    check_fewer_bits(kind, str(folder), use_gpu=False)
+    check_quantization(kind, str(folder), use_gpu=False)
     lines = vllm.run(ASK, tmp_path, str(folder), VLLM_CPU_KVCACHE_SPACE="1").splitlines()
     found = json.loads(next(line for line in lines if line.startswith("[-")))
     read_back = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
@@ -205,8 +205,8 @@ def test_what_cannot_be_quantized_is_refused(
     (tmp_path / "served/config.json").write_text(json.dumps({"quantization_config": {"format": "pack-quantized"}}))
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "flags: avx2" if "cpuinfo" in str(path) else _read(path))
     with pytest.raises(ModelError, match="needs a processor with AVX-512"):
-        check_fewer_bits("model", str(tmp_path / "served"), use_gpu=False)
-    check_fewer_bits("model", str(tmp_path / "served"), use_gpu=True)
+        check_quantization("model", str(tmp_path / "served"), use_gpu=False)
+    check_quantization("model", str(tmp_path / "served"), use_gpu=True)
 
 
 @pytest.mark.parametrize("settings", [{"format": "pack-quantized"}, {"quant_method": "awq"}, {"quant_method": "gptq"}])
@@ -215,7 +215,7 @@ def test_4_bit_weights_never_run_in_float32(
 ) -> None:
     config = build_tiny_model(tmp_path) / "config.json"
     config.write_text(json.dumps({**json.loads(config.read_text()), "quantization_config": settings}))
-    words = command_line(ServeConfig(model=str(tmp_path)), str(tmp_path), on_cpu=True, native_bf16=False)
+    words = build_vllm_argv(ServeConfig(model=str(tmp_path)), str(tmp_path), on_cpu=True, native_bf16=False)
     assert words[words.index("--dtype") + 1] == "bfloat16"
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "avx512f" if "cpuinfo" in str(path) else _read(path))
     with pytest.raises(ConfigError, match="cannot run 4-bit weights in float32"):
@@ -233,7 +233,7 @@ def test_no_engine_starts_with_weights_that_the_processor_cannot_multiply(
     (tmp_path / "config.json").write_text(json.dumps({"quantization_config": settings}))
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "flags: avx2" if "cpuinfo" in str(path) else _read(path))
     with pytest.raises(ModelError, match="needs a processor with AVX-512"):
-        check_fewer_bits("model", str(tmp_path), use_gpu=False)
+        check_quantization("model", str(tmp_path), use_gpu=False)
     with pytest.raises(ModelError, match="needs a processor with AVX-512"):
         load_engine(str(tmp_path), dtype="auto", max_model_len=None, seed=0, use_gpu=False)
 
