@@ -57,7 +57,7 @@ class DatasetEstimate:
         return self.source in ("cache", "tokenized")
 
     @property
-    def loss_share(self) -> float:
+    def loss_token_ratio(self) -> float:
         """Fraction of tokens that carry loss."""
         return self.report.loss_tokens / max(1, self.report.tokens)
 

@@ -35,7 +35,7 @@ class DatasetPrompt:
 
     id: str | int | None
     messages: tuple[Message, ...] = ()
-    answers: tuple[int, ...] = ()
+    completion_positions: tuple[int, ...] = ()
     tools: tuple[Any, ...] = ()
     chat_template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     text: str | None = None
@@ -69,7 +69,7 @@ class PromptParser:
         except LayoutProblem as problem:
             raise add_advice(problem, row, self.file, self.use) from None
 
-    def question(self, row: Mapping[str, Any], form: str = "") -> DatasetPrompt:
+    def build_prompt(self, row: Mapping[str, Any], form: str = "") -> DatasetPrompt:
         """Returns the question in a row. form: the row's format if its file declares one. Raises RowProblem."""
         turns = "all" if has_turns(row, self._format_name(form)) else self.turns
         reference = row.get("reference")
@@ -113,8 +113,8 @@ def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str
                 row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns), "auto", role_map)
                 needed = [name for name in row.content_columns if not use.may_omit(name)]
                 counter.add(raw.index, raw.line, row.ignored_columns, needed)
-        if unused := counter.result():
-            logger.warning("%s", unused.error())
+        if unused := counter.find_unused_content():
+            logger.warning("%s", unused.to_error())
 
 
 def get_row_id(row: Mapping[str, Any]) -> str | int | None:

@@ -32,7 +32,7 @@ from tests.data.support import rows_of, table_of
 def asked(row: dict[str, Any], form: str = "", **options: Any) -> DatasetPrompt:
     settings = {"format": "auto", "columns": {}, "template": "auto", "role_map": {}, "system": None, "turns": "last"}
     reader = PromptParser(**{**settings, **options})
-    return reader.question(reader.load(json.dumps(row)), form)
+    return reader.build_prompt(reader.load(json.dumps(row)), form)
 
 
 def says(question: DatasetPrompt) -> list[tuple[str, str]]:
@@ -75,7 +75,7 @@ CHAT = [turn("user", "a"), turn("assistant", "b", train=False), turn("user", "c"
 def test_each_format_asks_the_same_with_and_without_an_answer(row: dict[str, Any], options: dict[str, Any]) -> None:
     question = asked(row, **options)
     assert says(question) == [("user", "c")]
-    assert question.answers == (1,)
+    assert question.completion_positions == (1,)
 
 
 @pytest.mark.parametrize("key", ["tools", "functions"])
@@ -89,19 +89,22 @@ def test_questions_keep_the_tools_and_template_variables_of_preferences_and_prom
 
 def test_the_last_turn_or_each_turn_is_answered() -> None:
     last = asked({"messages": CHAT})
-    assert (says(last), last.answers) == ([("user", "a"), ("assistant", "b"), ("user", "c")], (3,))
+    assert (says(last), last.completion_positions) == ([("user", "a"), ("assistant", "b"), ("user", "c")], (3,))
     assert "train" not in last.messages[1]
     every = asked({"messages": CHAT}, turns="all", system="s")
-    assert (every.answers, every.messages[0]) == ((2, 4), {"role": "system", "content": "s"})
+    assert (every.completion_positions, every.messages[0]) == ((2, 4), {"role": "system", "content": "s"})
     opens = asked({"messages": [turn("assistant", "hello"), *CHAT]}, turns="all")
-    assert opens.answers == (2, 4), "what the assistant opens with answers nothing"
+    assert opens.completion_positions == (2, 4), "what the assistant opens with answers nothing"
     own = asked({"messages": CHAT, "system": "own"}, system="s")
     assert own.messages[0]["content"] == "own"
 
 
 def test_each_question_of_mt_bench_is_answered() -> None:
     question = asked({"question_id": 81, "category": "math", "turns": ["a", "c"], "reference": ["b", "d"]})
-    assert (says(question), question.answers) == ([("user", "a"), ("assistant", ""), ("user", "c")], (1, 3))
+    assert (says(question), question.completion_positions) == (
+        [("user", "a"), ("assistant", ""), ("user", "c")],
+        (1, 3),
+    )
     assert question.reference == ["b", "d"]
 
 
@@ -110,7 +113,7 @@ def test_tools_and_ids_travel() -> None:
     call = {"function": {"name": "f", "arguments": '{"a": "é"}'}}
     messages = [turn("user", "a"), turn("assistant", "", tool_calls=[call]), turn("tool", "3")]
     question = asked({"id": 5, "messages": messages, "tools": tools})
-    assert (question.id, list(question.tools), question.answers) == (5, tools, (3,))
+    assert (question.id, list(question.tools), question.completion_positions) == (5, tools, (3,))
     assert question.messages[1]["tool_calls"][0]["function"]["arguments"] == {"a": "é"}
     assert asked({"uid": "u", "text": "a"}, columns={"id": "uid"}).id == "u"
     assert asked({"id": True, "text": "a"}).id is None

@@ -49,7 +49,7 @@ def test_a_template_names_its_parser(template: str, tokens: list[str], parser: s
 
 @pytest.mark.parametrize("preset", ["qwen2_5", "qwen3"])
 def test_presets_that_write_calls_as_hermes_does(preset: str, tokenizer: Any) -> None:
-    assert detect_tool_parser(load_chat_template(preset, tokenizer, "tiny").jinja(), "") == "hermes"
+    assert detect_tool_parser(load_chat_template(preset, tokenizer, "tiny").to_jinja(), "") == "hermes"
 
 
 def test_vllm_has_every_parser_of_the_table() -> None:

@@ -64,27 +64,65 @@ MESSAGE_LISTS = ("messages", "prompt", "completion", "chosen", "rejected")
 """Keys of the lists of messages in the value of a parsed row."""
 
 
+RowValue = str | tuple[str, str] | tuple[list[int], list[int], str] | Mapping[str, Any]
+"""Value of a parsed row. Its kind determines the member of the union."""
+
+
 @dataclass(frozen=True, slots=True)
 class ParsedRow:
     """A parsed row.
 
-    kind: `conversation` (value: Conversation), `text` (str), `text2text` ((input, output)), `preference` ({"prompt",
-    "chosen", "rejected"} of messages, "margin"), `kto` ({"prompt", "completion", "label"}), `tokens` ((input_ids,
-    labels, text of the trained tokens)), `ranked` ({"input", "outputs"}), `scored` ({"input", "outputs": [(score,
-    text)]}), `image_text` (Conversation in which messages have `images`).
-    ignored_keys, ignored_columns: keys of its messages, and of the row itself, that are not used.
-    empty: key of a question or answer without text, such as an empty cell of a CSV file.
-    content_columns: those of `ignored_columns` that look like content (data/formats/content.py).
+    kind, value: one of the following. `text`, `text_pair`, `tokens` and `fields` return the value with its exact type.
+    - `text`: a string
+    - `text2text`: (input, output)
+    - `tokens`: (input_ids, labels, text of the trained tokens)
+    - `conversation`: a Conversation
+    - `image_text`: a Conversation whose messages have `images`
+    - `preference`: {"prompt", "chosen", "rejected"} as messages, and optionally "margin"
+    - `kto`: {"prompt", "completion"} as messages, and "label"
+    - `ranked`: {"input", "outputs": [text]}
+    - `scored`: {"input", "outputs": [(score, text)]}
+
+    ignored_keys: unused keys of its messages.
+    ignored_columns: unused keys of the row itself.
+    empty: key of a prompt or completion without text, such as an empty cell of a CSV file.
+    content_columns: the `ignored_columns` that look like content (data/formats/content.py).
     has_text_prompt: whether its prompt is a text and not messages, so that it may already have a chat template.
     """
 
     kind: str
-    value: Any
+    value: RowValue
     ignored_keys: tuple[str, ...] = ()
     ignored_columns: tuple[str, ...] = ()
     empty: str = ""
     content_columns: tuple[str, ...] = ()
     has_text_prompt: bool = field(default=False, compare=False)
+
+    @property
+    def text(self) -> str:
+        """The value of a `text` row."""
+        assert isinstance(self.value, str), self.kind
+        return self.value
+
+    @property
+    def text_pair(self) -> tuple[str, str]:
+        """Input and output of a `text2text` row."""
+        assert isinstance(self.value, tuple), self.kind
+        assert len(self.value) == 2, self.kind
+        return self.value
+
+    @property
+    def tokens(self) -> tuple[list[int], list[int], str]:
+        """Input ids, labels, and text of the trained tokens of a `tokens` row."""
+        assert isinstance(self.value, tuple), self.kind
+        assert len(self.value) == 3, self.kind
+        return self.value
+
+    @property
+    def fields(self) -> Mapping[str, Any]:
+        """The value of a row of any other kind."""
+        assert isinstance(self.value, dict), self.kind
+        return self.value
 
     @property
     def omitted(self) -> list[str]:
@@ -95,8 +133,9 @@ class ParsedRow:
     @property
     def has_images(self) -> bool:
         """Whether a message of the row has images."""
-        lists = [self.value.get(key, ()) for key in MESSAGE_LISTS] if isinstance(self.value, dict) else []
-        return any("images" in message for messages in lists for message in messages)
+        if not isinstance(self.value, dict):
+            return False
+        return any("images" in message for key in MESSAGE_LISTS for message in self.value.get(key, ()))
 
 
 @dataclass(frozen=True, slots=True)

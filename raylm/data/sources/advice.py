@@ -55,7 +55,7 @@ class UnusedContent:
     num_rows: int
     prompts: PromptUse | None = None
 
-    def error(self, texts: Sequence[str] = ()) -> DataError:
+    def to_error(self, texts: Sequence[str] = ()) -> DataError:
         """Returns the error that stops a run. texts: all rows as JSON, if they are not from a file."""
         if self.file.dataset:
             raw_rows = (raw for raw in read_rows(self.file.path, self.file.options) if raw.index == self.index)
@@ -97,7 +97,7 @@ class ContentCounter:
         for name in content_columns:
             self._first_rows.setdefault(name, (index, line))
 
-    def result(self) -> UnusedContent | None:
+    def find_unused_content(self) -> UnusedContent | None:
         """Returns the columns that have content in enough rows to stop a run, or None if there are none."""
         counts = self._num_with_content
         names = tuple(name for name, count in counts.items() if is_frequent(count, self._num_with_value[name]))
@@ -164,7 +164,7 @@ def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompt
         num_valid += 1
         needed = [name for name in row.content_columns if not (prompts and prompts.may_omit(name))]
         counter.add(0, 0, row.ignored_columns, needed)
-    return num_valid > 0 and 2 * num_valid >= len(examples) and counter.result() is None
+    return num_valid > 0 and 2 * num_valid >= len(examples) and counter.find_unused_content() is None
 
 
 def _parse(row: Mapping[str, Any], format_name: str, columns: Columns, prompts: PromptUse | None) -> ParsedRow:

@@ -58,8 +58,8 @@ def check_unused_content(rows: Iterable[FileRow]) -> Iterator[FileRow]:
             if row := file_row.row:
                 counter.add(file_row.index, file_row.line, row.ignored_columns, row.content_columns)
             yield file_row
-        if unused := counter.result():
-            raise unused.error()
+        if unused := counter.find_unused_content():
+            raise unused.to_error()
 
 
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:

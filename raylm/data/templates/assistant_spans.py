@@ -43,7 +43,7 @@ class AssistantSpans:
     characters."""
 
     text: str
-    answers: list[tuple[int, int, int]] = field(default_factory=list)
+    spans: list[tuple[int, int, int]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,9 @@ class AssistantTurnRenderer:
         self._eos = eos_token
         self._control = re.compile("|".join(map(re.escape, control_tokens)) or r"(?!)")
 
-    def sequences(self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any]) -> list[AssistantSpans]:
+    def render_sequences(
+        self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any]
+    ) -> list[AssistantSpans]:
         """Returns the sequences of a conversation. Renders it two to four times per answer."""
         sequences: list[AssistantSpans] = []
         rest = ""
@@ -76,11 +78,11 @@ class AssistantTurnRenderer:
             if message["role"] != "assistant":
                 continue
             prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
-            answer, rest = self._answer(messages[: position + 1], tools, options, prompt)
+            answer, rest = self._render_turn(messages[: position + 1], tools, options, prompt)
             if not sequences or not prompt.startswith(sequences[-1].text):
                 sequences.append(AssistantSpans(""))
             sequences[-1].text = prompt + answer
-            sequences[-1].answers.append((len(prompt), len(prompt) + len(answer), position))
+            sequences[-1].spans.append((len(prompt), len(prompt) + len(answer), position))
         if sequences and messages[-1]["role"] == "assistant":
             sequences[-1].text += rest
         return sequences
@@ -92,7 +94,7 @@ class AssistantTurnRenderer:
         answered: list[Message] = [question, {"role": "assistant", "content": _MARK}]
         for tools in (None, [PROBE_TOOL]):  # some templates render only conversations with tools
             with contextlib.suppress(RowProblem):
-                return self._ending(answered, question, tools)
+                return self._find_ending(answered, question, tools)
         return TurnEnding(self._eos, "", "")
 
     @cached_property
@@ -105,12 +107,12 @@ class AssistantTurnRenderer:
         ]
         result: Message = {"role": "tool", "content": "b", "name": "f", "tool_call_id": "abcde1234"}
         try:
-            return self._ending(asked, result, [PROBE_TOOL])
+            return self._find_ending(asked, result, [PROBE_TOOL])
         except RowProblem:
             return self.plain_ending
 
     @cached_property
-    def rendered_answer(self) -> re.Pattern[str] | None:
+    def turn_pattern(self) -> re.Pattern[str] | None:
         """Pattern that finds answers in a text that contains a conversation in the form of the template.
 
         Group 1 is an answer without its end token; group 2 is the end token, with which the next match may begin. None
@@ -123,8 +125,8 @@ class AssistantTurnRenderer:
             _, before, after, _ = self._render([question, answer, question]).split(_MARK)
         except (RowProblem, ValueError):
             return None
-        header = before[: self._token_start(before, measure_common_prefix(prompt, before))]
-        ends = self.end_tokens()
+        header = before[: self._find_token_start(before, measure_common_prefix(prompt, before))]
+        ends = self.get_end_tokens()
         if not any(end in after for end in ends):  # answers within a conversation end with another token
             ends += [token[0] for token in self._control.finditer(after)][:1]
         if not header.strip() or not ends:
@@ -132,11 +134,11 @@ class AssistantTurnRenderer:
         stop = "|".join(map(re.escape, ends)) + (r"|\Z" if self._control.search(header) else "")
         return re.compile(f"{re.escape(header)}(.*?)(?=({stop}))", re.DOTALL)
 
-    def end_tokens(self) -> list[str]:
+    def get_end_tokens(self) -> list[str]:
         """Returns the control tokens that end answers, without and with tool calls."""
         return list(dict.fromkeys(end.token for end in (self.plain_ending, self.call_ending) if end.token))
 
-    def _ending(self, messages: list[Message], next_message: Message, tools: Any) -> TurnEnding:
+    def _find_ending(self, messages: list[Message], next_message: Message, tools: Any) -> TurnEnding:
         """Determines the end of answers, by comparing the text after an answer at the end of a conversation and within
         one.
 
@@ -155,7 +157,7 @@ class AssistantTurnRenderer:
             return TurnEnding(following[0], "", following[0])
         return TurnEnding(self._eos, last[len(last.rstrip()) :], self._eos)
 
-    def _answer(
+    def _render_turn(
         self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any], prompt: str
     ) -> tuple[str, str]:
         """Returns the text that the model has to produce after the prompt, and the text that the template adds after
@@ -164,12 +166,12 @@ class AssistantTurnRenderer:
         if rendered.startswith(prompt):
             text = rendered[len(prompt) :]
         else:
-            text = self._continuation(messages, tools, options, prompt, rendered)
+            text = self._render_mismatched_turn(messages, tools, options, prompt, rendered)
         ending = self.call_ending if messages[-1].get("tool_calls") else self.plain_ending
         said = text.removesuffix(ending.extra)
         return said + ending.appended, "" if ending.appended else text[len(said) :]
 
-    def _continuation(
+    def _render_mismatched_turn(
         self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any], prompt: str, rendered: str
     ) -> str:
         """Returns the answer if its rendering does not start with the prompt.
@@ -234,10 +236,10 @@ class AssistantTurnRenderer:
         matched = measure_common_prefix(
             header, rendered[at : max(at, limit)]
         )  # the answer may begin as the header continues
-        matched = self._token_start(header, matched)
+        matched = self._find_token_start(header, matched)
         return at + matched, matched
 
-    def _token_start(self, text: str, index: int) -> int:
+    def _find_token_start(self, text: str, index: int) -> int:
         """Returns the position, or the start of the control token or tag that contains it."""
         tokens = (*self._control.finditer(text), *_TAG.finditer(text))
         return min((token.start() for token in tokens if token.start() < index < token.end()), default=index)

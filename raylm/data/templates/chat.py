@@ -32,15 +32,17 @@ class ChatTemplate:
         template; None for the tokenizer's own. options: variables of the template, such as `enable_thinking`. suggest:
         returns the remedy for a conversation that the template does not support, from the text of `mark_texts`."""
         self.name = name
-        self._own = jinja
+        self._source = jinja
         self._options = dict(options)
         self._tokenizer = tokenizer
         choose = tokenizer.get_chat_template
         self._render = JinjaRenderer(lambda tools: choose(jinja, tools), tokenizer.special_tokens_map, name)
-        self._answers = AssistantTurnRenderer(self._render, list_control_tokens(tokenizer), tokenizer.eos_token or "")
+        self._turn_renderer = AssistantTurnRenderer(
+            self._render, list_control_tokens(tokenizer), tokenizer.eos_token or ""
+        )
         # Limited, because rows can have variables of their own, such as a date.
-        self._dropped = lru_cache(maxsize=512)(self._find_dropped)
-        self._remedy = lru_cache(maxsize=512)(suggest)
+        self._cached_find_dropped = lru_cache(maxsize=512)(self._find_dropped)
+        self._suggest_remedy = lru_cache(maxsize=512)(suggest)
 
     def render(self, conversation: Mapping[str, Any]) -> Rendering:
         """Returns the sequences that train the answers of a conversation.
@@ -51,35 +53,37 @@ class ChatTemplate:
         tools = conversation.get("tools")
         options = self._options | conversation.get("chat_template_kwargs", {})
         marked = json.dumps([*mark_texts(messages, tools=bool(tools)), options])
-        part, drops_tools = self._dropped(marked)
+        part, drops_tools = self._cached_find_dropped(marked)
         if part:
-            raise RowProblem(f"{self.name} drops {part}.", self._remedy(marked))
+            raise RowProblem(f"{self.name} drops {part}.", self._suggest_remedy(marked))
         try:
-            sequences = self._answers.sequences(messages, tools, options)
+            sequences = self._turn_renderer.render_sequences(messages, tools, options)
         except RowProblem as problem:
-            remedy = self._remedy(marked) if problem.remedy == UNSUPPORTED else problem.remedy
+            remedy = self._suggest_remedy(marked) if problem.remedy == UNSUPPORTED else problem.remedy
             raise RowProblem(problem.problem, remedy) from None
         dropped = "the list of tools" if drops_tools else ""
         if not _shows_thinking(messages, sequences, self.reasoning_markers):
             dropped = "the thinking of an answer"
         if unknown := sorted(conversation.get("chat_template_kwargs", {}).keys() - self.variables):
             dropped = f"the variable {unknown[0]}"
-        return Rendering(list(map(_segments, sequences)), dropped and f"{dropped}, which the chat template drops")
+        return Rendering(
+            list(map(_split_into_segments, sequences)), dropped and f"{dropped}, which the chat template drops"
+        )
 
     @cached_property
     def variables(self) -> frozenset[str]:
         """Variables that users can set, such as `enable_thinking`. Presets have none."""
         from transformers.utils.chat_template_utils import _get_template_variables  # there is no public function
 
-        self.end_tokens()  # raises ModelError if the template is not valid Jinja
-        sources = [] if self._own else [self._tokenizer.get_chat_template(tools=tools) for tools in (None, [""])]
+        self.get_end_tokens()  # raises ModelError if the template is not valid Jinja
+        sources = [] if self._source else [self._tokenizer.get_chat_template(tools=tools) for tools in (None, [""])]
         names = frozenset().union(*map(_get_template_variables, sources))
         return names - {"messages", "tools", "documents", "add_generation_prompt", *self._tokenizer.special_tokens_map}
 
     @cached_property
     def reasoning_markers(self) -> tuple[ReasoningMarkers, ...]:
         """The markers of thinking in this template, for `split_reasoning`; none if it shows no thinking."""
-        end_token = self._answers.plain_ending.token
+        end_token = self._turn_renderer.plain_ending.token
         markers = find_markers(self._render, self._options, list_control_tokens(self._tokenizer), end_token)
         return (markers,) if markers else ()
 
@@ -90,13 +94,13 @@ class ChatTemplate:
         The `turn` of a segment is the index of its answer.
         """
         spans: list[tuple[int, int, int]] = []
-        pattern = self._answers.rendered_answer
+        pattern = self._turn_renderer.turn_pattern
         for match in pattern.finditer(text) if pattern else ():
             start = match.start(1)
             if spans and match.start() < spans[-1][1]:  # the same answer continues after its thinking
                 start = spans.pop()[0]
             spans.append((start, match.end(2), len(spans)))
-        return _segments(AssistantSpans(text, spans)) if spans else []
+        return _split_into_segments(AssistantSpans(text, spans)) if spans else []
 
     def is_rendered_prompt(self, text: str) -> bool:
         """Returns whether a text has the markup of this template before a question, and ends with the markup before an
@@ -110,7 +114,9 @@ class ChatTemplate:
         markups = set()
         for options in ({}, {"enable_thinking": False}, {"enable_thinking": True}):
             with suppress(RowProblem):
-                prompt = self.prompt({"messages": [{"role": "user", "content": "Qq"}], "chat_template_kwargs": options})
+                prompt = self.render_prompt(
+                    {"messages": [{"role": "user", "content": "Qq"}], "chat_template_kwargs": options}
+                )
                 before, _, after = prompt.rpartition("Qq")
                 if before.strip() and after.strip():
                     markups.add((before.rstrip()[-6:], after.strip()))
@@ -121,36 +127,36 @@ class ChatTemplate:
         dropped."""
         messages, tools, options = json.loads(marked)
         try:
-            part = find_dropped(messages, self._answers.sequences(messages, tools, options))
+            part = find_dropped(messages, self._turn_renderer.render_sequences(messages, tools, options))
             return part, bool(tools) and PROBE_TOOL["function"]["description"] not in self._render(
                 messages, tools, options
             )
         except RowProblem:  # the template may support the real conversation, or its error is more specific
             return "", False
 
-    def prompt(self, conversation: Mapping[str, Any]) -> str:
+    def render_prompt(self, conversation: Mapping[str, Any]) -> str:
         """Returns the prompt for the next answer. Raises RowProblem."""
         options = self._options | conversation.get("chat_template_kwargs", {})
         return self._render(conversation["messages"], conversation.get("tools"), options, add_generation_prompt=True)
 
-    def end_tokens(self) -> list[str]:
+    def get_end_tokens(self) -> list[str]:
         """Returns the control tokens that end answers."""
-        return self._answers.end_tokens()
+        return self._turn_renderer.get_end_tokens()
 
-    def jinja(self) -> str:
+    def to_jinja(self) -> str:
         """Returns the template for servers, with the options as defaults, except the date."""
         defaults = [
             f"{{%- if {name} is not defined -%}}{{%- set {name} = {json.dumps(value)} -%}}{{%- endif -%}}"
             for name, value in self._options.items()
             if name != "strftime_now"
         ]
-        return "".join(defaults) + (self._own or str(self._tokenizer.get_chat_template()))
+        return "".join(defaults) + (self._source or str(self._tokenizer.get_chat_template()))
 
 
-def _segments(sequence: AssistantSpans) -> list[Segment]:
+def _split_into_segments(sequence: AssistantSpans) -> list[Segment]:
     segments = []
     done = 0
-    for start, end, message in sequence.answers:
+    for start, end, message in sequence.spans:
         segments += [Segment(sequence.text[done:start], False), Segment(sequence.text[start:end], True, turn=message)]
         done = end
     return [segment for segment in (*segments, Segment(sequence.text[done:], False)) if segment.text]
@@ -161,7 +167,7 @@ def _shows_thinking(
 ) -> bool:
     """Whether each answer is trained with the thinking in its text."""
     for sequence in sequences:
-        for start, end, message in sequence.answers:
+        for start, end, message in sequence.spans:
             thinking = split_reasoning(messages[message]["content"], markers).reasoning
             if thinking and thinking not in sequence.text[start:end]:
                 return False

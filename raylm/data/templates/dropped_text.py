@@ -47,7 +47,7 @@ def find_dropped(marked: Sequence[Message], sequences: Sequence[AssistantSpans])
     An answer must be in the text that trains it, other messages in the last sequence. Messages after the last answer
     are ignored.
     """
-    trained = {message: sequence.text[start:end] for sequence in sequences for start, end, message in sequence.answers}
+    trained = {message: sequence.text[start:end] for sequence in sequences for start, end, message in sequence.spans}
     for position, message in enumerate(marked[: max(trained, default=-1) + 1]):
         text = trained.get(position, sequences[-1].text if sequences else "")
         for mark in _MARK.finditer(str(message)):

@@ -83,7 +83,7 @@ class Preset(BaseConfig):
             parts = {"user": before + "{content}", "header": header, "end": "{eos}"} | parts
         return {key: value for key, value in parts.items() if key not in ("base", "prompt")}
 
-    def jinja(self) -> str:
+    def to_jinja(self) -> str:
         """Returns the chat template for `tokenizer.chat_template`."""
         parts = json.dumps(self.model_dump(exclude_defaults=True), ensure_ascii=False)
         for token in ("bos", "eos"):

@@ -32,7 +32,7 @@ def _suggest_preset(tokenizer: Any, marked: str) -> str:
     for name, preset in PRESETS.items():
         if _TOKEN.search(preset.user) and not _missing_tokens(preset, tokenizer):
             with contextlib.suppress(RowProblem):
-                ChatTemplate(tokenizer, name, preset.jinja()).render({"messages": messages, "tools": tools})
+                ChatTemplate(tokenizer, name, preset.to_jinja()).render({"messages": messages, "tools": tools})
                 return f"Set data.template={name}, which supports it."
     return "No preset supports it with this tokenizer."
 
@@ -65,7 +65,7 @@ def load_chat_template(
         logger.warning(
             "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
         )
-    return ChatTemplate(tokenizer, f"the template {setting}", preset.jinja(), options)
+    return ChatTemplate(tokenizer, f"the template {setting}", preset.to_jinja(), options)
 
 
 def find_reasoning_markers(
@@ -76,7 +76,9 @@ def find_reasoning_markers(
     presets = [setting for setting in dict.fromkeys(settings) if setting != AUTO]
     markers: list[ReasoningMarkers] = []
     for setting in presets:
-        markers += ChatTemplate(tokenizer, f"the template {setting}", read_template(setting).jinja()).reasoning_markers
+        markers += ChatTemplate(
+            tokenizer, f"the template {setting}", read_template(setting).to_jinja()
+        ).reasoning_markers
     if tokenizer.chat_template:
         # A preset may replace a template that is not valid Jinja, or named templates without a default.
         with contextlib.suppress(ModelError, ValueError):
@@ -95,7 +97,7 @@ def build_prompt_renderer(
 
     def render(messages: Any, day: str) -> str | None:
         try:
-            return template.prompt({"messages": messages, "chat_template_kwargs": {"strftime_now": day}})
+            return template.render_prompt({"messages": messages, "chat_template_kwargs": {"strftime_now": day}})
         except RowProblem:
             return None
 
@@ -106,5 +108,5 @@ def find_end_tokens(tokenizer: Any, name: str) -> list[str]:
     """Returns the control tokens that end answers with the tokenizer's own template, or the end token if it has
     none."""
     if tokenizer.chat_template:
-        return load_chat_template(AUTO, tokenizer, name).end_tokens()
+        return load_chat_template(AUTO, tokenizer, name).get_end_tokens()
     return [tokenizer.eos_token] if tokenizer.eos_token else []

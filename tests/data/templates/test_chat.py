@@ -49,7 +49,7 @@ def test_loss_is_on_answers_and_their_end_token(tokenizer: Any) -> None:
     text = "".join(segment.text for segment in segments)
     assert text == tokenizer.apply_chat_template(CHAT, tokenize=False)
     assert [segment.text for segment in segments if segment.loss] == [" yes\nand <|im_end|>", "the answer<|im_end|>"]
-    assert template.end_tokens() == ["<|im_end|>"]
+    assert template.get_end_tokens() == ["<|im_end|>"]
 
 
 def test_a_default_system_prompt_and_stripping_are_followed(tokenizer: Any) -> None:
@@ -67,7 +67,7 @@ def test_a_default_system_prompt_and_stripping_are_followed(tokenizer: Any) -> N
 def test_the_end_token_may_differ_from_eos(tokenizer: Any) -> None:
     other = copy.deepcopy(tokenizer)
     other.eos_token = "<|endoftext|>"
-    assert _template(other).end_tokens() == ["<|im_end|>"]
+    assert _template(other).get_end_tokens() == ["<|im_end|>"]
 
 
 TURNS = (
@@ -147,7 +147,7 @@ def test_an_answer_without_an_end_token_gets_one(tokenizer: Any) -> None:
         "Q: q\nA:[ a<|im_end|>]",
         "Q: q\nA: a\nQ: r\nA:[ b<|im_end|>]",
     ]
-    assert template.end_tokens() == ["<|im_end|>"]
+    assert template.get_end_tokens() == ["<|im_end|>"]
 
 
 THINKING = (
@@ -223,7 +223,7 @@ def test_an_answer_is_complete_after_a_prompt_that_its_rendering_lacks(
 ) -> None:
     shown = f"{{% if m.role == 'assistant' %}}{shows}{{% endif %}}{{{{ m.content }}}}<|im_end|>"
     jinja = TURNS.replace("{{ m.content }}END", shown).replace("assistant\n{% endif", f"assistant\n{asks}{{% endif")
-    exact = _template(tokenizer, jinja)._answers.sequences([user("a"), answer], None, {})
+    exact = _template(tokenizer, jinja)._turn_renderer.render_sequences([user("a"), answer], None, {})
     assert [one.text[start:end] for one in exact for start, end, _ in one.answers] == [trained + "<|im_end|>"]
 
 
@@ -331,7 +331,7 @@ def test_options_reach_the_template_and_are_defaults_of_the_export(tokenizer: An
     template = _template(tokenizer, jinja, mode="slow", enable_thinking=False)
     assert _trained(template, CHAT[:2]) == [[" yes\nand slow<|im_end|>"]]
     assert _trained(template, CHAT[:2], chat_template_kwargs={"mode": "fast"}) == [[" yes\nand fast<|im_end|>"]]
-    exported = _with(tokenizer, template.jinja())
+    exported = _with(tokenizer, template.to_jinja())
     assert "and slow<" in exported.apply_chat_template(CHAT[:2], tokenize=False)
     assert "and fast<" in exported.apply_chat_template(CHAT[:2], tokenize=False, mode="fast")
 
@@ -340,7 +340,7 @@ def test_an_exported_template_writes_the_current_date(tokenizer: Any) -> None:
     jinja = TURNS.replace("END", "{{ strftime_now('%d %b %Y') }}<|im_end|>")
     template = _template(tokenizer, jinja, strftime_now="2026-07-04")
     assert _trained(template, CHAT[:2]) == [[" yes\nand 04 Jul 2026<|im_end|>"]]
-    assert template.jinja() == jinja
+    assert template.to_jinja() == jinja
 
 
 def test_unknown_variables_of_rows_are_counted(tokenizer: Any) -> None:
@@ -360,7 +360,7 @@ def test_servers_accept_the_options_of_an_exported_template(tokenizer: Any) -> N
     """vLLM passes only variables that it finds in the template."""
     from vllm.renderers.hf import resolve_chat_template_kwargs
 
-    exported = _template(tokenizer, enable_thinking=False).jinja()
+    exported = _template(tokenizer, enable_thinking=False).to_jinja()
     asked = {"enable_thinking": True, "other": 1}
     assert resolve_chat_template_kwargs(tokenizer, exported, asked) == {"enable_thinking": True}
 
@@ -373,7 +373,7 @@ def test_a_template_may_refuse_a_conversation(tokenizer: Any) -> None:
 
 def test_a_template_that_fails_for_tools_still_trains_conversations_without_tools(tokenizer: Any) -> None:
     template = _template(tokenizer, "{% if tools %}{{ 'a'.index('b') }}{% endif %}" + tokenizer.chat_template)
-    assert template.end_tokens() == _template(tokenizer).end_tokens()
+    assert template.get_end_tokens() == _template(tokenizer).get_end_tokens()
     with pytest.raises(RowProblem, match="fails: ValueError: substring not found"):
         template.render({"messages": CHAT, "tools": [{"type": "function", "function": {"name": "f"}}]})
 

@@ -237,14 +237,14 @@ def test_placeholders_in_the_data_are_text(complete: Any) -> None:
 def test_one_line_and_yaml_templates(tmp_path: Path, tokenizer: Any) -> None:
     shown = load_chat_template("###Human: {input_text}###Assistant:", tokenizer, "m").render(chat("q", "a")).sequences
     assert [segment.text for segment in shown[0]] == ["###Human: q###Assistant:", "a<|im_end|>"]
-    assert load_chat_template("Q {input_text} A ", tokenizer, "m").prompt(chat("q")) == "Q q A"
+    assert load_chat_template("Q {input_text} A ", tokenizer, "m").render_prompt(chat("q")) == "Q q A"
     file = tmp_path / "mine.yaml"
     file.write_text("prompt: '###Human: {input_text}###Assistant:'\nend: '###'\n")
     assert read_template(str(file)).end == "###"
     file.write_text("base: qwen2_5\ndefault_system: Be kind.\n")
-    assert "Be kind." in load_chat_template(str(file), tokenizer, "m").prompt(chat("q"))
+    assert "Be kind." in load_chat_template(str(file), tokenizer, "m").render_prompt(chat("q"))
     file.write_text("user: '<u>{content}'\nheader: '<a>'\nend: '{eos}'\n")
-    assert load_chat_template(str(file), tokenizer, "m").prompt(chat("q")) == "<u>q<a>"
+    assert load_chat_template(str(file), tokenizer, "m").render_prompt(chat("q")) == "<u>q<a>"
 
 
 @pytest.mark.parametrize(

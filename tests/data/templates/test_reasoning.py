@@ -85,7 +85,7 @@ def tokenizer_of(family: Family) -> Any:
 
 def read(tokenizer: Any, written: str, setting: str = "auto", stop: str = "") -> ParsedCompletion:
     """Returns the completion for tokens, of which an engine returns the text without control tokens."""
-    prompt = load_chat_template(setting, tokenizer, "m").prompt({"messages": [user("2 + 2?")]})
+    prompt = load_chat_template(setting, tokenizer, "m").render_prompt({"messages": [user("2 + 2?")]})
     prompt_ids, ids = tokenizer([prompt, written])["input_ids"]
     text = tokenizer.decode(ids, skip_special_tokens=True).removesuffix(stop)
     reader = CompletionReader(tokenizer, find_reasoning_markers([setting], tokenizer, "m"))
