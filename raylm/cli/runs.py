@@ -89,10 +89,10 @@ def _export(options: Any) -> None:
         print(f"exported step   {result['step']}")
         print(f"model           {result['export_dir'] or result['adapter_dir']}")
         print(f"data type       {result['dtype'] or 'fp32'}")
-        _print_share(result["kept_share"])
+        _print_share(result["kept_ratio"])
     if file := result.get("gguf"):
         print(f"GGUF file       {file['file']} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
-        _print_share(file["kept_share"])
+        _print_share(file["kept_ratio"])
     if found := result.get("quantized"):
         print(f"quantized       {found['folder']} ({found['num_bytes'] / 1e6:.0f} MB, {found['type']})")
         if found["loss_before"] is None:
@@ -100,7 +100,7 @@ def _export(options: Any) -> None:
         else:
             losses = f"{found['loss_before']:.4g} before, {found['loss_after']:.4g} after"
             print(f"loss            {losses} ({found['loss_note']})")
-        _print_share(found["kept_share"])
+        _print_share(found["kept_ratio"])
     if options.push:
         print(f"repository      {result['repository']}")
     if not publishes and result["export_dir"]:

@@ -68,6 +68,6 @@ def _merge(options: Any) -> None:
         return
     print(f"model           {result.output} ({result.dtype})")
     print(f"base            {result.base}")
-    if result.kept_share is not None:
-        print(f"keeps           {format_percent(result.kept_share)} of the training's change")
+    if result.kept_ratio is not None:
+        print(f"keeps           {format_percent(result.kept_ratio)} of the training's change")
     print(f"largest logit difference from the unmerged model: {result.logit_difference:.3g}")

@@ -50,7 +50,7 @@ class TaskConfig(BaseConfig):
     program: str = ""
     """Template of a Python program, in which {{ text }} is what the model has written. The answer is correct if the
     last line of the program runs without an error; a program that exits is wrong. Needs `allow_code=true`."""
-    num_examples: int | None = Field(None, ge=0)
+    num_fewshot: int | None = Field(None, ge=0)
     """Number of examples in the prompt, for a task of lm-evaluation-harness. Default: that of the task."""
 
     @model_validator(mode="after")

@@ -53,7 +53,7 @@ class ModelArgs(BaseConfig):
     """Target number of ongoing requests per replica when `num_replicas` is `[min, max]`."""
     downscale_delay_s: float = Field(600, ge=0)
     """Time in seconds with less load before a replica is removed when `num_replicas` is `[min, max]`."""
-    drain_timeout_s: float = Field(30, ge=0)
+    graceful_shutdown_timeout_s: float = Field(30, ge=0)
     """Time in seconds that a replica has to finish its requests before it is stopped or replaced."""
     num_cpus: int = Field(1, ge=1)
     """CPUs per replica. Without GPU and with several replicas, also the number of compute threads of the engine."""

@@ -34,8 +34,8 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     """Warns if a model's files have lost the training's change, or an engine will cast them to a type that does. dtype:
     the setting."""
     probe = find_probe(model)
-    if probe and probe.kept_share is not None and probe.kept_share < MIN_KEPT_FRACTION:
-        share = format_percent(probe.kept_share)
+    if probe and probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_FRACTION:
+        share = format_percent(probe.kept_ratio)
         remedy = "Use a more precise type" if probe.is_quantized else "Export it again with export.dtype=auto"
         logger.warning("%s keeps only %s of the training's change. %s.", model, share, remedy)
     if probe is None or (dtype == "auto" and not use_gpu):
@@ -48,7 +48,7 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     adapter = Path(model).with_name("adapter")
     if _works_in_fp16(read_probe(adapter)):
         remedy += f", or use the base model with adapter={adapter} dtype=float16"
-    share = format_percent(probe.dtype_shares[SHORT_NAMES[dtype]])
+    share = format_percent(probe.dtype_ratios[SHORT_NAMES[dtype]])
     message = "%s: the engine casts the weights to %s, which keeps only %s of the training's change. Set %s."
     logger.warning(message, model, dtype, share, remedy)
 
@@ -57,7 +57,7 @@ def warn_if_adapter_is_lost(name: str, probe: Probe | None, dtype: str) -> None:
     """Warns if an engine may compute in a type that rounds away the change of an adapter. dtype: the setting."""
     used = "bfloat16" if dtype == "auto" else dtype
     if probe and probe.loses_change_in(SHORT_NAMES[used]):
-        share = format_percent(probe.dtype_shares[SHORT_NAMES[used]])
+        share = format_percent(probe.dtype_ratios[SHORT_NAMES[used]])
         message = "%s: an engine that computes in %s keeps only about %s of its change. Set %s."
         logger.warning(message, name, used, share, _advise_dtype(probe))
 

@@ -225,7 +225,7 @@ def judge(task: TaskConfig, question: Question, row: Line) -> Line:
         "question": question.text,
         "expected": expected,
         "answer": answer,
-        "correct": (is_complete or bool(task.program))
+        "correct": (is_complete or bool(task.code))
         and (question.is_correct(text) if question.is_correct else is_equal),
         "notes": notes,
         "text": _full_answer(row),

@@ -38,7 +38,7 @@ def read_task(
         raise ConfigError(f"task {name}", "is a group of different kinds of tasks.", f"Evaluate its tasks: {names}.")
     questions: list[Question] = []
     for one, places in _spread(members, limit):
-        one.set_config("num_fewshot", one.config.num_fewshot or 0 if task.num_examples is None else task.num_examples)
+        one.set_config("num_fewshot", one.config.num_fewshot or 0 if task.num_fewshot is None else task.num_fewshot)
         one.set_fewshot_seed(1234)  # lm-eval's default
         if one.config.num_fewshot:
             _exclude_questions(name, one)
@@ -133,10 +133,10 @@ def _exclude_questions(name: str, task: Any) -> None:
     rows = questions if examples.process_docs is config.process_docs else list(task.fewshot_docs())
     if len(rows) != len(questions):
         problem = f"{task.task_name} selects other rows of one split as examples, which could show the answer."
-        raise ConfigError(f"task {name}", problem, "Set num_examples: 0.")
+        raise ConfigError(f"task {name}", problem, "Set num_fewshot: 0.")
     if config.num_fewshot >= len(rows):
         problem = f"{task.task_name} has only {format_count(len(rows) - 1, 'row')} for examples."
-        raise ConfigError(f"task {name}", problem, "Lower num_examples.")
+        raise ConfigError(f"task {name}", problem, "Lower num_fewshot.")
     example_of = {id(question): row for question, row in zip(questions, rows, strict=True)}
     sample = task.sampler.replace_df(rows).sample
     task.sampler.sample = lambda n, eval_doc: sample(n, eval_doc=example_of[id(eval_doc)])

@@ -194,11 +194,11 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
     jobs = []
     num_files = 0
     for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
-        if task.program and not config.allow_code:
+        if task.code and not config.allow_code:
             problem = f"{name} runs programs that the model has written."
             raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
         task, files, questions = read_task(name, task, config.task_data, config.limit)
-        if task.program:
+        if task.code:
             check_tests_can_fail(name, questions)
         jobs.append(_Job(name, files, questions, task))
     for source in config.data:

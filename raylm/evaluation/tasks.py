@@ -225,7 +225,7 @@ class _Renderer:
         try:
             self._prompt = environment.from_string(task.prompt)
             self._completion = environment.from_string(task.completion)
-            self._program = environment.from_string(task.program) if task.program else None
+            self._program = environment.from_string(task.code) if task.code else None
             self._choices: Any = task.choices and environment.compile_expression(task.choices, undefined_to_none=False)
             self._answer: Any = environment.compile_expression(task.answer, undefined_to_none=False)
         except TemplateError as error:

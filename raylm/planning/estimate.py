@@ -51,7 +51,7 @@ class Plan:
     steps_per_epoch: tuple[int, ...]
     steps: int
     tokens: int
-    rows_per_step: int
+    packed_sequences_per_step: int
     tokens_per_step: int
     loss_share: float
     flops_per_token: float
@@ -151,7 +151,7 @@ def plan_training(
         steps_per_epoch=steps_per_epoch,
         steps=steps,
         tokens=tokens,
-        rows_per_step=config.training.global_batch_size,
+        packed_sequences_per_step=config.training.global_batch_size,
         tokens_per_step=tokens_per_step,
         loss_share=data.loss_share,
         flops_per_token=flops,

@@ -16,7 +16,7 @@ _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communica
 def format_plan(plan: Plan) -> list[str]:
     """Returns the output of `raylm plan`."""
     sequences = format_count(plan.sequences, "sequence")
-    rows = format_count(plan.rows_per_step, "packed row")
+    rows = format_count(plan.packed_sequences_per_step, "packed row")
     examples = format_count(round(plan.sequences / max(1, plan.steps_per_epoch[0])), "sequence")
     share = 100 * plan.trainable_parameters / plan.parameters
     accuracy, source = {
@@ -33,7 +33,7 @@ def format_plan(plan: Plan) -> list[str]:
         f"method          {plan.method}",
         f"trains          {plan.trainable_parameters:,} of {plan.parameters:,} parameters ({share:.2f} %)",
         f"run             {plan.strategy}, workers: {plan.workers}, {plan.device}, {plan.precision}",
-        f"data            {sequences}, {100 * plan.loss_share:.0f} % of tokens carry loss ({source})",
+        f"data            {sequences}, {100 * plan.loss_token_ratio:.0f} % of tokens carry loss ({source})",
         *([f"rejected rows   {rejected}, among the rows that were read"] if rejected else []),
         f"steps           {accuracy}{plan.steps:,}, per epoch {accuracy}{epochs}; a step has {rows}, about {examples}",
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",

@@ -72,7 +72,7 @@ def build_application(
         serve.ingress()(Gateway),
         name=GATEWAY_DEPLOYMENT,
         ray_actor_options={"num_cpus": 0},
-        graceful_shutdown_timeout_s=max(model.args.drain_timeout_s for model in running),
+        graceful_shutdown_timeout_s=max(model.args.graceful_shutdown_timeout_s for model in running),
         **_COMMON,
     )
     version = compute_version(routes, plan.guard, cors, sorted(engines))
@@ -123,7 +123,7 @@ def _deployment(replica: type, model: PlannedModel) -> Any:
             "runtime_env": {"env_vars": environment},
         },
         max_constructor_retry_count=1,  # an engine that fails once fails again: report the reason instead
-        graceful_shutdown_timeout_s=args.drain_timeout_s,
+        graceful_shutdown_timeout_s=args.graceful_shutdown_timeout_s,
         **options,
         **_COMMON,
     )

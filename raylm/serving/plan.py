@@ -42,7 +42,7 @@ DIRECT_DEPLOYMENT = "engine"
 _MODEL_KEYS = set(ModelArgs.model_fields)
 _KEYS_OF_ONE_ENTRY = {"model", "name", "aliases"}
 _ADAPTER_KEYS = {"adapter", "adapters"}
-_DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "drain_timeout_s"}
+_DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "graceful_shutdown_timeout_s"}
 
 
 class PlannedModel(BaseConfig):

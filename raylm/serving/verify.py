@@ -37,7 +37,7 @@ class Verification:
     """Root mean square of the differences from the exported files, in nats per token. None if nothing was compared."""
     text: str
     """The reason."""
-    kept_share: float | None = None
+    kept_ratio: float | None = None
     """Share of the training's change that the exported files keep."""
 
     def __bool__(self) -> bool:
@@ -62,7 +62,7 @@ def verify_server(address: str, model: Path, api_key: str | None) -> Verificatio
             for probe in probes:
                 comparison = _compare(client, card, probe, hide_secrets(url))
                 result = Verification(comparison.verdict, card.id, comparison.difference, comparison.text)
-                results.append(replace(result, kept_share=probe.kept_share))
+                results.append(replace(result, kept_ratio=probe.kept_ratio))
                 if result:
                     return results[-1]
     return min(results, key=_rank)

@@ -70,7 +70,7 @@ def tokenizer_and_end(config: TrainConfig, tokenizer: Any = None) -> tuple[Any, 
 class ExportResult:
     """Folders and step of an exported model. adapter_dir: None without LoRA. export_dir: None for a quantized base.
 
-    dtype: of the weights in `export_dir`: bf16, fp16 or fp32. kept_share: share of the training's change that the
+    dtype: of the weights in `export_dir`: bf16, fp16 or fp32. kept_ratio: share of the training's change that the
     written files keep, from 0 to 1; None if it cannot be measured.
     """
 
@@ -78,7 +78,7 @@ class ExportResult:
     export_dir: str | None
     adapter_dir: str | None
     dtype: str | None
-    kept_share: float | None
+    kept_ratio: float | None
 
 
 def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
@@ -185,7 +185,7 @@ def export(
         write_atomically(run.exported_step, str(meta.step))
     write_model_card(config, run, run.export, meta)
     adapter_dir = str(run.adapter) if config.method.adapter else None
-    return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_share)
+    return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_ratio)
 
 
 def _check_disk_space(config: TrainConfig, run: RunDir, model: Any) -> None:

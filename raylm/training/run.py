@@ -48,7 +48,7 @@ class TrainResult:
     """Path of report.html."""
     exported_step: int | None = None
     """Step of the exported model: the last one, or the one with the lowest evaluation loss."""
-    kept_share: float | None = None
+    kept_ratio: float | None = None
     """Share of the training's change that the exported model keeps, from 0 to 1. None if it is unknown."""
 
 
@@ -96,7 +96,7 @@ def run_training(
             seconds=sum_phase_seconds(read_events(run.path), read_metrics(run.path)),
             report=str(report),
             exported_step=outcome.exported_step,
-            kept_share=probe.kept_share if probe else None,
+            kept_ratio=probe.kept_ratio if probe else None,
         )
 
 

@@ -171,12 +171,12 @@ def _run(
     started = time.monotonic()
     config = candidates.config
     address = built[0].cluster.address
-    num_cpus = count_local_cpus(built, config.concurrency) if is_local(address) else 1
+    num_cpus = count_local_cpus(built, config.max_concurrent_trials) if is_local(address) else 1
     with closing(Journal(candidates.sweep_dir)) as journal:
         with connect_to_ray(address, num_cpus=num_cpus) as ray:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             with _name_file_in_errors(source):
-                resources, concurrency = plan_resources(built, config.resources, config.concurrency, nodes)
+                resources, concurrency = plan_resources(built, config.resources, config.max_concurrent_trials, nodes)
             session = SweepController(candidates, search, journal, resources, retry_failed=retry_failed)
             if session.has_more():
                 from raylm.tuning.ray_tune import run_on_tune

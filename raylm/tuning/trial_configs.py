@@ -210,7 +210,7 @@ class TrialConfigs:
             )
         built = [self.build(number, point) for number, point in enumerate(points)]
         if is_local(built[0].cluster.address):
-            count_local_cpus(built, self.config.concurrency)
+            count_local_cpus(built, self.config.max_concurrent_trials)
         pairs = list(zip(built, points, strict=True))
         samples = [pairs[index] for index in _cover_values(points)]
         for config, settings in samples:  # the fast checks first

@@ -75,11 +75,11 @@ def write_gguf(folder: Path, file: Path, kind: str) -> float | None:
         with work_folder(file) as work:
             _write(folder, work / file.name, kind)
             has_probe = (folder / PROBE_FILE).is_file()
-            kept_share = read_back_derived(folder, work, _read_back(folder, work / file.name)) if has_probe else None
+            kept_ratio = read_back_derived(folder, work, _read_back(folder, work / file.name)) if has_probe else None
             (work / file.name).rename(file)
     except (OSError, ValueError) as error:
         raise ModelError(str(file), f"cannot be written: {first_line(error)}") from None
-    return kept_share
+    return kept_ratio
 
 
 def _read_back(folder: Path, file: Path) -> Any:

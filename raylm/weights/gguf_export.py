@@ -13,13 +13,13 @@ _FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
 
 @dataclass(frozen=True, slots=True)
 class GgufResult:
-    """A GGUF file. kept_share: share of the training's change that its weights keep; 1 is all of it, and 0 is the base
+    """A GGUF file. kept_ratio: share of the training's change that its weights keep; 1 is all of it, and 0 is the base
     model. None if it is unknown, as for a model that raylm has not exported."""
 
     file: str
     type: str
     num_bytes: int
-    kept_share: float | None
+    kept_ratio: float | None
 
 
 def export_gguf(model: str, file: Path, kind: str) -> GgufResult:
@@ -29,5 +29,5 @@ def export_gguf(model: str, file: Path, kind: str) -> GgufResult:
     if kind == "auto":
         probe = read_probe(folder)
         kind = next(name for name, dtype in _FLOAT_TYPES.items() if not (probe and probe.loses_change_in(dtype)))
-    kept_share = write_gguf(folder, file, kind)
-    return GgufResult(str(file), kind, file.stat().st_size, kept_share)
+    kept_ratio = write_gguf(folder, file, kind)
+    return GgufResult(str(file), kind, file.stat().st_size, kept_ratio)

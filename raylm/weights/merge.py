@@ -29,14 +29,14 @@ logger = logging.getLogger(__name__)
 @dataclass(frozen=True, slots=True)
 class MergeResult:
     """The merged model. logit_difference: largest difference between the logits of the written files and those of base
-    and adapter. dtype: bf16, fp16 or fp32. kept_share: share of the adapter's change that the files keep, from 0 to 1;
+    and adapter. dtype: bf16, fp16 or fp32. kept_ratio: share of the adapter's change that the files keep, from 0 to 1;
     None if it changes nothing."""
 
     output: str
     base: str
     logit_difference: float
     dtype: str
-    kept_share: float | None
+    kept_ratio: float | None
 
 
 def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
@@ -83,7 +83,7 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     )
     merged = load_memory_mapped(ModelConfig(path=str(output)), output.parent, scores=is_scorer)
     difference = float((compute_sample_logits(merged) - expected).abs().max())
-    return MergeResult(str(output), base, difference, written.dtype, written.kept_share)
+    return MergeResult(str(output), base, difference, written.dtype, written.kept_ratio)
 
 
 def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[float]) -> Probe:
@@ -98,7 +98,7 @@ def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[flo
     trained = compute_probe_log_probs(adapted, prompts, record_peaks(adapted, peaks))
     if saved and not saved.is_quantized:
         if compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
-            return replace(saved, written=[], kept_share=None)
+            return replace(saved, written=[], kept_ratio=None)
         message = "%s gives other log-probabilities with this base than in its training, by %.2g nats per token."
         logger.warning(
             f"{message} Was it trained on another model?", folder, compute_rms_distance(trained, saved.trained)

@@ -98,10 +98,10 @@ TASKS: dict[str, dict[str, Any]] = {
 """Name of a task -> an invented row, without the columns that all rows have."""
 
 
-@pytest.mark.parametrize("num_examples", [0, 2])
+@pytest.mark.parametrize("num_fewshot", [0, 2])
 @pytest.mark.parametrize("chat", [False, True])
 def test_prompts_are_those_of_lm_eval(
-    harness: Any, tmp_path: Path, tokenizer: Any, chat: bool, num_examples: int
+    harness: Any, tmp_path: Path, tokenizer: Any, chat: bool, num_fewshot: int
 ) -> None:
     """Character by character, as both pass them to the tokenizer."""
     from lm_eval.api.model import LM
@@ -140,7 +140,7 @@ def test_prompts_are_those_of_lm_eval(
     shared = {"question": "Who", "label": 1, "choices": {"text": [*"vwxyz"], "label": [*"ABCDE"]}}
     folder = Path(harness.__file__).parent / "tasks"
     render = ChatTemplate(tokenizer, "tiny").prompt
-    names = [name for name in TASKS if name != "race" or not num_examples]  # lm-eval shows the question as an example
+    names = [name for name in TASKS if name != "race" or not num_fewshot]  # lm-eval shows the question as an example
     for name in names:
         (tmp_path / name).mkdir()
         rows = [{**shared, **TASKS[name], "id": str(number)} for number in range(4)]
@@ -149,7 +149,7 @@ def test_prompts_are_those_of_lm_eval(
                 row[key] = f"{row.get(key)} {row['id']}"
         for split in ("train", "validation", "test"):
             (tmp_path / name / f"{split}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-        questions = questions_of(f"lm_eval:{name}", tmp_path, chat=chat, num_examples=num_examples)
+        questions = questions_of(f"lm_eval:{name}", tmp_path, chat=chat, num_fewshot=num_fewshot)
         ours = [
             (prompt if isinstance(prompt, str) else render({"messages": prompt}), completion)
             for question in questions
@@ -162,7 +162,7 @@ def test_prompts_are_those_of_lm_eval(
                 {"group": "g", "task": [{"task": name, "dataset_path": str(tmp_path / name), "dataset_name": None}]}
             ],
             task_manager=TaskManager(include_defaults=False, include_path=folder / name.partition("_easy")[0]),
-            num_fewshot=num_examples,
+            num_fewshot=num_fewshot,
             apply_chat_template=chat,
             bootstrap_iters=0,
         )
@@ -174,7 +174,7 @@ def test_a_question_is_never_among_its_examples(harness: Any, tmp_path: Path) ->
     (tmp_path / "race").mkdir()
     rows = [{**TASKS["race"], "article": f"Text {number}."} for number in range(4)]
     (tmp_path / "race" / "test.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    for question in questions_of("lm_eval:race", tmp_path, num_examples=2):
+    for question in questions_of("lm_eval:race", tmp_path, num_fewshot=2):
         text = str(question.prompts[0])
         assert text.count("Article:") == 3
         assert text.count(f"Text {question.id}.") == 1
@@ -190,11 +190,11 @@ def test_a_question_with_shuffled_choices_is_never_among_its_examples(
     choices = {"Correct Answer": "w", **{f"Incorrect Answer {number}": str(number) for number in (1, 2, 3)}}
     rows = [{"Question": f"Text {number}.", **choices} for number in range(6)]
     (tmp_path / "gpqa_main_n_shot/train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    task = load_tasks([name])[name].model_copy(update={"num_examples": 5})
+    task = load_tasks([name])[name].model_copy(update={"num_fewshot": 5})
     for question in read_task(name, task, str(tmp_path), limit)[2]:
         assert [str(question.prompts[0]).count(row["Question"]) for row in rows] == [1] * 6
     with pytest.raises(ConfigError, match="has only 5 rows for examples"):
-        questions_of(name, tmp_path, num_examples=6)
+        questions_of(name, tmp_path, num_fewshot=6)
 
 
 def test_texts_are_scored_by_lm_eval(harness: Any, tmp_path: Path) -> None:
@@ -213,7 +213,7 @@ def test_the_number_of_examples_can_be_set_and_missing_data_are_reported(harness
     rows = [{"question": f"What is {number} + 1?", "answer": f"#### {number + 1}"} for number in range(9)]
     for split in ("train", "test"):
         (tmp_path / "gsm8k" / f"{split}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    questions = questions_of("lm_eval:gsm8k", tmp_path, num_examples=2)
+    questions = questions_of("lm_eval:gsm8k", tmp_path, num_fewshot=2)
     assert [question.prompts[0].count("Question:") for question in questions] == [3] * 9
     assert questions[3].is_correct
     assert [questions[3].is_correct(text) for text in ("so #### 4", "#### 5")] == [True, False]

@@ -65,7 +65,9 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
     models = [{"model": model, "name": "m"}, {"model": model, "name": "other"}]
     start(
         build_app(
-            ServeArgs.model_validate({"models": models, "api_key_file": key_file, "num_cpus": 99, "drain_timeout_s": 0})
+            ServeArgs.model_validate(
+                {"models": models, "api_key_file": key_file, "num_cpus": 99, "graceful_shutdown_timeout_s": 0}
+            )
         ),
         "DEPLOYING",
     )

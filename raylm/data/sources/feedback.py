@@ -117,7 +117,7 @@ class RecordReader:
             unmatched.difference_update((record.id, answer.index, record.key) for answer in record.answers)
             yield from self._read_rows(record)
         if unmatched:
-            self.unused["feedback_without_answer"] += len(unmatched)
+            self.unused["feedback_without_completion"] += len(unmatched)
         if not self._row_digests:
             needed = _NEEDED[self._source.format] if num_answers else ""
             reasons = f" ({describe_counts(self.unused)})" if self.unused else ""

@@ -132,19 +132,19 @@ def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: b
     share = measure_change_fraction(probe, log_probs, probe.base)
     if share and share.value < min(0.5, 1 - 2 * share.error):
         return Comparison("no", difference, "the log-probabilities are nearer to the training's start than to its end")
-    if probe.kept_share is not None and probe.kept_share < MIN_KEPT_FRACTION:
-        text = f"the exported files keep only {probe.kept_share:.0%} of the training's change"
+    if probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_FRACTION:
+        text = f"the exported files keep only {probe.kept_ratio:.0%} of the training's change"
         if not probe.is_quantized:
             return Comparison("no", difference, f"{text}. Set export.dtype=auto")
         is_certain = (
-            share is not None and probe.kept_share + 2 * share.error < MIN_KEPT_FRACTION
+            share is not None and probe.kept_ratio + 2 * share.error < MIN_KEPT_FRACTION
         )  # quantization adds noise
         return Comparison("no" if is_certain else "cannot tell", difference, f"{text}. Choose a more precise type")
     if not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
         return Comparison("no", difference, "the exported files give other log-probabilities than the trainer")
     if share is None:
         return Comparison("cannot tell", difference, "the training has not changed the log-probabilities of the probe")
-    if probe.kept_share is None:
+    if probe.kept_ratio is None:
         return Comparison("cannot tell", difference, "the rounding of the exported files hides the training's change")
     change = compute_rms_distance(probe.trained, probe.base)
     if difference > _MAX_RELATIVE_DISTANCE * change:

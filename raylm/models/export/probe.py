@@ -83,9 +83,9 @@ class Probe:
     step: int = 0
     written: list[float] = field(default_factory=list)
     """Log-probabilities that were read back from the files of this folder."""
-    kept_share: float | None = None
+    kept_ratio: float | None = None
     """Share of the training's change that these files keep, from 0 to 1. None if it is unknown."""
-    dtype_shares: dict[str, float] = field(default_factory=dict)
+    dtype_ratios: dict[str, float] = field(default_factory=dict)
     """Share that remains if the trained weights are cast to `bf16` or `fp16`, or an adapter is computed in it. 0 if the
     model cannot run in the type."""
     rounding: float = 0.0
@@ -126,7 +126,7 @@ class Probe:
     def loses_change_in(self, dtype: str) -> bool:
         """Returns whether an engine that casts the weights to `dtype` (bf16, fp16, fp32) loses too much of a change
         that the files keep."""
-        return self.dtype_shares.get(dtype, 1.0) < MIN_KEPT_FRACTION <= (self.kept_share or 0.0)
+        return self.dtype_ratios.get(dtype, 1.0) < MIN_KEPT_FRACTION <= (self.kept_ratio or 0.0)
 
 
 def read_probe(folder: Path) -> Probe | None:

@@ -60,10 +60,10 @@ class TrainedModel:
 
 @dataclass(frozen=True, slots=True)
 class WrittenModel:
-    """dtype: bf16, fp16 or fp32. kept_share: see Probe."""
+    """dtype: bf16, fp16 or fp32. kept_ratio: see Probe."""
 
     dtype: str
-    kept_share: float | None
+    kept_ratio: float | None
 
 
 def export_and_read_back(
@@ -92,18 +92,18 @@ def export_and_read_back(
             weights = trained.weights()
             export_model(trained.causal, tokenizer, scratch, dtype=DTYPES[name], end_tokens=end_tokens, weights=weights)
             probe = _read_back(trained, scratch, target)
-            if probe.kept_share is None or probe.kept_share >= MIN_KEPT_FRACTION:
+            if probe.kept_ratio is None or probe.kept_ratio >= MIN_KEPT_FRACTION:
                 break
             if name != "fp32":
-                shares[name] = probe.kept_share
-        replace(probe, dtype_shares=shares).write(scratch)
+                shares[name] = probe.kept_ratio
+        replace(probe, dtype_ratios=shares).write(scratch)
     size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
     if name != first:
         message = "%s is written in %s (%s), because %s would keep only %s. To get %s anyway, set %s%s."
         logger.info(message, target, name, size, first, _describe(shares[first]), first, setting, first)
     remedy = "" if name == "fp32" else f"Set {setting}auto for a type that keeps it."
     _log_share(f"{target} ({name}, {size})", probe, remedy)
-    return WrittenModel(name, probe.kept_share)
+    return WrittenModel(name, probe.kept_ratio)
 
 
 def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float | None:
@@ -115,10 +115,10 @@ def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float
         if probe.prompts:
             probe = _with_adapter_log_probs(probe, attach_adapter(base, folder))
             is_exact = probe.written == probe.trained != probe.base  # also for a change that is too small to measure
-            probe = replace(probe, kept_share=1.0 if is_exact else _share_of_log_probs(probe))
+            probe = replace(probe, kept_ratio=1.0 if is_exact else _share_of_log_probs(probe))
             _log_share(name, probe)
     probe.write(folder)
-    return probe.kept_share
+    return probe.kept_ratio
 
 
 def attach_adapter(base: Any, folder: Path) -> Any:
@@ -148,11 +148,11 @@ def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
     if probe is None or reason:
         logger.info("%s: the share of a training's change cannot be measured, because %s.", source, reason)
         return None
-    probe = _with_log_probs(replace(probe, is_quantized=True, dtype_shares={}), model)
-    probe = replace(probe, kept_share=_share_of_log_probs(probe))
+    probe = _with_log_probs(replace(probe, is_quantized=True, dtype_ratios={}), model)
+    probe = replace(probe, kept_ratio=_share_of_log_probs(probe))
     probe.write(folder)
     _log_share("the converted model", probe, "Choose a more precise type.")
-    return probe.kept_share
+    return probe.kept_ratio
 
 
 def load_memory_mapped(section: ModelConfig, scratch: Path | None, *, scores: bool = False) -> Any:
@@ -182,7 +182,7 @@ def warn_if_unreadable(name: object) -> Iterator[None]:
 
 
 def _predict_shares(trained: TrainedModel, dtype: str) -> dict[str, float]:
-    """Returns `Probe.dtype_shares`, from the weights. dtype: the type that the base or the user selects."""
+    """Returns `Probe.dtype_ratios`, from the weights. dtype: the type that the base or the user selects."""
     casts = [lambda _, weight: weight.bfloat16(), lambda _, weight: weight.half()]
     shares = measure_weight_fractions(trained.base, trained.weights(), casts)
     if shares is None:
@@ -207,15 +207,15 @@ def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
         model = load_memory_mapped(section, folder.parent, scores=scores)
         stored = model.state_dict()
         shares = measure_weight_fractions(trained.base, trained.weights(), [lambda name, _: stored[name]])
-        probe = replace(probe, kept_share=shares[0] if shares else None)
+        probe = replace(probe, kept_ratio=shares[0] if shares else None)
         if probe.prompts:
             probe = _with_log_probs(probe, model)
     if model is None:
         _check_loadable(section, target, scores=scores)
     # A few weights can matter much, so the log-probabilities count where they show a loss beyond their noise.
     share = measure_change_fraction(probe, probe.written, probe.base) if probe.written else None
-    if share and (probe.kept_share is None or share.value + 3 * share.error < probe.kept_share):
-        return replace(probe, kept_share=min(max(share.value, 0.0), 1.0))
+    if share and (probe.kept_ratio is None or share.value + 3 * share.error < probe.kept_ratio):
+        return replace(probe, kept_ratio=min(max(share.value, 0.0), 1.0))
     return probe
 
 
@@ -241,7 +241,7 @@ def _with_log_probs(probe: Probe, model: Any) -> Probe:
 
 
 def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
-    """Also measures `dtype_shares`. An engine adds the result of an adapter to that of the base after it has rounded
+    """Also measures `dtype_ratios`. An engine adds the result of an adapter to that of the base after it has rounded
     this, so it loses a small change as a merge does."""
     probe = replace(probe, written=compute_probe_log_probs(adapted, probe.prompts))
     shares = {}
@@ -255,7 +255,7 @@ def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
         shares[name] = share.value if share.value > 0 else 0.0  # also for NaN after an overflow
     if shares and _avoids_fp16(adapted.config):
         shares["fp16"] = 0.0
-    return replace(probe, dtype_shares=shares)
+    return replace(probe, dtype_ratios=shares)
 
 
 def _share_of_log_probs(probe: Probe) -> float | None:
@@ -263,21 +263,21 @@ def _share_of_log_probs(probe: Probe) -> float | None:
     share = measure_change_fraction(probe, probe.written, probe.base)
     if share is None or not share.error <= _MAX_SHARE_ERROR:
         return None
-    return min(max(share.value, 0.0), 1.0 if probe.kept_share is None else probe.kept_share)
+    return min(max(share.value, 0.0), 1.0 if probe.kept_ratio is None else probe.kept_ratio)
 
 
 def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
     change = compute_rms_distance(probe.trained, probe.base) if probe.written else 0.0
     error = compute_rms_distance(probe.written, probe.trained) if probe.written else 0.0
     numbers = f"differs from the trainer by {error:.2g} nats per token, and the base by {change:.2g}"
-    if probe.kept_share is None:
+    if probe.kept_ratio is None:
         details = f": it {numbers}" if probe.written else ""
         logger.warning("%s: its share of the training's change cannot be measured%s.", name, details)
-    elif probe.kept_share < MIN_KEPT_FRACTION:
-        logger.warning("%s", f"{name} keeps only {_describe(probe.kept_share)}. {remedy}".strip())
+    elif probe.kept_ratio < MIN_KEPT_FRACTION:
+        logger.warning("%s", f"{name} keeps only {_describe(probe.kept_ratio)}. {remedy}".strip())
     else:
         details = f" It {numbers}." if probe.is_quantized else ""
-        logger.info("%s keeps %s.%s", name, _describe(probe.kept_share), details)
+        logger.info("%s keeps %s.%s", name, _describe(probe.kept_ratio), details)
     if probe.written and not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
         logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will refuse it.", name, numbers)
 

@@ -80,7 +80,7 @@ class QuantizeResult:
     """A quantized model.
 
     loss_before, loss_after: in nats per token, as `raylm evaluate` computes them, or None. loss_note: the rows of these
-    losses, or the reason why there are none. kept_share: share of the training's change that the folder keeps; 1 is all
+    losses, or the reason why there are none. kept_ratio: share of the training's change that the folder keeps; 1 is all
     of it, and 0 is the base model. None if it is unknown, as for a model that raylm has not exported.
     """
 
@@ -90,7 +90,7 @@ class QuantizeResult:
     loss_before: float | None
     loss_after: float | None
     loss_note: str
-    kept_share: float | None
+    kept_ratio: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,13 +129,13 @@ def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeR
         _write_files(source, folder, layout, convert)
         quantized = _load(folder)
         _compare_weights(original, quantized, layout, convert)
-        kept_share = read_back_derived(source, folder, quantized)
+        kept_ratio = read_back_derived(source, folder, quantized)
         before = baseline.loss.nll if baseline.loss else None
         after = measure_loss(folder, baseline.config).nll if baseline.config else None
         if after is not None and not np.isfinite(after):
             raise ModelError(model, f"has a loss of {after} with type={kind}.", "Use another type.")
         num_bytes = sum(file.stat().st_size for file in list_weight_files(folder))
-        result = QuantizeResult(str(target), kind, num_bytes, before, after, baseline.note, kept_share)
+        result = QuantizeResult(str(target), kind, num_bytes, before, after, baseline.note, kept_ratio)
         _write_card(source, folder, result)
     if before and after and after > (1 + _LARGE_LOSS) * before:
         advice = " type=int8 loses less." if kind == "int4" else ""
@@ -306,8 +306,8 @@ def _write_card(source: Path, folder: Path, result: QuantizeResult) -> None:
     facts = [f"The linear layers of the decoder are quantized to {result.type}, in the format of compressed-tensors."]
     if result.loss_before is not None:
         facts.append(f"The loss was {result.loss_before:.4g} nats per token before, and is {result.loss_after:.4g}.")
-    if result.kept_share is not None:
-        facts.append(f"The model keeps {format_percent(result.kept_share)} of the training's change.")
+    if result.kept_ratio is not None:
+        facts.append(f"The model keeps {format_percent(result.kept_ratio)} of the training's change.")
     text = f"{header[0]}# {Path(result.folder).name}\n\n{' '.join(facts)}\n"
     if original:
         text += f"\nThe rest of this card describes the model before quantization.\n\n{original[header.end() :]}"

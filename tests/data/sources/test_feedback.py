@@ -341,7 +341,12 @@ def test_damaged_lines_and_lost_answers_are_counted(traffic: Traffic) -> None:
     (traffic.folder / "x.traffic.jsonl").write_bytes(b'[1]\n{"feedback":"a1"}\n{"id":"a1","answers":[{}]}\n\xff\n')
     traffic.rate(77, rating=1)
     assert len(traffic.rows()) == 2
-    assert traffic.unused() == {"no_feedback": 1, "not_accepted": 1, "damaged_line": 4, "feedback_without_answer": 1}
+    assert traffic.unused() == {
+        "no_feedback": 1,
+        "not_accepted": 1,
+        "damaged_line": 4,
+        "feedback_without_completion": 1,
+    }
 
 
 def test_a_key_can_be_left_out(traffic: Traffic, caplog: pytest.LogCaptureFixture) -> None:

@@ -71,7 +71,7 @@ def probe(models: dict[str, Any], tokenizer: Any) -> Probe:
         prompts, trained, compute_probe_log_probs(models["base"], prompts), written=trained, rounding=rounding
     )
     return add_tokenizer_encodings(
-        replace(probe, kept_share=1.0), tokenizer, build_prompt_renderer(tokenizer), len(tokenizer)
+        replace(probe, kept_ratio=1.0), tokenizer, build_prompt_renderer(tokenizer), len(tokenizer)
     )
 
 
@@ -127,13 +127,13 @@ def test_a_change_as_small_as_the_rounding_never_certifies_the_base(
 @pytest.mark.parametrize("share", [0.46, 0.85])
 def test_files_that_lost_the_change_can_start_but_are_not_the_trained_model(probe: Probe, share: float) -> None:
     written = list(probe.base + share * np.subtract(probe.trained, probe.base))
-    lossy = replace(probe, written=written, kept_share=share)
+    lossy = replace(probe, written=written, kept_ratio=share)
     assert compare_with_files(lossy, written, lossy.written, is_fp32=True).verdict == "yes"
     assert compare_with_trainer(lossy, written, is_fp32=True).verdict == "no"
 
 
 @pytest.mark.parametrize(
-    ("share", "noise", "kept_share", "verdict"),
+    ("share", "noise", "kept_ratio", "verdict"),
     [
         (0.6, 0.0, 0.6, "no"),
         (0.85, 1.0, 0.85, "cannot tell"),
@@ -142,12 +142,12 @@ def test_files_that_lost_the_change_can_start_but_are_not_the_trained_model(prob
     ],
 )
 def test_quantized_files_must_keep_the_change_too(
-    probe: Probe, share: float, noise: float, kept_share: float | None, verdict: str
+    probe: Probe, share: float, noise: float, kept_ratio: float | None, verdict: str
 ) -> None:
     change = np.subtract(probe.trained, probe.base)
     errors = np.random.default_rng(0).normal(0, noise * compute_rms_distance(probe.trained, probe.base), len(change))
     written = list(probe.base + share * change + errors)
-    quantized = replace(probe, written=written, kept_share=kept_share, is_quantized=True)
+    quantized = replace(probe, written=written, kept_ratio=kept_ratio, is_quantized=True)
     assert compare_with_trainer(quantized, written, is_fp32=False).verdict == verdict
 
 

@@ -66,8 +66,8 @@ def with_adapter(base: Path, run: Path) -> Any:
 def test_a_gentle_adapter_is_merged_into_a_type_that_keeps_it(base: Path, gentle: Path) -> None:
     share = share_of(load(gentle / "export"), with_adapter(base, gentle).merge_and_unload(), load(base))
     assert share > 0.9
-    assert read(gentle / "export")["kept_share"] == pytest.approx(share, abs=0.03)
-    assert read(gentle / "adapter")["kept_share"] == pytest.approx(1, abs=0.001)
+    assert read(gentle / "export")["kept_ratio"] == pytest.approx(share, abs=0.03)
+    assert read(gentle / "adapter")["kept_ratio"] == pytest.approx(1, abs=0.001)
     assert str(gentle.parent.parent) not in (gentle / "export/verify.json").read_text()
 
 
@@ -90,12 +90,12 @@ def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
     models = {"trained": with_adapter(base, run), "base": load(base), "written": load(run / "export")}
     for key, model in models.items():
         np.testing.assert_allclose(probe[key], log_probs(model, probe["prompts"]), atol=3e-5)
-    assert probe["kept_share"] < 0.5
+    assert probe["kept_ratio"] < 0.5
     assert (
-        f"keeps only {100 * probe['kept_share']:.0f} % of the training's change. Set export.dtype=auto" in caplog.text
+        f"keeps only {100 * probe['kept_ratio']:.0f} % of the training's change. Set export.dtype=auto" in caplog.text
     )
-    assert raylm.export(run).kept_share == pytest.approx(probe["kept_share"])
-    assert raylm.export(run, dtype="auto").kept_share > 0.9  # type: ignore[operator]
+    assert raylm.export(run).kept_ratio == pytest.approx(probe["kept_ratio"])
+    assert raylm.export(run, dtype="auto").kept_ratio > 0.9  # type: ignore[operator]
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_the_trainers_values_come_from_memory_or_from_the_checkpoint(
     raylm.export(run)
     for probe in (from_memory, read(run / "export")):
         np.testing.assert_allclose(probe["trained"], log_probs(model, probe["prompts"]), atol=3e-5)
-        assert probe["kept_share"] < 0.9
+        assert probe["kept_ratio"] < 0.9
 
 
 def test_large_changes_of_a_few_rows_do_not_hide_the_loss_of_the_others() -> None:
@@ -132,11 +132,11 @@ def test_a_merge_keeps_the_change_and_knows_its_run(
 ) -> None:
     result = raylm.merge_adapter(gentle / "adapter", tmp_path / "auto")
     assert share_of(load(tmp_path / "auto"), with_adapter(base, gentle).merge_and_unload(), load(base)) > 0.9
-    assert result.kept_share == read(tmp_path / "auto")["kept_share"]
+    assert result.kept_ratio == read(tmp_path / "auto")["kept_ratio"]
     assert read(tmp_path / "auto")["started"] == read(gentle / "adapter")["started"]
     assert not caplog.text.count("WARNING")
     assert main(["adapter", "merge", str(gentle / "adapter"), f"--output={tmp_path / 'bf16'}", "--dtype=bf16"]) == 0
-    assert f"keeps           {100 * read(tmp_path / 'bf16')['kept_share']:.0f} %" in capsys.readouterr().out
+    assert f"keeps           {100 * read(tmp_path / 'bf16')['kept_ratio']:.0f} %" in capsys.readouterr().out
     assert "Set --dtype=auto" in caplog.text
     raylm.merge_adapter(gentle / "adapter", tmp_path / "twice", base=str(tmp_path / "auto"))
     assert "Was it trained on another model?" in caplog.text
@@ -146,10 +146,10 @@ def test_a_merge_keeps_the_change_and_knows_its_run(
 def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     result = raylm.export_gguf(gentle, tmp_path / "auto.gguf")
     assert result.type != "bf16"
-    assert result.kept_share == pytest.approx(read(gentle / "export")["kept_share"], abs=0.05)
+    assert result.kept_ratio == pytest.approx(read(gentle / "export")["kept_ratio"], abs=0.05)
     converted = load(Path(resolve_model_folder(result.file)))
     torch.testing.assert_close(converted.state_dict(), load(gentle / "export").state_dict(), rtol=0, atol=0)
-    assert (raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16").kept_share or 1) < 0.9
+    assert (raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16").kept_ratio or 1) < 0.9
     assert "Choose a more precise type" in caplog.text
 
 
@@ -165,7 +165,7 @@ def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog:
     assert "casts the weights to bfloat16, which keeps only" in caplog.text
     assert "Set dtype=float32" in caplog.text
     assert "adapter=" not in caplog.text  # 16 bits would hide its change too
-    lossy = {**read(tmp_path / "adapter"), "dtype_shares": {"bf16": 0.5}}
+    lossy = {**read(tmp_path / "adapter"), "dtype_ratios": {"bf16": 0.5}}
     (tmp_path / "adapter/verify.json").write_text(json.dumps(lossy))
     plan_server(ServeConfig(model=str(base), adapter=str(tmp_path / "adapter")), gpu)
     assert "adapter adapter: an engine that computes in bfloat16 keeps only about 50 %" in caplog.text
@@ -238,7 +238,7 @@ def test_fp16_is_not_chosen_for_a_vision_tower(vision_model_dir: Path, tmp_path:
     AutoModelForImageTextToText.from_pretrained(vision_model_dir, dtype=torch.bfloat16).save_pretrained(model)
     run = train_and_export(model, tmp_path / "run", *FULL, "optimizer.learning_rate=6e-5")
     assert read(run / "export")["written"]
-    assert read(run / "export")["dtype_shares"]["fp16"] == 0
+    assert read(run / "export")["dtype_ratios"]["fp16"] == 0
 
 
 def test_files_that_cannot_be_loaded_do_not_replace_an_export(
@@ -268,12 +268,12 @@ def test_experts_are_exported_without_room_for_their_copies(
     AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "base")
     AutoTokenizer.from_pretrained(base).save_pretrained(tmp_path / "base")
     run = train_and_export(tmp_path / "base", tmp_path / "run", *FULL)
-    assert read(run / "export")["kept_share"] > 0.9
+    assert read(run / "export")["kept_ratio"] > 0.9
     expected = load(run / "export").state_dict()
     usage = shutil.disk_usage(run)._replace(free=(run / "export/model.safetensors").stat().st_size)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     monkeypatch.setattr("os.posix_fallocate", fail)
-    assert raylm.export(run).kept_share is None
+    assert raylm.export(run).kept_ratio is None
     assert "Make room, and run raylm export" in caplog.text
     torch.testing.assert_close(load(run / "export").state_dict(), expected)
 
@@ -325,6 +325,6 @@ def test_other_architectures_are_read_back(
     ] == []
     for file in run.glob("*/verify.json"):
         probe = read(file.parent)
-        assert probe["kept_share"] > 0.9
+        assert probe["kept_ratio"] > 0.9
         np.testing.assert_allclose(probe["written"], probe["trained"], atol=2e-3)
     assert kind != "gemma2" or read(run / "export", "config.json")["dtype"] == "float32"

@@ -87,6 +87,6 @@ def assert_rows_or_reasons(folder: Path, num_answers: int, model_dir: Path) -> N
         _, report = make_table([convert(raw) for raw in read_files([0], files, section, 0)], files, section.train)
         report.check("data.train", on_bad_row="error", max_bad_ratio=0)
         unused = traffic.unused(form)
-        assert unused.keys().isdisjoint(["damaged_line", "feedback_without_answer"])
+        assert unused.keys().isdisjoint(["damaged_line", "feedback_without_completion"])
         num_used = num_answers - sum(unused.values())
         assert num_used <= report.rows <= num_used * (2 if form == "kto" else 1)

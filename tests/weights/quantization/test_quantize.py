@@ -292,12 +292,12 @@ def test_the_folder_has_its_own_card_and_probe(tiny_model_dir: Path, tmp_path: P
     probe = read_probe(tmp_path / "int8")
     assert probe
     assert probe.written != probe.trained
-    assert result.kept_share == probe.kept_share == pytest.approx(1, abs=0.05)
+    assert result.kept_ratio == probe.kept_ratio == pytest.approx(1, abs=0.05)
     card = tmp_path / "int8/README.md"
     assert "quantized to int8" in card.read_text()
     assert "## Versions" in card.read_text()
     assert card in list_model_files(card.parent)
-    assert raylm.export_gguf(tmp_path / "run", tmp_path / "f32.gguf", "f32").kept_share == pytest.approx(1, abs=1e-3)
+    assert raylm.export_gguf(tmp_path / "run", tmp_path / "f32.gguf", "f32").kept_ratio == pytest.approx(1, abs=1e-3)
 
 
 def test_a_change_that_a_gguf_file_loses_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -312,8 +312,8 @@ def test_a_change_that_a_gguf_file_loses_is_reported(tmp_path: Path, caplog: pyt
     config = make_config(base, tmp_path / "run", *overrides)
     run_in_process(config, Rows())
     result = raylm.export_gguf(tmp_path / "run/export", tmp_path / "bf16.gguf", "bf16")
-    assert result.kept_share is not None
-    assert result.kept_share < 0.9
+    assert result.kept_ratio is not None
+    assert result.kept_ratio < 0.9
     assert any(record.levelname == "WARNING" and "change" in record.message for record in caplog.records)
 
 
