@@ -19,7 +19,7 @@ from raylm.training.checks import check_device
 from raylm.training.datasets import evaluation_plan, expected_steps, warn_of_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
 
-PROGRAM_BYTES = 600 * 2**20
+PROCESS_BYTES = 600 * 2**20
 """Host memory of a worker before it loads the model: Python, PyTorch, transformers and Ray."""
 
 
@@ -29,7 +29,9 @@ class Plan:
 
     data_source: how the number of rows was determined (data/estimate.py).
     rejected: unusable rows by reason, among the rows that were read.
-    flops: of matrix products (models/flops.py).
+    sequences: number of training sequences before packing.
+    packed_sequences_per_step: number of packed sequences in a global batch.
+    flops: floating-point operations of all matrix products (models/flops.py).
     seconds: duration at `tokens_per_second`.
     limit_bytes: memory for the tensors of a rank.
     memory: memory of a rank for each strategy.
@@ -69,7 +71,7 @@ class Plan:
     @property
     def chosen(self) -> Memory:
         """Memory of the configured strategy."""
-        return next(row for row in self.memory if row.chosen)
+        return next(memory for memory in self.memory if memory.chosen)
 
     @property
     def fits(self) -> bool:
@@ -85,22 +87,23 @@ def plan_training(
     utilization: float = 0.4,
     memory_gib: float | None = None,
 ) -> Plan:
-    """Returns the plan of a run on machines with this machine's kind of processor.
+    """Returns the plan of a run on machines with this machine's kind of device.
 
     tokens_per_second: measured throughput of all ranks. Default: `utilization` (MFU) of the peak of matrix products,
     which is measured here: per GPU, or on all cores together.
-    memory_gib: memory per rank. Default: that of the GPU, or an equal share of this machine's memory.
+    memory_gib: memory per rank. Default: that of the GPU, or an equal part of this machine's memory.
     Raises RaylmError for every problem that would stop the run before it starts.
     """
     _check_options(tokens_per_second, utilization, memory_gib)
     if config.objective.is_online:
         raise ConfigError(
             "objective.name",
-            f"{config.objective.name} cannot be planned, because the length of answers is unknown.",
+            f"{config.objective.name} cannot be planned, because the length of completions is unknown.",
             "Measure a few steps instead: raylm train FILE training.max_steps=3.",
         )
-    device = _device(config)
-    check_device(config, on_gpu=device.type == "cuda")
+    device = _choose_device(config)
+    on_gpu = device.type == "cuda"
+    check_device(config, on_gpu=on_gpu)
     precision = resolve_precision(config.training.precision, device)
     data = estimate_dataset(config.data.train, config.data, source, seed=config.run.seed, where="data.train")
     data.report.check_kind("data.train", config.objective)
@@ -113,29 +116,36 @@ def plan_training(
     if data.source != "beginning":  # else the number of steps is unknown
         warn_of_length(config, steps)
     tokens = tokens_per_step * steps
-    flops = module.count_flops(tokens=1.0, loss_tokens=data.loss_share)
+    flops = module.count_flops(tokens=1.0, loss_tokens=data.loss_token_ratio)
     workers = config.cluster.max_workers
     rate = tokens_per_second
     rate_source = "given"
     if rate is None:
-        peak = measure_peak_flops(precision, device) * (workers if device.type == "cuda" else 1)
+        peak = measure_peak_flops(precision, device)
+        if on_gpu:
+            peak *= workers
         rate = utilization * peak / flops
         rate_source = f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
-    limit, limit_source = _limit(device, workers, memory_gib)
-    row_tokens = config.training.micro_batch_size * config.row_tokens // config.training.sequence_parallel_size
+    limit, limit_source = _find_memory_limit(device, workers, memory_gib)
+    micro_batch_tokens = config.training.micro_batch_size * config.row_tokens // config.training.sequence_parallel_size
+    mean_length = round(data.table.lengths.sum() / max(1, len(data.table.lengths)))
     memory = estimate_memory_by_strategy(
         module,
         config,
-        tokens=row_tokens,
-        loss_tokens=max(1, round(row_tokens * data.loss_share)),
-        sequences=max(1, row_tokens // max(1, round(data.table.lengths.sum() / max(1, len(data.table.lengths))))),
+        tokens=micro_batch_tokens,
+        loss_tokens=max(1, round(micro_batch_tokens * data.loss_token_ratio)),
+        sequences=max(1, micro_batch_tokens // max(1, mean_length)),
         precision=precision,
         limit_bytes=limit,
-        on_gpu=device.type != "cpu",
+        on_gpu=on_gpu,
     )
-    chosen = next(row for row in memory if row.chosen)
-    node_workers = min(workers, torch.cuda.device_count()) if device.type == "cuda" else workers
-    rank_bytes = PROGRAM_BYTES + chosen.host + (0 if device.type == "cuda" else chosen.peak)
+    chosen = next(estimate for estimate in memory if estimate.chosen)
+    rank_bytes = PROCESS_BYTES + chosen.host
+    if on_gpu:
+        node_workers = min(workers, torch.cuda.device_count())
+    else:
+        node_workers = workers
+        rank_bytes += chosen.peak
     return Plan(
         model=config.model.path,
         method=config.training.method,
@@ -153,7 +163,7 @@ def plan_training(
         tokens=tokens,
         packed_sequences_per_step=config.training.global_batch_size,
         tokens_per_step=tokens_per_step,
-        loss_share=data.loss_share,
+        loss_share=data.loss_token_ratio,
         flops_per_token=flops,
         flops=flops * tokens,
         tokens_per_second=rate,
@@ -176,7 +186,7 @@ def _check_options(tokens_per_second: float | None, utilization: float, memory_g
         raise ConfigError("utilization", f"{utilization} is not between 0 and 1.")
 
 
-def _device(config: TrainConfig) -> torch.device:
+def _choose_device(config: TrainConfig) -> torch.device:
     gpu = torch.cuda.is_available() and config.cluster.use_gpu is not False
     return torch.device("cuda", 0) if gpu else torch.device("cpu")
 
@@ -198,13 +208,13 @@ def _build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule,
     trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     if config.training.method == "lisa":
         lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
-        active = lisa.names(0)
+        active = lisa.select_parameters(0)
         for name, parameter in module.named_trainable_parameters():
             parameter.requires_grad_(name in active)
     return module, trainable
 
 
-def _limit(device: torch.device, workers: int, memory_gib: float | None) -> tuple[int, str]:
+def _find_memory_limit(device: torch.device, workers: int, memory_gib: float | None) -> tuple[int, str]:
     """Returns the memory for the tensors of a rank, and a description of where the number comes from."""
     if device.type == "cuda" and memory_gib is None:
         return int(torch.cuda.get_device_properties(device).total_memory), torch.cuda.get_device_name(device)
@@ -216,4 +226,4 @@ def _limit(device: torch.device, workers: int, memory_gib: float | None) -> tupl
         source = "given"
     if device.type == "cuda":
         return total, source
-    return total - PROGRAM_BYTES, f"{source}, less {PROGRAM_BYTES / 2**30:.2f} for Python and its libraries"
+    return total - PROCESS_BYTES, f"{source}, less {PROCESS_BYTES / 2**30:.2f} for Python and its libraries"

@@ -2,8 +2,8 @@
 
 The sizes of weights, gradients and optimizer state are computed from the shapes of the parameters, those of activations
 and the loss by trace.py. The peak is the maximum size of all live tensors during a step or while the model loads. It
-does not include the program itself and fragmentation of the allocator. benchmarks/plan_memory.py compares the estimates
-with real runs.
+does not include Python and its libraries, or fragmentation of the allocator. benchmarks/plan_memory.py compares the
+estimates with real runs.
 """
 
 import math
@@ -29,7 +29,7 @@ from raylm.planning.trace import TracedMemory, trace_micro_batch
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)
-"""Bytes of a 4-bit element with its share of the scales, which are quantized too (arXiv:2305.14314)."""
+"""Bytes of a 4-bit element with its part of the scales, which are quantized too (arXiv:2305.14314)."""
 QUANTIZING_ON_CPU = 3.4
 """Memory that bitsandbytes needs to quantize a matrix on CPUs, as a multiple of its size in fp32. On GPUs it is 1."""
 STRATEGY_VARIANTS: tuple[tuple[str, dict[str, Any]], ...] = (
@@ -51,10 +51,15 @@ STRATEGY_VARIANTS: tuple[tuple[str, dict[str, Any]], ...] = (
 class Memory:
     """Memory of one rank in bytes.
 
+    name: the strategy and its settings.
+    chosen: whether this is the configured strategy.
     weights, gradients, optimizer: the rank's shards. A second fp32 copy of the weights counts as optimizer state.
-    activations, loss: for one micro-batch. communication: gathered weights and buffers. loading: maximum while the
-    model loads. peak: maximum on the device at any time. host: offloaded tensors, and the copy for writing a
-    checkpoint. exporting: additional host memory of rank 0 while it exports the model.
+    activations, loss: for one micro-batch.
+    communication: gathered weights and buffers.
+    loading: maximum while the model loads.
+    peak: maximum on the device at any time.
+    host: offloaded tensors, and the copy for writing a checkpoint.
+    exporting: additional host memory of rank 0 while it exports the model.
     """
 
     name: str
@@ -71,6 +76,20 @@ class Memory:
     host: int
     exporting: int
     fits: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Buffers:
+    """Sizes of a strategy's communication buffers in bytes.
+
+    gathered: weights that are gathered at the same time.
+    buckets: buckets for reducing gradients.
+    last_reduction: FSDP's weights and gradients outside of the decoder blocks, and a copy of these gradients.
+    """
+
+    gathered: int = 0
+    buckets: int = 0
+    last_reduction: int = 0
 
 
 def format_strategy(config: TrainConfig) -> str:
@@ -97,11 +116,13 @@ def estimate_memory_by_strategy(
 ) -> tuple[Memory, ...]:
     """Returns the memory of one rank for the configuration, and for each of LAYOUTS that it supports.
 
-    module: on the meta device, with the same `requires_grad` as in a step. tokens, loss_tokens, sequences: size of a
-    micro-batch. on_gpu: whether the device has separate memory. limit_bytes: memory of a rank on the device.
+    module: on the meta device, with the same `requires_grad` as in a step.
+    tokens, loss_tokens, sequences: size of a micro-batch.
+    on_gpu: whether the device has separate memory.
+    limit_bytes: memory of a rank on the device.
     """
     blocks = list(get_decoder_blocks(module.model))
-    with_zero = config if config.strategy == "deepspeed" else _with_strategy(config, "deepspeed", {})
+    with_zero = config if config.strategy == "deepspeed" else _replace_strategy(config, "deepspeed", {})
     hidden_size = module.model.config.get_text_config().hidden_size
     zero_settings = deepspeed_config(with_zero, hidden_size=hidden_size)["zero_optimization"]
 
@@ -119,23 +140,24 @@ def estimate_memory_by_strategy(
         )
 
     configs = [
-        _with_strategy(config, strategy, settings)
+        _replace_strategy(config, strategy, settings)
         for strategy, settings in STRATEGY_VARIANTS
         if (on_gpu or not settings.get("cpu_offload"))
         and not (config.method.quantized and strategy == "deepspeed")
         and supports_strategy(config.optimizer.name, strategy)
     ]
-    layouts = {format_strategy(one): one for one in configs} | {format_strategy(config): config}
-    rows = (
-        _estimate_memory(
-            one, module, blocks, trace, zero_settings, precision=precision, on_gpu=on_gpu, chosen=one is config
+    variants = {format_strategy(variant): variant for variant in configs} | {format_strategy(config): config}
+    estimates = []
+    for variant in variants.values():
+        memory = _estimate_memory(
+            variant, module, blocks, trace, zero_settings, precision=precision, on_gpu=on_gpu, chosen=variant is config
         )
-        for one in layouts.values()
-    )
-    return tuple(replace(row, fits=row.peak + (0 if on_gpu else row.host) <= limit_bytes) for row in rows)
+        needed_bytes = memory.peak if on_gpu else memory.peak + memory.host
+        estimates.append(replace(memory, fits=needed_bytes <= limit_bytes))
+    return tuple(estimates)
 
 
-def _with_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any]) -> TrainConfig:
+def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any]) -> TrainConfig:
     return config.model_copy(
         update={
             "training": config.training.model_copy(update={"strategy": strategy}),
@@ -157,67 +179,68 @@ def _estimate_memory(
     chosen: bool,
 ) -> Memory:
     is_fsdp = config.strategy == "fsdp"
-    stage = _zero_stage(config)
+    stage = _get_zero_stage(config)
     ranks = 1 if config.strategy == "single" else config.cluster.max_workers
     shards = config.fsdp_or_default.shard_size or ranks
     shards_weights = config.shards_weights
     shards_state = is_fsdp or stage > 0
-    named = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
-    names = [name for name, _ in named]
-    trained = [parameter for _, parameter in named]
+    named_parameters = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
+    names = [name for name, _ in named_parameters]
+    trained = [parameter for _, parameter in named_parameters]
 
-    full = _bytes(module.parameters())
-    parts = _shapes(module.parameters(), shards if shards_weights else 1, by_rows=is_fsdp)
+    full_bytes = _count_bytes(module.parameters())
+    parts = _compute_shard_shapes(module.parameters(), shards if shards_weights else 1, by_rows=is_fsdp)
     weights = sum(math.prod(part) * p.itemsize for part, p in zip(parts, module.parameters(), strict=True))
     if config.objective.teacher:
-        weights += _teacher_bytes(make_teacher_use(config).config, precision) // (shards if is_fsdp else 1)
+        weights += _count_teacher_bytes(make_teacher_use(config).config, precision) // (shards if is_fsdp else 1)
     if config.method.quantized:
-        saved = _saved_by_nf4(blocks)
-        full -= saved
+        saved = _count_nf4_savings(blocks)
+        full_bytes -= saved
         weights -= saved // shards if shards_weights else saved
-    shapes = _shapes(trained, shards if shards_state else 1, by_rows=not stage)
-    gradients = _elements(shapes) * FP32
+    shapes = _compute_shard_shapes(trained, shards if shards_state else 1, by_rows=not stage)
+    gradients = _count_elements(shapes) * FP32
     exchanged = 0
     if stage:  # DeepSpeed's buffers include the blocks that LISA freezes
-        gradients = _elements(_shapes([p for _, p in module.named_trainable_parameters()], ranks, by_rows=False)) * FP32
+        gradients = (
+            _count_elements(
+                _compute_shard_shapes([p for _, p in module.named_trainable_parameters()], ranks, by_rows=False)
+            )
+            * FP32
+        )
     if shards_state and get_optimizer_spec(config.optimizer.name).from_full_weight:
-        optimizer, exchanged = estimate_sharded_optimizer_bytes(named, config, ranks)
+        optimizer, exchanged = estimate_sharded_optimizer_bytes(named_parameters, config, ranks)
     else:
         optimizer = estimate_state_bytes(config.optimizer, shapes, names=names)
     has_master_copy = stage in (1, 2) or (stage == 3 and config.deepspeed_or_default.offload_optimizer)
     optimizer += gradients * (has_master_copy + (config.training.ema_decay is not None))
 
-    offloads_weights, offloads_state = _offloads(config)
-    held = ((weights, offloads_weights), (gradients, offloads_state), (optimizer, offloads_state))
-    host = sum(size for size, is_offloaded in held if is_offloaded)
+    offloads_weights, offloads_state = _get_offloading(config)
+    device_weights = 0 if offloads_weights else weights
+    device_gradients = 0 if offloads_state else gradients
+    device_state = 0 if offloads_state else optimizer
+    host = (weights - device_weights) + (gradients - device_gradients) + (optimizer - device_state)
     if config.checkpoint.asynchronous:
         host += (
-            _bytes(trained) + estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
+            _count_bytes(trained) + estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
         ) // shards
-    held_weights, held_gradients, held_state = (0 if is_offloaded else size for size, is_offloaded in held)
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
-    gathered, buckets, sent = _buffers(config, module, blocks, zero_settings, FP32 // 2 if converted else None)
+    buffers = _estimate_buffers(config, module, blocks, zero_settings, FP32 // 2 if converted else None)
     accumulated = config.gradient_accumulation_steps(ranks) > 1
     traced = trace(is_fsdp or stage > 1, accumulated, converted)
-    in_pass = held_weights + held_state + gathered + traced.peak
+    pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
     if keeps_copies and config.training.gradient_checkpointing:  # otherwise, `traced` contains the converted weights
-        in_pass += _bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
+        pass_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):
-        in_pass += held_gradients
+        pass_peak += device_gradients
     if stage == 3:  # other strategies allocate their buckets after they have released the activations
-        in_pass += buckets
-    largest = max(parameter.numel() for block in blocks for parameter in block.parameters()) * FP32
-    quantizing = round(largest * (1 if on_gpu else QUANTIZING_ON_CPU)) if config.method.quantized else 0
-    loading = full + quantizing
-    if stage == 3:  # loads one parameter at a time, in fp32
-        loading = weights + max(_bytes([parameter]) for parameter in module.parameters())
-    elif is_fsdp:  # loads the parts outside of the blocks, then one block at a time, mostly in bf16
-        inside = {id(p) for block in blocks for p in block.parameters()}
-        rest = _bytes((p for p in module.parameters() if id(p) not in inside), FP32 // 2)
-        block = max(_bytes(block.parameters(), FP32 // 2) for block in blocks)
-        loading = max(rest + rest // shards, weights + (quantizing or block))
-    in_update = held_weights + held_gradients + held_state + buckets + max(exchanged, sent)
+        pass_peak += buffers.buckets
+    loading = _estimate_loading_bytes(
+        config, module, blocks, full_bytes=full_bytes, choose_rank_bytes=weights, shards=shards, on_gpu=on_gpu
+    )
+    update_peak = (
+        device_weights + device_gradients + device_state + buffers.buckets + max(exchanged, buffers.last_reduction)
+    )
     return Memory(
         name=format_strategy(config),
         workers=ranks,
@@ -227,61 +250,93 @@ def _estimate_memory(
         optimizer=optimizer,
         activations=traced.activations,
         loss=traced.loss,
-        communication=gathered + buckets,
+        communication=buffers.gathered + buffers.buckets,
         loading=loading,
-        peak=max(in_pass, in_update, loading),
+        peak=max(pass_peak, update_peak, loading),
         host=host,
-        exporting=_exporting(config, module),
+        exporting=_estimate_export_bytes(config, module),
         fits=True,
     )
 
 
+def _estimate_loading_bytes(
+    config: TrainConfig,
+    module: LossModule,
+    blocks: Sequence[nn.Module],
+    *,
+    full_bytes: int,
+    rank_bytes: int,
+    shards: int,
+    on_gpu: bool,
+) -> int:
+    """Returns the peak memory while the model loads.
+
+    full_bytes: size of all weights.
+    rank_bytes: size of the weights that one rank keeps.
+    """
+    if _get_zero_stage(config) == 3:  # loads one parameter at a time, in fp32
+        return rank_bytes + max(_count_bytes([parameter]) for parameter in module.parameters())
+    quantizing = 0
+    if config.method.quantized:
+        largest = max(parameter.numel() for block in blocks for parameter in block.parameters()) * FP32
+        quantizing = largest if on_gpu else round(largest * QUANTIZING_ON_CPU)
+    if config.strategy != "fsdp":
+        return full_bytes + quantizing
+    # FSDP loads the parts outside of the blocks, then one block at a time, mostly in bf16.
+    inside = {id(p) for block in blocks for p in block.parameters()}
+    outside_bytes = _count_bytes((p for p in module.parameters() if id(p) not in inside), FP32 // 2)
+    block_bytes = max(_count_bytes(block.parameters(), FP32 // 2) for block in blocks)
+    return max(outside_bytes + outside_bytes // shards, rank_bytes + (quantizing or block_bytes))
+
+
 @cache
-def _teacher_bytes(section: ModelConfig, precision: str) -> int:
+def _count_teacher_bytes(config: ModelConfig, precision: str) -> int:
     """Returns the size of the weights of a teacher, without reading them."""
-    model = build_meta_model(section)
-    return _bytes(model.parameters(), FP32 if precision == "fp32" else FP32 // 2)
+    model = build_meta_model(config)
+    return _count_bytes(model.parameters(), FP32 if precision == "fp32" else FP32 // 2)
 
 
-def _buffers(
+def _estimate_buffers(
     config: TrainConfig,
     module: LossModule,
     blocks: Sequence[nn.Module],
     zero_settings: Mapping[str, Any],
     gathered_bytes: int | None,
-) -> tuple[int, int, int]:
-    """Returns the sizes of gathered weights, of buckets for reducing gradients, and of tensors for the last reduction
-    of FSDP: weights and gradients outside of the blocks, and a copy of these gradients.
+) -> _Buffers:
+    """Returns the sizes of the strategy's communication buffers.
 
     gathered_bytes: bytes per element of gathered blocks. Default: as in the parameters.
     """
-    stage = _zero_stage(config)
-    trained = _bytes(p for p in module.parameters() if p.requires_grad)
+    stage = _get_zero_stage(config)
+    trained = _count_bytes(p for p in module.parameters() if p.requires_grad)
     if config.strategy in ("single", "ddp"):
-        return 0, 0, 0
+        return _Buffers()
     inside = {id(p) for block in blocks for p in block.parameters()}
     outside = [p for p in module.parameters() if id(p) not in inside]
-    sizes = [_bytes(block.parameters(), gathered_bytes) for block in blocks]
-    in_use = _bytes(outside) + 2 * max(sizes)  # the current block and the next one
+    sizes = [_count_bytes(block.parameters(), gathered_bytes) for block in blocks]
+    in_use = _count_bytes(outside) + 2 * max(sizes)  # the current block and the next one
     if config.strategy == "fsdp":
         kept = 0 if config.fsdp_or_default.reshard_after_forward else sum(sizes)
         embedding, head = get_untied_embeddings(module.model)
         if embedding:  # only the output layer stays gathered, in the data type of the blocks
             outside = [p for p in outside if p is not embedding.weight and p is not head.weight]
-            in_use = _bytes(outside) + 2 * max(sizes) + _bytes([head.weight], gathered_bytes)
+            in_use = _count_bytes(outside) + 2 * max(sizes) + _count_bytes([head.weight], gathered_bytes)
         reduced = [*outside, embedding.weight] if embedding else outside
-        return in_use + kept, 0, _bytes(outside) + 2 * _bytes(p for p in reduced if p.requires_grad)
+        last_reduction = _count_bytes(outside) + 2 * _count_bytes(p for p in reduced if p.requires_grad)
+        return _Buffers(gathered=in_use + kept, last_reduction=last_reduction)
     bucket = int(zero_settings["reduce_bucket_size"]) * FP32
     if stage < 3:
-        return 0, min(bucket, trained) * (2 if zero_settings.get("overlap_comm") else 1), 0
+        num_buckets = 2 if zero_settings.get("overlap_comm") else 1
+        return _Buffers(buckets=min(bucket, trained) * num_buckets)
     # ZeRO-3 releases gathered weights only beyond a number of parameters.
     limits = (zero_settings.get(f"stage3_max_{name}", 10**9) for name in ("live_parameters", "reuse_distance"))
-    return max(in_use, min(_bytes(outside) + sum(sizes), int(min(limits)) * FP32)), bucket, 0
+    live = min(_count_bytes(outside) + sum(sizes), int(min(limits)) * FP32)
+    return _Buffers(gathered=max(in_use, live), buckets=bucket)
 
 
-def _exporting(config: TrainConfig, module: LossModule) -> int:
-    """Bytes that an export takes: a file and its copy, and copies of the largest weight in fp32. There is one copy of
-    frozen weights, two of trained ones, and four of those that an adapter is merged into."""
+def _estimate_export_bytes(config: TrainConfig, module: LossModule) -> int:
+    """Returns the bytes that an export needs: a file and its copy, and copies of the largest weight in fp32. There is
+    one copy of frozen weights, two of trained ones, and four of those that an adapter is merged into."""
     from peft.tuners.tuners_utils import BaseTunerLayer
 
     adapters = (part for part in module.modules() if isinstance(part, BaseTunerLayer))
@@ -291,33 +346,33 @@ def _exporting(config: TrainConfig, module: LossModule) -> int:
     return 2 * choose_shard_bytes(total) + FP32 * largest
 
 
-def _zero_stage(config: TrainConfig) -> int:
+def _get_zero_stage(config: TrainConfig) -> int:
     return config.deepspeed_or_default.stage if config.strategy == "deepspeed" else 0
 
 
-def _offloads(config: TrainConfig) -> tuple[bool, bool]:
+def _get_offloading(config: TrainConfig) -> tuple[bool, bool]:
     """Returns whether weights are in host memory, and whether gradients and optimizer state are."""
     if config.strategy == "deepspeed":
         return config.deepspeed_or_default.offload_param, config.deepspeed_or_default.offload_optimizer
     return (config.fsdp_or_default.cpu_offload,) * 2
 
 
-def _saved_by_nf4(blocks: Iterable[nn.Module]) -> int:
+def _count_nf4_savings(blocks: Iterable[nn.Module]) -> int:
     linear = [part.weight for block in blocks for part in block.modules() if isinstance(part, nn.Linear)]
     return round(sum(weight.numel() * (weight.itemsize - NF4) for weight in linear if not weight.requires_grad))
 
 
-def _shapes(parameters: Iterable[nn.Parameter], ranks: int, *, by_rows: bool) -> list[tuple[int, ...]]:
+def _compute_shard_shapes(parameters: Iterable[nn.Parameter], ranks: int, *, by_rows: bool) -> list[tuple[int, ...]]:
     """Returns the shape of the largest shard of each parameter. FSDP shards by rows, DeepSpeed by elements."""
     if by_rows:
-        return [(-(-p.shape[0] // ranks), *p.shape[1:]) for p in parameters]
-    return [(-(-p.numel() // ranks),) for p in parameters]
+        return [(math.ceil(p.shape[0] / ranks), *p.shape[1:]) for p in parameters]
+    return [(math.ceil(p.numel() / ranks),) for p in parameters]
 
 
-def _elements(shapes: Iterable[Sequence[int]]) -> int:
+def _count_elements(shapes: Iterable[Sequence[int]]) -> int:
     return sum(map(math.prod, shapes))
 
 
-def _bytes(parameters: Iterable[nn.Parameter], size: int | None = None) -> int:
+def _count_bytes(parameters: Iterable[nn.Parameter], size: int | None = None) -> int:
     """Returns the size of parameters. size: bytes per element. Default: in the parameters' own data type."""
     return sum(p.numel() * (size or p.itemsize) for p in parameters)

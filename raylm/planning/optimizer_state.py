@@ -1,7 +1,7 @@
 """Size of the optimizer state of a parameter, computed with fake tensors, which have shapes but no memory."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -24,52 +24,62 @@ _SCALARS = {Tensor.item: 0.5, Tensor.__float__: 0.5, Tensor.__int__: 1, Tensor._
 
 
 def estimate_state_bytes(
-    section: OptimizerConfig, shapes: Sequence[Sequence[int]], *, names: Sequence[str] | None = None
+    config: OptimizerConfig, shapes: Sequence[Sequence[int]], *, names: Sequence[str] | None = None
 ) -> int:
     """Returns the size of the optimizer state after the first step, for parameters of these shapes.
 
     names: names of the parameters, in the same order. Some optimizers treat matrices of decoder blocks differently.
     """
-    plain = section.model_copy(update={"learning_rates": {}}).model_dump_json()
+    config_json = config.model_copy(update={"learning_rates": {}}).model_dump_json()
     return sum(
-        _bytes_of(plain, tuple(shape), is_hidden(name, len(shape)))
+        _estimate_parameter_state_bytes(config_json, tuple(shape), is_hidden(name, len(shape)))
         for name, shape in zip(names or [""] * len(shapes), shapes, strict=True)
     )
 
 
 @lru_cache(maxsize=4096)
-def _bytes_of(section_json: str, shape: tuple[int, ...], hidden: bool) -> int:
-    section = OptimizerConfig.model_validate_json(section_json)
-    row = get_optimizer_spec(section.name)
-    if row.eight_bit:  # the kernels of bitsandbytes do not support fake tensors
+def _estimate_parameter_state_bytes(config_json: str, shape: tuple[int, ...], is_hidden_matrix: bool) -> int:
+    config = OptimizerConfig.model_validate_json(config_json)
+    spec = get_optimizer_spec(config.name)
+    if spec.eight_bit:  # the kernels of bitsandbytes do not support fake tensors
         elements = math.prod(shape)
-        smallest = {**row.options, **section.options}["min_8bit_size"]
-        return row.eight_bit * (4 * elements if elements < smallest else elements + 4 * -(-elements // _BLOCK))
-    with FakeTensorMode(allow_non_fake_inputs=True), _Scalars():
+        min_8bit_size = {**spec.options, **config.options}["min_8bit_size"]
+        if elements < min_8bit_size:
+            return spec.eight_bit * 4 * elements
+        return spec.eight_bit * (elements + 4 * math.ceil(elements / _BLOCK))
+    with FakeTensorMode(allow_non_fake_inputs=True), _FakeScalarMode():
         parameter = nn.Parameter(torch.empty(shape))
-        optimizer = build_optimizer([("0.experts.weight" if hidden else "weight", parameter)], section)
+        optimizer = build_optimizer([("0.experts.weight" if is_hidden_matrix else "weight", parameter)], config)
         parameter.grad = torch.empty_like(parameter)
         optimizer.step()
         return sum(value.nbytes for value in optimizer.state[parameter].values() if isinstance(value, Tensor))
 
 
-class _Scalars(TorchFunctionMode):
+class _FakeScalarMode(TorchFunctionMode):
     """Lets optimizers read numbers from fake tensors."""
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return _SCALARS[func] if func in _SCALARS else func(*args, **(kwargs or {}))
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        if func in _SCALARS:
+            return _SCALARS[func]
+        return func(*args, **(kwargs or {}))
 
 
 def estimate_sharded_optimizer_bytes(
-    named: Sequence[tuple[str, nn.Parameter]], config: TrainConfig, ranks: int
+    named_parameters: Sequence[tuple[str, nn.Parameter]], config: TrainConfig, ranks: int
 ) -> tuple[int, int]:
-    """Returns the size of the largest optimizer state of a rank, and the memory that an update needs for communication:
+    """Returns the size of the largest state of a rank's ShardedOptimizer, and the memory of an update's communication:
     the ranges that are sent and received, and the full tensors, for weights and gradients."""
-    owners = assign_owners({name: parameter.numel() for name, parameter in named}, ranks)
+    owners = assign_owners({name: parameter.numel() for name, parameter in named_parameters}, ranks)
     states = []
     exchanges = []
     for rank in range(ranks):
-        shapes = {name: parameter.shape for name, parameter in named if owners[name] == rank}
+        shapes = {name: parameter.shape for name, parameter in named_parameters if owners[name] == rank}
         sizes = [shape.numel() for shape in shapes.values()]
         states.append(estimate_state_bytes(config.optimizer, list(shapes.values()), names=list(shapes)))
         exchanges.append(min(sum(sizes), max([BUCKET_ELEMENTS, *sizes])))

@@ -6,12 +6,13 @@ checkpointing is supported. Memory that kernels allocate internally is not count
 """
 
 import weakref
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.function import FunctionCtx
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -20,6 +21,8 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
+
+T = TypeVar("T")
 
 META = torch.device("meta")
 _PRODUCTS = {
@@ -37,8 +40,9 @@ _PRODUCTS = {
 class TracedMemory:
     """Memory in addition to the weights, in bytes.
 
-    activations: saved for the backward pass when the decoder is done. loss: maximum in addition to them while the loss
-    is computed, including the gradient of the output layer. peak: maximum at any time, including gradients.
+    activations: saved for the backward pass when the decoder is done.
+    loss: maximum in addition to them while the loss is computed, including the gradient of the output layer.
+    peak: maximum at any time, including gradients.
     """
 
     activations: int
@@ -59,35 +63,40 @@ def trace_micro_batch(
 ) -> TracedMemory:
     """Traces one forward and backward pass of a module on the meta device.
 
-    tokens, loss_tokens, sequences: size of the micro-batch. accumulated: whether gradients of an earlier micro-batch
-    exist. scattered: parameters whose gradients leave this rank as soon as they are complete. converted: whether
-    matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps no copies of them.
+    tokens, loss_tokens, sequences: size of the micro-batch.
+    accumulated: whether gradients of an earlier micro-batch exist, as with gradient accumulation.
+    scattered: parameters whose gradients leave this rank as soon as they are complete.
+    converted: whether matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps
+        no copies of them.
     """
     dtype = torch.bfloat16 if precision == "bf16" else torch.float32
     masters = {parameter: parameter.data for parameter in scattered if converted and parameter.ndim > 1}
     for parameter in masters:
         parameter.data = parameter.data.to(dtype)
-    live = _Live([*module.parameters(), *module.buffers()])
+    live = _LiveMemoryMode([*module.parameters(), *module.buffers()])
     trainable = [p for p in module.parameters() if p.requires_grad]
     scattered_ids = {id(parameter) for parameter in scattered}
     for parameter in trainable:
-        parameter.grad = torch.empty_like(parameter) if accumulated and id(parameter) not in scattered_ids else None
-        if parameter.grad is not None:
+        parameter.grad = None
+        if accumulated and id(parameter) not in scattered_ids:
+            parameter.grad = torch.empty_like(parameter)
             live.count(parameter.grad)
     hooks = [p.register_post_accumulate_grad_hook(_drop_gradient) for p in trainable if id(p) in scattered_ids]
-    causal = unwrap_model(module.model)
+    model = unwrap_model(module.model)
     module.train()
-    batch = _batch(tokens, sequences, loss_tokens)
+    batch = _build_meta_batch(tokens, sequences, loss_tokens)
     try:
-        with _Operators(loss_tokens, dtype), live:
-            hidden = module.compute_hidden_states(causal, batch)
+        with _MetaOperatorMode(loss_tokens, dtype), live:
+            hidden = module.compute_hidden_states(model, batch)
             activations = live.now
-            in_forward = live.peak
+            forward_peak = live.peak
             live.peak = live.now
-            is_scorer = causal.get_output_embeddings() is None
-            loss = causal.score(hidden[:sequences]).sum() if is_scorer else SftObjective()(causal, hidden, batch, dtype)
-            in_loss = live.peak
-            live.peak = max(live.peak, in_forward)
+            if model.get_output_embeddings() is None:  # a reward model
+                loss = model.score(hidden[:sequences]).sum()
+            else:
+                loss = SftObjective()(model, hidden, batch, dtype)
+            loss_peak = live.peak
+            live.peak = max(live.peak, forward_peak)
             del hidden
             _backward(loss)
             del loss
@@ -98,19 +107,20 @@ def trace_micro_batch(
             parameter.grad = None
         for parameter, data in masters.items():
             parameter.data = data
-    return TracedMemory(activations, in_loss - activations, live.peak)
+    return TracedMemory(activations, loss_peak - activations, live.peak)
 
 
-class _Live(TorchDispatchMode):
+class _LiveMemoryMode(TorchDispatchMode):
     """Total size of the storages that operators have allocated and that are still in use, except those of `known`
     tensors."""
 
     def __init__(self, known: Collection[Tensor]) -> None:
         super().__init__()
-        self._seen: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
+        self._seen: weakref.WeakKeyDictionary[torch.UntypedStorage, bool] = weakref.WeakKeyDictionary()
         for tensor in known:
             self._seen[tensor.untyped_storage()] = True
-        self.now = self.peak = 0
+        self.now = 0
+        self.peak = 0
 
     def count(self, tensor: Tensor) -> None:
         storage = tensor.untyped_storage()
@@ -120,12 +130,18 @@ class _Live(TorchDispatchMode):
         size = storage.nbytes()
         self.now += size
         self.peak = max(self.peak, self.now)
-        weakref.finalize(storage, self._freed, size)
+        weakref.finalize(storage, self._release, size)
 
-    def _freed(self, size: int) -> None:
+    def _release(self, size: int) -> None:
         self.now -= size
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
         output = func(*args, **(kwargs or {}))
         for leaf in tree_leaves(output):
             if isinstance(leaf, Tensor) and leaf.device == META:
@@ -133,7 +149,7 @@ class _Live(TorchDispatchMode):
         return output
 
 
-class _Operators(TorchFunctionMode):
+class _MetaOperatorMode(TorchFunctionMode):
     """Replaces operators that behave differently on meta tensors.
 
     Attention gets the memory of the fused kernels: PyTorch would select the one that keeps a probability for each pair
@@ -145,35 +161,42 @@ class _Operators(TorchFunctionMode):
         self._loss_tokens = loss_tokens
         self._dtype = dtype
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
         if func is Tensor.nonzero and args[0].device == META:
             return torch.empty(self._loss_tokens, 1, dtype=torch.int64, device=META)
-        if (
-            func is torch._grouped_mm
-        ):  # does not support fp32 on meta tensors; the product with one expert has the same shape
+        if func is torch._grouped_mm:
+            # It does not support fp32 on meta tensors. The product with one expert has the same shape.
             return torch.matmul(args[0], args[1][0])
         if func in _PRODUCTS and self._dtype != torch.float32:
-            args = tuple(self._in_dtype(value) for value in args)
+            args = tuple(self._autocast(value) for value in args)
         if func is torch.nn.functional.scaled_dot_product_attention:
-            return _Attention.apply(*args[:3])
+            return _FusedAttention.apply(*args[:3])
         return func(*args, **(kwargs or {}))
 
-    def _in_dtype(self, value: Any) -> Any:
-        return value.to(self._dtype) if isinstance(value, Tensor) and value.dtype == torch.float32 else value
+    def _autocast(self, value: T) -> T:
+        if isinstance(value, Tensor) and value.dtype == torch.float32:
+            return value.to(self._dtype)
+        return value
 
 
-class _Attention(torch.autograd.Function):
+class _FusedAttention(torch.autograd.Function):
     """Fused attention, which saves its inputs, its output, and one number per head and query."""
 
     @staticmethod
-    def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    def forward(ctx: FunctionCtx, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         output = query.new_empty(*query.shape[:3], value.shape[-1])
         normalizer = torch.empty(query.shape[:3], dtype=torch.float32, device=query.device)
         ctx.save_for_backward(query, key, value, output, normalizer)
         return output
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> Any:
+    def backward(ctx: FunctionCtx, gradient: Tensor) -> tuple[Tensor, ...]:
         return tuple(torch.empty_like(tensor) for tensor in ctx.saved_tensors[:3])
 
 
@@ -188,8 +211,8 @@ def _drop_gradient(parameter: nn.Parameter) -> None:
     parameter.grad = None
 
 
-def _batch(tokens: int, sequences: int, loss_tokens: int) -> PackedBatch:
+def _build_meta_batch(tokens: int, sequences: int, loss_tokens: int) -> PackedBatch:
     lengths = torch.full((sequences,), tokens // sequences)
     lengths[-1] += tokens - int(lengths.sum())
-    row = torch.empty(1, tokens, dtype=torch.int64, device=META)
-    return PackedBatch(row, row, row[0], lengths, loss_tokens)
+    input_ids = torch.empty(1, tokens, dtype=torch.int64, device=META)
+    return PackedBatch(input_ids, input_ids, input_ids[0], lengths, loss_tokens)

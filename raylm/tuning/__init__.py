@@ -1,1 +1,1 @@
-"""Sweeps: many trainings over a space of settings, on Ray Tune."""
+"""Hyperparameter sweeps on Ray Tune: one training run for each point of a search space."""

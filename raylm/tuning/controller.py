@@ -1,4 +1,7 @@
-"""A session of a sweep: one run of its driver. It chooses the settings of trials and writes the journal."""
+"""The controller of a sweep: it chooses the hyperparameters of trials and writes the journal.
+
+An attempt is one run of the sweep's driver. A sweep that was resumed has several attempts, each with a new controller.
+"""
 
 import logging
 import os
@@ -6,7 +9,6 @@ import shutil
 import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError
@@ -29,14 +31,18 @@ use either, so the sweep might never end."""
 
 @dataclass(frozen=True, slots=True)
 class TrialPlan:
-    """Plan of a trial for its process. metric: reported value; interval: steps between reports, None for a single one
-    at the end; reported: step of the last report."""
+    """Everything that the process of a trial needs to run it.
+
+    metric: name of the metric that the trial reports.
+    interval: steps between reports; None for a single report at the end.
+    reported_step: step of the last report, or 0.
+    """
 
     number: int
     resolved: ResolvedRun
     metric: str
     interval: int | None
-    reported: int
+    reported_step: int
     resources: Resources
 
     def __str__(self) -> str:
@@ -45,36 +51,37 @@ class TrialPlan:
 
 
 class SweepController:
-    """State of a sweep during one run of its driver. A resumed sweep has several sessions."""
+    """Starts trials, records their reports and enforces the budget, during one attempt of a sweep."""
 
     def __init__(
-        self, candidates: TrialConfigs, search: Search, journal: Journal, resources: Resources, *, retry_failed: bool
+        self, trial_configs: TrialConfigs, search: Search, journal: Journal, resources: Resources, *, retry_failed: bool
     ) -> None:
         """retry_failed: trials that failed before continue from their newest checkpoint."""
-        self._candidates = candidates
+        self._trial_configs = trial_configs
         self._search = search
         self.journal = journal
         self._resources = resources
-        self.config = candidates.config
-        self.sweep_dir = candidates.sweep_dir
-        self.trial_dir = candidates.trial_dir
+        self.config = trial_configs.config
+        self.sweep_dir = trial_configs.sweep_dir
+        self.trial_dir = trial_configs.trial_dir
         self._waiting = [
             trial.number
             for trial in self.state.trials.values()
             if not trial.has_ended or (retry_failed and trial.state == "failed")
         ]
-        self._former_seconds = self.state.seconds
+        self._previous_seconds = self.state.seconds
         self._started = time.monotonic()
-        self._followers: dict[int, list[Uploader]] = {}
+        self._uploaders: dict[int, list[Uploader]] = {}
         """Running trial -> its trackers. Each trial is a separate run in them."""
-        self._closing: list[Uploader] = []
-        self._failures = 0
+        self._closing_uploaders: list[Uploader] = []
+        self._consecutive_failures = 0
         self.interrupted = False
-        journal.write("session", folder=self.state.folder or os.getcwd(), until=candidates.until)
+        journal.write("attempt", folder=self.state.folder or os.getcwd(), until=trial_configs.until)
 
-    def __reduce__(self) -> Any:
-        """Ray Tune pickles its stopper, which refers to the session. It is never restored from there."""
-        return str, ("a session",)
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        """Ray Tune pickles its stopper, which refers to the controller. It is never unpickled, so a placeholder is
+        enough."""
+        return str, ("a sweep controller",)
 
     @property
     def state(self) -> SweepState:
@@ -83,8 +90,8 @@ class SweepController:
 
     @property
     def seconds(self) -> float:
-        """Wall time of all sessions, in seconds."""
-        return self._former_seconds + time.monotonic() - self._started
+        """Wall time of all attempts, in seconds."""
+        return self._previous_seconds + time.monotonic() - self._started
 
     @property
     def num_trials(self) -> int | None:
@@ -102,15 +109,15 @@ class SweepController:
         self.interrupted = True
         logger.info("stopping the sweep; continue it with raylm sweep --resume %s", self.sweep_dir)
 
-    def has_more(self) -> bool:
+    def has_more_trials(self) -> bool:
         """Returns whether another trial may start."""
-        left = self.num_trials is None or len(self.state.trials) < self.num_trials
-        has_too_many_failures = self.num_trials is None and self._failures >= MAX_FAILURES
-        return not self.is_over() and not has_too_many_failures and (bool(self._waiting) or left)
+        is_below_limit = self.num_trials is None or len(self.state.trials) < self.num_trials
+        has_too_many_failures = self.num_trials is None and self._consecutive_failures >= MAX_FAILURES
+        return not self.is_over() and not has_too_many_failures and (bool(self._waiting) or is_below_limit)
 
-    def next_trial(self) -> TrialPlan | None:
-        """Returns the plan of the next trial, or None if there are no more."""
-        while self.has_more():
+    def start_next_trial(self) -> TrialPlan | None:
+        """Records the start of the next trial and returns its plan, or None if there are no more."""
+        while self.has_more_trials():
             if self._waiting:
                 number = self._waiting.pop(0)
             else:
@@ -121,20 +128,20 @@ class SweepController:
                 self.journal.write("trial", number=number, settings=settings)
             trial = self.state.trials[number]
             try:
-                built = _continue_or_replace(self._candidates.build(number, trial.settings))
-                resolved = self._candidates.check_trial(built, trial.settings)
+                trial_config = _resume_or_restart(self._trial_configs.build(number, trial.settings))
+                resolved = self._trial_configs.check_trial(trial_config, trial.settings)
             except RaylmError as error:
                 self.record_end(number, "failed", str(error))
                 continue
             config = resolved.config
             self.journal.write("start", number=number)
-            self._followers[number] = start_uploaders(config, self.trial_dir(number))
+            self._uploaders[number] = start_uploaders(config, self.trial_dir(number))
             logger.info("trial %d starts: %s", number, format_settings(trial.settings))
             return TrialPlan(
                 number,
                 resolved,
-                self._candidates.metric,
-                self._candidates.report_interval(config),
+                self._trial_configs.metric,
+                self._trial_configs.get_report_interval(config),
                 trial.last.step if trial.last else 0,
                 replace(self._resources, num_workers=config.cluster.max_workers),
             )
@@ -142,32 +149,37 @@ class SweepController:
 
     def record_report(self, number: int, report: TrialReport) -> None:
         """Writes a report to the journal."""
-        self._failures = 0
+        self._consecutive_failures = 0
         self.journal.write("report", number=number, **asdict(report))
 
     def record_end(self, number: int, state: str, reason: str = "", *, is_lost: bool = False) -> None:
         """Writes the end of a trial to the journal, closes its trackers, and deletes checkpoints.
 
-        is_lost: see Trial.
+        is_lost: whether the trial failed for a reason other than its settings, such as a lost node.
         """
         trial = self.state.trials[number]
         run = RunDir(self.trial_dir(number))
         last = trial.last
         if state == "finished" and run.stopped.is_file() and last and last.progress < 100:
             reason = run.stopped.read_text()
-        self._failures += state == "failed" and not trial.reports
-        if self.num_trials is None and self._failures == MAX_FAILURES:
+        if state == "failed" and not trial.reports:
+            self._consecutive_failures += 1
+        if self.num_trials is None and self._consecutive_failures == MAX_FAILURES:
             logger.warning("%d trials in a row failed, so no more are started. Last reason: %s", MAX_FAILURES, reason)
         self._close_trackers(number, "failed" if state == "failed" else "finished")
         self.journal.write("end", number=number, state=state, reason=reason, is_lost=is_lost)
-        result = f", {last.value:.4g} at step {last.step}" if last else ""
-        logger.info("trial %d %s%s%s", number, state, result, f": {reason}" if reason else "")
+        message = f"trial {number} {state}"
+        if last:
+            message += f", {last.value:.4g} at step {last.step}"
+        if reason:
+            message += f": {reason}"
+        logger.info("%s", message)
         self._prune_checkpoints()
 
     def _prune_checkpoints(self) -> None:
         """Deletes the checkpoints of ended trials, unless `keep` selects them. Failed trials may continue, and the best
         one may have failed."""
-        best = self.state.best(self.config.mode)
+        best = self.state.find_best(self.config.mode)
         for trial in self.state.trials.values():
             is_kept = self.config.keep == "all" or (best is not None and best[0] is trial)
             if trial.state in ("finished", "stopped") and not is_kept:
@@ -177,21 +189,21 @@ class SweepController:
                     remove_checkpoint(path)
 
     def _close_trackers(self, number: int, status: str) -> None:
-        for follower in self._followers.pop(number, []):
-            follower.end(status)
-            self._closing.append(follower)
+        for uploader in self._uploaders.pop(number, []):
+            uploader.end(status)
+            self._closing_uploaders.append(uploader)
 
     def close(self) -> None:
         """Marks trials that have not ended as unfinished, and waits for trackers."""
         self.state.seconds = self.seconds
         end_attempt(self.state)
-        self._prune_checkpoints()  # a stopped trial writes one after its end is recorded
-        for number in list(self._followers):
+        self._prune_checkpoints()  # a stopped trial writes a checkpoint after its end is recorded
+        for number in list(self._uploaders):
             self._close_trackers(number, "stopped")
-        join_uploaders(self._closing)
+        join_uploaders(self._closing_uploaders)
 
 
-def _continue_or_replace(config: TrainConfig) -> TrainConfig:
+def _resume_or_restart(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with which a trial continues from its checkpoint, or starts again if it has none."""
     if find_newest_checkpoint(RunDir(Path(config.run.dir)).checkpoints):
         return config.model_copy(update={"training": config.training.model_copy(update={"resume": "auto"})})

@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.errors import RunDirError
 from raylm.tuning.space import Settings
 
@@ -27,8 +29,12 @@ ENDED = ("finished", "stopped", "failed")
 
 @dataclass(frozen=True, slots=True)
 class TrialReport:
-    """Report of a trial. value: the metric of the sweep; num_steps: number of planned steps; tokens: of all steps so
-    far."""
+    """An intermediate or final result of a trial.
+
+    value: the metric of the sweep at `step`.
+    num_steps: number of steps that the trial will take in total.
+    tokens: number of tokens in all steps so far.
+    """
 
     step: int
     value: float
@@ -43,8 +49,13 @@ class TrialReport:
 
 @dataclass(slots=True)
 class Trial:
-    """A trial. state: `running`, `unfinished` or one of ENDED; reason: why it failed or ended early; is_lost: the
-    reason for its failure was not in its settings."""
+    """One training run of a sweep.
+
+    settings: its hyperparameters.
+    state: `running`, `unfinished` or one of ENDED.
+    reason: why it failed or ended early.
+    is_lost: whether it failed for a reason other than its settings, such as a lost node.
+    """
 
     number: int
     settings: Settings
@@ -63,18 +74,16 @@ class Trial:
         """The newest report."""
         return self.reports[-1] if self.reports else None
 
-    def best(self, mode: str) -> TrialReport | None:
+    def find_best_report(self, mode: str) -> TrialReport | None:
         """Returns the best report, the earliest of equal ones. Values that are not finite do not count."""
-        known = [report for report in self.reports if math.isfinite(report.value)]
-        return (min if mode == "min" else max)(known, key=lambda report: report.value, default=None)
+        finite_reports = [report for report in self.reports if math.isfinite(report.value)]
+        if mode == "min":
+            return min(finite_reports, key=lambda report: report.value, default=None)
+        return max(finite_reports, key=lambda report: report.value, default=None)
 
 
 @dataclass(slots=True)
 class SweepState:
-    """State of a sweep. seconds: wall time of all sessions; folder: working directory of the first session, from which
-    relative paths of the configuration are resolved. until: Unix time of the first session; trials use the answers that
-    a server has recorded before it."""
-
     trials: dict[int, Trial] = field(default_factory=dict)
     seconds: float = 0.0
     folder: str = ""
@@ -85,32 +94,42 @@ class SweepState:
         """Number of tokens that all trials were trained on."""
         return sum(trial.last.tokens for trial in self.trials.values() if trial.last)
 
-    def result_of(self, trial: Trial, mode: str) -> float | None:
+    def compute_search_result(self, trial: Trial, mode: str) -> float | None:
         """Returns the result from which a search learns: the best value, or None if there is none.
 
         A trial that failed because of its settings gets the worst value of all trials. Without a result, a search would
         try such settings more often than others.
         """
         if trial.state != "failed":
-            best = trial.best(mode)
+            best = trial.find_best_report(mode)
             return best.value if best else None
-        values = [one.value for other in self.trials.values() for one in other.reports if math.isfinite(one.value)]
-        return None if trial.is_lost else (max if mode == "min" else min)(values, default=None)
+        if trial.is_lost:
+            return None
+        reports = [report for other in self.trials.values() for report in other.reports]
+        values = [report.value for report in reports if math.isfinite(report.value)]
+        if mode == "min":
+            return max(values, default=None)
+        return min(values, default=None)
 
-    def ranking(self, mode: str) -> list[Trial]:
+    def rank_trials(self, mode: str) -> list[Trial]:
         """Returns the trials sorted by their best report. Those without a report are last."""
 
         def rank(trial: Trial) -> tuple[float, int]:
-            best = trial.best(mode)
-            return (best.value if mode == "min" else -best.value) if best else math.inf, trial.number
+            best = trial.find_best_report(mode)
+            if best is None:
+                return math.inf, trial.number
+            signed_value = best.value if mode == "min" else -best.value
+            return signed_value, trial.number
 
         return sorted(self.trials.values(), key=rank)
 
-    def best(self, mode: str) -> tuple[Trial, TrialReport] | None:
-        """Returns the best trial and its best report."""
-        first = next(iter(self.ranking(mode)), None)
-        report = first.best(mode) if first else None
-        return (first, report) if first and report else None
+    def find_best(self, mode: str) -> tuple[Trial, TrialReport] | None:
+        """Returns the best trial and its best report, or None if no trial has reported a finite value."""
+        if not self.trials:
+            return None
+        trial = self.rank_trials(mode)[0]
+        report = trial.find_best_report(mode)
+        return (trial, report) if report else None
 
 
 class Journal:
@@ -124,7 +143,7 @@ class Journal:
         """Error of the last write, if it failed."""
         self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
 
-    def write(self, event: str, **details: Any) -> None:
+    def write(self, event: str, **details: JsonValue) -> None:
         """Writes an event and applies it. Raises RunDirError if the event cannot be written, for example to a full
         disk."""
         line = {"event": event, "time": round(time.time(), 3), **details}
@@ -152,21 +171,22 @@ def read_journal(sweep_dir: Path) -> SweepState:
     """Returns the state of a sweep. An incomplete last line is ignored, and trials that were running are
     `unfinished`."""
     state = SweepState()
-    started = last = 0.0
+    attempt_start = 0.0
+    last_event_time = 0.0
     path = sweep_dir / JOURNAL_FILE
     # The last line may still be written, or was cut off by a crash.
     lines = path.read_text().split("\n")[:-1] if path.is_file() else []
     for number, text in enumerate(lines, start=1):
         try:
             line = json.loads(text)
-            if line["event"] == "session":
-                state.seconds += last - started
-                started = line["time"]
-            last = line["time"]
+            if line["event"] == "attempt":
+                state.seconds += last_event_time - attempt_start
+                attempt_start = line["time"]
+            last_event_time = line["time"]
             _apply(state, line)
         except (ValueError, KeyError, TypeError):
             raise RunDirError(f"{path}:{number}", "is damaged.", "Start a new sweep in another folder.") from None
-    state.seconds += last - started
+    state.seconds += last_event_time - attempt_start
     end_attempt(state)
     return state
 
@@ -174,21 +194,25 @@ def read_journal(sweep_dir: Path) -> SweepState:
 def end_attempt(state: SweepState) -> None:
     """Marks running trials as unfinished."""
     for trial in state.trials.values():
-        trial.state = "unfinished" if trial.state == "running" else trial.state
+        if trial.state == "running":
+            trial.state = "unfinished"
 
 
 def _remove_partial_line(path: Path) -> None:
     """Removes the incomplete last line of a killed driver, so that new lines are not appended to it."""
-    if path.is_file() and (content := path.read_bytes()) and not content.endswith(b"\n"):
+    if not path.is_file():
+        return
+    content = path.read_bytes()
+    if content and not content.endswith(b"\n"):
         with path.open("r+b") as file:
             file.truncate(content.rfind(b"\n") + 1)
 
 
 def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
-    """Applies an event to the state: `session`, `trial`, `start`, `report` or `end`."""
+    """Applies an event to the state: `attempt`, `trial`, `start`, `report` or `end`."""
     event = line["event"]
     details = {key: value for key, value in line.items() if key not in ("event", "time")}
-    if event == "session":
+    if event == "attempt":
         end_attempt(state)
         state.folder = state.folder or details["folder"]
         state.until = state.until or details.get("until", 0.0)

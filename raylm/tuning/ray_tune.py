@@ -1,4 +1,4 @@
-"""Runs the trials of a session on Ray Tune. A searcher provides their plans, and a callback records their reports."""
+"""Runs the trials of a sweep on Ray Tune. A searcher provides their plans, and a callback records their reports."""
 
 import os
 import time
@@ -7,14 +7,16 @@ from types import SimpleNamespace
 from typing import Any
 
 from ray import tune
+from ray.tune.experiment import Trial
 from ray.tune.schedulers import AsyncHyperBandScheduler, FIFOScheduler, TrialScheduler
 from ray.tune.search import Searcher
 
 from raylm.config.sweep import SchedulerConfig
 from raylm.errors import last_line
 from raylm.runs.run_dir import RunDir
+from raylm.training.datasets import PreparedData
 from raylm.training.launch.ray_train import free_placement_group
-from raylm.tuning.controller import SweepController
+from raylm.tuning.controller import SweepController, TrialPlan
 from raylm.tuning.journal import SweepState, TrialReport
 from raylm.tuning.trainable import SweepTrial
 from raylm.utils.cluster import set_default_variables
@@ -32,26 +34,26 @@ _TUNE_ENVIRONMENT = {
 }
 
 
-def run_on_tune(session: SweepController, data: Mapping[str, Any], *, concurrency: int) -> None:
-    """Runs trials until the session has no more. data: prepared datasets by `data_key`."""
+def run_on_tune(controller: SweepController, data: Mapping[str, PreparedData], *, concurrency: int) -> None:
+    """Runs trials until the controller has no more. data: prepared datasets by `data_key`."""
     resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
             tune.with_resources(tune.with_parameters(SweepTrial, data=dict(data)), resources),
             tune_config=tune.TuneConfig(
-                search_alg=_Plans(session),
-                scheduler=make_scheduler(session.config.scheduler, session.config.mode, session.state),
+                search_alg=_PlanSearcher(controller),
+                scheduler=make_scheduler(controller.config.scheduler, controller.config.mode, controller.state),
                 num_samples=-1,
                 max_concurrent_trials=concurrency,
                 reuse_actors=True,
-                trial_name_creator=_trial_name,
-                trial_dirname_creator=_trial_name,
+                trial_name_creator=_name_trial,
+                trial_dirname_creator=_name_trial,
             ),
             run_config=tune.RunConfig(
                 name=f"tune-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
-                storage_path=str(session.sweep_dir / "ray"),
-                stop=_SessionStopper(session),
-                callbacks=[_JournalCallback(session)],
+                storage_path=str(controller.sweep_dir / "ray"),
+                stop=_SweepStopper(controller),
+                callbacks=[_JournalCallback(controller)],
                 failure_config=tune.FailureConfig(max_failures=0),
                 checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),  # the run directory has them
                 verbose=0,
@@ -60,58 +62,58 @@ def run_on_tune(session: SweepController, data: Mapping[str, Any], *, concurrenc
         try:
             tuner.fit()
         except tune.TuneError:
-            if session.journal.error is not None:  # Tune reports it as a traceback
-                raise session.journal.error from None
+            if controller.journal.error is not None:  # Tune reports it as a traceback
+                raise controller.journal.error from None
             raise
-    for trial in session.state.trials.values():
+    for trial in controller.state.trials.values():
         if trial.state == "running":  # stopped by the budget or a signal, and possibly killed
-            free_placement_group(RunDir(session.trial_dir(trial.number)))
+            free_placement_group(RunDir(controller.trial_dir(trial.number)))
 
 
-def make_scheduler(section: SchedulerConfig, mode: str, state: SweepState) -> TrialScheduler:
-    """Returns Ray Tune's scheduler, which also knows the trials that ended in earlier sessions."""
-    if section.name == "none":
+def make_scheduler(config: SchedulerConfig, mode: str, state: SweepState) -> TrialScheduler:
+    """Returns Ray Tune's scheduler, which also knows the trials that ended in earlier attempts."""
+    if config.name == "none":
         return FIFOScheduler()
     scheduler = AsyncHyperBandScheduler(
         time_attr="progress",
         metric="value",
         mode=mode,
         max_t=100,
-        grace_period=section.grace_percent,
-        reduction_factor=section.reduction_factor,
+        grace_period=config.grace_percent,
+        reduction_factor=config.reduction_factor,
         stop_last_trials=False,
     )
-    idle = SimpleNamespace(get_live_trials=list, search_alg=None)
-    for former in [trial for trial in state.trials.values() if trial.has_ended]:
-        trial = _FormerTrial(former.number)
-        scheduler.on_trial_add(idle, trial)
-        for report in former.reports:
+    idle_controller = SimpleNamespace(get_live_trials=list, search_alg=None)
+    for ended_trial in [trial for trial in state.trials.values() if trial.has_ended]:
+        trial = _PreviousTrial(ended_trial.number)
+        scheduler.on_trial_add(idle_controller, trial)
+        for report in ended_trial.reports:
             result = {"progress": report.progress, "value": report.value}
-            if scheduler.on_trial_result(idle, trial, result) == TrialScheduler.STOP:
+            if scheduler.on_trial_result(idle_controller, trial, result) == TrialScheduler.STOP:
                 break
     return scheduler
 
 
-class _FormerTrial:
-    """Represents a trial of a former session. Schedulers only use it as a key."""
+class _PreviousTrial:
+    """Represents a trial of an earlier attempt. Schedulers only use it as a key."""
 
     def __init__(self, number: int) -> None:
-        self.trial_id = f"former-{number}"
+        self.trial_id = f"previous-{number}"
 
 
-def _trial_name(trial: Any) -> str:
+def _name_trial(trial: Trial) -> str:
     return f"{trial.config['trial'].number:04d}-{trial.trial_id}"
 
 
-class _Plans(Searcher):
+class _PlanSearcher(Searcher):
     """Provides the plans of trials, which contain their settings."""
 
-    def __init__(self, session: SweepController) -> None:
+    def __init__(self, controller: SweepController) -> None:
         super().__init__()
-        self._session = session
+        self._controller = controller
 
-    def suggest(self, trial_id: str) -> Any:
-        plan = self._session.next_trial()
+    def suggest(self, trial_id: str) -> dict[str, TrialPlan] | str:
+        plan = self._controller.start_next_trial()
         return Searcher.FINISHED if plan is None else {"trial": plan}
 
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
@@ -127,34 +129,43 @@ class _Plans(Searcher):
 class _JournalCallback(tune.Callback):
     """Records reports and ends of trials."""
 
-    def __init__(self, session: SweepController) -> None:
-        self._session = session
+    def __init__(self, controller: SweepController) -> None:
+        self._controller = controller
 
-    def on_trial_result(self, iteration: int, trials: list[Any], trial: Any, result: dict[str, Any], **_: Any) -> None:
+    def on_trial_result(
+        self, iteration: int, trials: list[Trial], trial: Trial, result: dict[str, Any], **_: Any
+    ) -> None:
         if result.get("report"):
-            self._session.record_report(trial.config["trial"].number, TrialReport(**result["report"]))
+            self._controller.record_report(trial.config["trial"].number, TrialReport(**result["report"]))
 
-    def on_trial_complete(self, iteration: int, trials: list[Any], trial: Any, **_: Any) -> None:
+    def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **_: Any) -> None:
         failure = trial.last_result.get("failure", "")
-        state = "failed" if failure else "finished" if trial.last_result.get("ended") else "stopped"
-        self._session.record_end(
+        if failure:
+            state = "failed"
+        elif trial.last_result.get("ended"):
+            state = "finished"
+        else:
+            state = "stopped"
+        self._controller.record_end(
             trial.config["trial"].number, state, failure, is_lost=trial.last_result.get("is_lost", False)
         )
 
-    def on_trial_error(self, iteration: int, trials: list[Any], trial: Any, **_: Any) -> None:
+    def on_trial_error(self, iteration: int, trials: list[Trial], trial: Trial, **_: Any) -> None:
         number = trial.config["trial"].number
-        free_placement_group(RunDir(self._session.trial_dir(number)))
-        self._session.record_end(number, "failed", last_line(trial.get_error() or "its process was lost"), is_lost=True)
+        free_placement_group(RunDir(self._controller.trial_dir(number)))
+        self._controller.record_end(
+            number, "failed", last_line(trial.get_error() or "its process was lost"), is_lost=True
+        )
 
 
-class _SessionStopper(tune.Stopper):
+class _SweepStopper(tune.Stopper):
     """Stops all trials when the budget is used up or a signal stopped the sweep."""
 
-    def __init__(self, session: SweepController) -> None:
-        self._session = session
+    def __init__(self, controller: SweepController) -> None:
+        self._controller = controller
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
         return False
 
     def stop_all(self) -> bool:
-        return self._session.is_over()
+        return self._controller.is_over()

@@ -20,7 +20,7 @@ def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal[
     Raises ClusterError if the workers of one trial need more CPUs than the machine has.
     """
     cores = os.cpu_count() or 1
-    workers, cpus = _largest(configs)
+    workers, cpus = _find_largest_trial(configs)
     if workers * cpus > cores:
         raise ClusterError(
             "resources",
@@ -33,25 +33,30 @@ def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal[
 
 def plan_resources(
     configs: Sequence[TrainConfig],
-    section: ResourcesConfig,
+    resources_config: ResourcesConfig,
     concurrency: int | Literal["auto"],
     nodes: Sequence[Mapping[str, float]],
 ) -> tuple[Resources, int]:
-    """Returns the resources of the largest trial, and the number of trials that run at a time. configs: trainings of
-    the sweep; nodes: resources of each node of the cluster.
+    """Returns the resources of the largest trial, and the number of trials that run at a time.
 
+    configs: training configurations of the trials.
+    nodes: resources of each node of the cluster.
     Raises ClusterError if the cluster cannot run a single trial, or not as many at a time as `concurrency`.
     """
     total_cpus = int(sum(node.get("CPU", 0) for node in nodes))
     total_gpus = sum(node.get("GPU", 0) for node in nodes)
-    workers, cpus = _largest(configs)
-    use = configs[0].cluster.use_gpu
-    default = 1.0 if use is True or (use == "auto" and total_gpus >= workers) else 0.0
-    gpus = default if section.gpus_per_worker is None else section.gpus_per_worker
-    needed = workers * cpus + DATA_CPUS
+    workers, cpus = _find_largest_trial(configs)
+    use_gpu = configs[0].cluster.use_gpu
+    if resources_config.gpus_per_worker is not None:
+        gpus = resources_config.gpus_per_worker
+    elif use_gpu is True or (use_gpu == "auto" and total_gpus >= workers):
+        gpus = 1.0
+    else:
+        gpus = 0.0
+    cpus_per_trial = workers * cpus + DATA_CPUS
     # A worker runs on one node, and a fraction of a GPU is on one GPU.
     slots = sum(count_worker_slots(node, cpus, gpus) for node in nodes)
-    max_trials = min(total_cpus // needed, slots // workers)
+    max_trials = min(total_cpus // cpus_per_trial, slots // workers)
     if max_trials < 1:
         raise ClusterError(
             "resources",
@@ -70,7 +75,7 @@ def plan_resources(
     return resources, max_trials if concurrency == "auto" else concurrency
 
 
-def _largest(configs: Sequence[TrainConfig]) -> tuple[int, int]:
+def _find_largest_trial(configs: Sequence[TrainConfig]) -> tuple[int, int]:
     """Returns the maximum number of workers, and of CPUs per worker."""
     workers = max(config.cluster.max_workers for config in configs)
     return workers, max(config.cluster.cpus_per_worker or 1 for config in configs)

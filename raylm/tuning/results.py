@@ -30,8 +30,20 @@ RESULTS_FILE = "results.csv"
 
 @dataclass(frozen=True, slots=True)
 class SweepResult:
-    """Results of a sweep. best: number of the best trial; value, step: of its best report; states: number of trials by
-    state; interrupted: whether a signal stopped the sweep."""
+    """Results of a sweep. The fields about the best trial are None or empty if no trial reported a finite value.
+
+    metric: name of the metric by which trials are compared.
+    best: number of the best trial.
+    value, step: the metric and the step of its best report.
+    settings: its hyperparameters, by dotted key.
+    checkpoint: path of its best checkpoint.
+    best_config: path of best.yaml, a training configuration with its hyperparameters.
+    export_dir: folder of its exported model.
+    states: number of trials by state.
+    results: path of results.csv.
+    interrupted: whether a signal stopped the sweep.
+    seconds: wall time of this attempt.
+    """
 
     sweep_dir: str
     metric: str
@@ -48,27 +60,38 @@ class SweepResult:
     seconds: float
 
 
-def finish_sweep(candidates: TrialConfigs, state: SweepState, *, interrupted: bool, started: float) -> SweepResult:
+@dataclass(frozen=True, slots=True)
+class _BestFiles:
+    """Paths of the best trial's configuration, checkpoint and exported model, as far as they exist."""
+
+    config: str | None = None
+    checkpoint: str | None = None
+    export_dir: str | None = None
+
+
+def finish_sweep(trial_configs: TrialConfigs, state: SweepState, *, interrupted: bool, started: float) -> SweepResult:
     """Writes the results of a sweep and returns their paths."""
-    rows = build_result_rows(candidates, state)
+    rows = build_result_rows(trial_configs, state)
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"], lineterminator="\n")
     writer.writeheader()
     writer.writerows(rows)
-    results = candidates.sweep_dir / RESULTS_FILE
+    results = trial_configs.sweep_dir / RESULTS_FILE
     write_atomically(results, text.getvalue())  # first, so that the table exists even if the export fails
-    trial, report = state.best(candidates.config.mode) or (None, None)
-    config, checkpoint, export_dir = _keep_best(candidates, trial, report) if trial and report else (None,) * 3
+    trial, report = state.find_best(trial_configs.config.mode) or (None, None)
+    best_files = _BestFiles()
+    if trial and report:
+        best_files = _keep_best(trial_configs, trial, report)
     return SweepResult(
-        sweep_dir=str(candidates.sweep_dir),
-        metric=candidates.metric,
+        sweep_dir=str(trial_configs.sweep_dir),
+        metric=trial_configs.metric,
         best=trial.number if trial else None,
         value=report.value if report else None,
         step=report.step if report else None,
         settings=dict(trial.settings) if trial else {},
-        checkpoint=checkpoint,
-        best_config=config,
-        export_dir=export_dir,
+        checkpoint=best_files.checkpoint,
+        best_config=best_files.config,
+        export_dir=best_files.export_dir,
         states=dict(Counter(trial.state for trial in state.trials.values())),
         results=str(results),
         interrupted=interrupted,
@@ -76,23 +99,22 @@ def finish_sweep(candidates: TrialConfigs, state: SweepState, *, interrupted: bo
     )
 
 
-def _keep_best(candidates: TrialConfigs, trial: Trial, report: TrialReport) -> tuple[str, str | None, str | None]:
-    """Writes best.yaml, makes `best` a link to the best trial, and exports its model if `export_best` is set. Returns
-    the paths of the file, the best checkpoint and the model."""
-    path = candidates.sweep_dir / BEST_FILE
-    link = candidates.sweep_dir / BEST_LINK
+def _keep_best(trial_configs: TrialConfigs, trial: Trial, report: TrialReport) -> _BestFiles:
+    """Writes best.yaml, makes `best` a link to the best trial, and exports its model if `export_best` is set."""
+    path = trial_configs.sweep_dir / BEST_FILE
+    link = trial_configs.sweep_dir / BEST_LINK
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
-    write_atomically(path, heading + dump_yaml(with_absolute_inputs(candidates.merge(trial.settings))))
+    write_atomically(path, heading + dump_yaml(with_absolute_inputs(trial_configs.merge(trial.settings))))
     link.unlink(missing_ok=True)
-    link.symlink_to(candidates.trial_dir(trial.number).relative_to(candidates.sweep_dir))
+    link.symlink_to(trial_configs.trial_dir(trial.number).relative_to(trial_configs.sweep_dir))
     run = RunDir(link)
     try:
         checkpoint = str(find_checkpoint(run.checkpoints, "best"))
     except CheckpointError as error:
         logger.warning("%s", error)
-        return str(path), None, None
-    if not candidates.config.export_best:
-        return str(path), checkpoint, None
+        return _BestFiles(str(path))
+    if not trial_configs.config.export_best:
+        return _BestFiles(str(path), checkpoint)
     export = subprocess.run(  # a separate process releases its memory, and has no progress bars
         [sys.executable, "-m", "raylm.cli", "export", str(link), "--step", "best"],
         stdout=subprocess.DEVNULL,
@@ -100,14 +122,16 @@ def _keep_best(candidates: TrialConfigs, trial: Trial, report: TrialReport) -> t
     )
     if export.returncode:
         logger.warning("The best checkpoint could not be exported. Train its settings again: raylm train %s", path)
-    return str(path), checkpoint, None if export.returncode or not run.export.is_dir() else str(run.export)
+    if export.returncode or not run.export.is_dir():
+        return _BestFiles(str(path), checkpoint)
+    return _BestFiles(str(path), checkpoint, str(run.export))
 
 
-def build_result_rows(candidates: TrialConfigs, state: SweepState) -> list[dict[str, Any]]:
+def build_result_rows(trial_configs: TrialConfigs, state: SweepState) -> list[dict[str, Any]]:
     """Returns a row for each trial, the best first."""
     rows = []
-    for trial in state.ranking(candidates.config.mode):
-        best = trial.best(candidates.config.mode)
+    for trial in state.rank_trials(trial_configs.config.mode):
+        best = trial.find_best_report(trial_configs.config.mode)
         last = trial.last
         row: dict[str, Any] = {
             "trial": trial.number,
@@ -118,7 +142,7 @@ def build_result_rows(candidates: TrialConfigs, state: SweepState) -> list[dict[
             "last_step": last and last.step,
             "tokens": last.tokens if last else 0,
         }
-        for key in candidates.config.space:
+        for key in trial_configs.config.space:
             value = trial.settings.get(key)
             row[key] = json.dumps(value) if isinstance(value, list | dict | bool) else value
         rows.append({**row, "reason": trial.reason})

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import chdir, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from raylm.config.load import load_config, to_yaml
+from raylm.config.load import Overrides, load_config, to_yaml
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, RunDirError
@@ -27,6 +27,9 @@ from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file
 from raylm.utils.urls import hide_secrets
 
+if TYPE_CHECKING:
+    from raylm.training.datasets import PreparedData
+
 logger = logging.getLogger(__name__)
 
 SWEEP_FILE = "sweep.yaml"
@@ -40,8 +43,11 @@ _MAY_CHANGE = ("budget", "concurrency", "resources", "keep", "export_best")
 
 @dataclass(frozen=True, slots=True)
 class SweepOutline:
-    """Result of a dry run. trials: None if their number depends on time or tokens. first: settings of the first trials.
-    With search.name=optuna, those after the startup trials depend on results."""
+    """Result of a dry run.
+
+    trials: number of trials; None if it depends on time or tokens.
+    first: settings of the first trials. With search.name=optuna, those after the startup trials depend on results.
+    """
 
     sweep_dir: str
     metric: str
@@ -50,30 +56,42 @@ class SweepOutline:
     first: list[dict[str, Any]]
 
 
+@dataclass(frozen=True, slots=True)
+class _CheckedSweep:
+    """A sweep that has passed all checks that need no Ray.
+
+    configs: the training configurations that were checked: all points of a grid, or else a sample of the search space.
+    """
+
+    trial_configs: TrialConfigs
+    search: Search
+    configs: list[TrainConfig]
+
+
 def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
     """Makes all checks of a sweep without starting it. source: file of the configuration, for error messages. Raises
     RaylmError."""
-    sweep_dir = _locate(config)
+    sweep_dir = _resolve_sweep_dir(config)
     _check_unused(sweep_dir)
-    candidates, search, _ = _check(config, sweep_dir, source)
-    trials = search.num_trials
-    suggestions = [search.suggest(number, SweepState()) for number in range(min(trials or 8, 8))]
+    checked = _check(config, sweep_dir, source)
+    trials = checked.search.num_trials
+    suggestions = [checked.search.suggest(number, SweepState()) for number in range(min(trials or 8, 8))]
     settings = [suggestion for suggestion in suggestions if suggestion is not None]
-    return SweepOutline(str(candidates.sweep_dir), candidates.metric, config.mode, trials, settings)
+    return SweepOutline(str(sweep_dir), checked.trial_configs.metric, config.mode, trials, settings)
 
 
 def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
     """Runs a new sweep. source: file of the configuration, for error messages. Raises RaylmError; errors in the
     configuration are found before Ray starts."""
-    sweep_dir = _locate(config)
+    sweep_dir = _resolve_sweep_dir(config)
     _check_unused(sweep_dir)
     checked = _check(config, sweep_dir, source)
     with lock_file(sweep_dir / MARKER):
         _check_unused(sweep_dir)  # another sweep may have started there meanwhile
         # A sweep that ended before its first trial left a journal with its own working directory.
         (sweep_dir / JOURNAL_FILE).unlink(missing_ok=True)
-        _write_config(sweep_dir, checked[0].config)
-        return _run(*checked, source, retry_failed=False)
+        _write_config(sweep_dir, checked.trial_configs.config)
+        return _run(checked, source, retry_failed=False)
 
 
 def _check_unused(sweep_dir: Path) -> None:
@@ -91,20 +109,21 @@ def _check_unused(sweep_dir: Path) -> None:
         )
 
 
-def resume_sweep(sweep_dir: str | Path, overrides: Any = (), *, retry_failed: bool = False) -> SweepResult:
+def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_failed: bool = False) -> SweepResult:
     """Continues a sweep. Trials that have ended do not run again; others continue from their newest checkpoints.
 
-    overrides: changes of settings that may change, such as `budget.trials`. retry_failed: failed trials continue too.
+    overrides: new values of settings that may change, such as `budget.trials`.
+    retry_failed: whether failed trials continue too.
     Raises RaylmError.
     """
     folder = Path(sweep_dir).expanduser().resolve()
     file = folder / SWEEP_FILE
     if not file.is_file() or not (folder / MARKER).is_file():
         raise RunDirError(str(folder), "contains no sweep.", "Use the dir of a sweep.")
-    former = load_config(SweepConfig, file)
+    original = load_config(SweepConfig, file)
     resumed = load_config(SweepConfig, file, overrides)
     for name in SweepConfig.model_fields:
-        if name not in (*_MAY_CHANGE, "dir") and getattr(former, name) != getattr(resumed, name):
+        if name not in (*_MAY_CHANGE, "dir") and getattr(original, name) != getattr(resumed, name):
             raise ConfigError(
                 f"{folder}: {name}",
                 "differs from the original configuration of the sweep.",
@@ -116,7 +135,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Any = (), *, retry_failed: bo
         with chdir(state.folder if Path(state.folder).is_dir() else "."):
             checked = _check(resumed, folder, str(file))
             _write_config(folder, resumed)
-            return _run(*checked, str(file), retry_failed=retry_failed)
+            return _run(checked, str(file), retry_failed=retry_failed)
 
 
 def _write_config(sweep_dir: Path, config: SweepConfig) -> None:
@@ -124,7 +143,7 @@ def _write_config(sweep_dir: Path, config: SweepConfig) -> None:
     write_atomically(sweep_dir / SWEEP_FILE, to_yaml(tree))
 
 
-def _locate(config: SweepConfig) -> Path:
+def _resolve_sweep_dir(config: SweepConfig) -> Path:
     path = Path(config.dir).expanduser()
     if not path.is_absolute() and is_ray_job():
         raise RunDirError(
@@ -133,23 +152,22 @@ def _locate(config: SweepConfig) -> Path:
     return Path(os.path.abspath(path))
 
 
-def _check(config: SweepConfig, sweep_dir: Path, source: str) -> tuple[TrialConfigs, Search, list[TrainConfig]]:
-    """Makes all checks of a sweep before Ray starts. Returns its candidates, its search, and the trainings that were
-    checked."""
+def _check(config: SweepConfig, sweep_dir: Path, source: str) -> _CheckedSweep:
+    """Makes all checks of a sweep that are possible before Ray starts."""
     with _name_file_in_errors(source):
-        candidates = TrialConfigs(config, sweep_dir)
-        _check_addresses(candidates.config)
-        built = candidates.check()
-        return candidates, Search(candidates), built
+        trial_configs = TrialConfigs(config, sweep_dir)
+        _check_urls(trial_configs.config)
+        configs = trial_configs.check()
+        return _CheckedSweep(trial_configs, Search(trial_configs), configs)
 
 
-def _check_addresses(config: SweepConfig) -> None:
-    """Raises ConfigError for addresses that may contain credentials, because the sweep writes them to files."""
+def _check_urls(config: SweepConfig) -> None:
+    """Raises ConfigError for URLs that may contain credentials, because the sweep writes them to files."""
     for name, value in config.model_dump(mode="json").items():
         if hide_secrets(value) != value:
             raise ConfigError(
                 name,
-                "has an address with a query, such as the signature of a presigned URL, which no file may contain.",
+                "has a URL with a query, such as the signature of a presigned URL, which no file may contain.",
                 "Download the data, or remove the query.",
             )
 
@@ -165,40 +183,45 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
         raise type(error)(f"{source}: {error.where}", error.problem, error.remedy) from None
 
 
-def _run(
-    candidates: TrialConfigs, search: Search, built: Sequence[TrainConfig], source: str, *, retry_failed: bool
-) -> SweepResult:
+def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepResult:
     started = time.monotonic()
-    config = candidates.config
-    address = built[0].cluster.address
-    num_cpus = count_local_cpus(built, config.max_concurrent_trials) if is_local(address) else 1
-    with closing(Journal(candidates.sweep_dir)) as journal:
+    trial_configs = checked.trial_configs
+    config = trial_configs.config
+    address = checked.configs[0].cluster.address
+    num_cpus = count_local_cpus(checked.configs, config.max_concurrent_trials) if is_local(address) else 1
+    with closing(Journal(trial_configs.sweep_dir)) as journal:
         with connect_to_ray(address, num_cpus=num_cpus) as ray:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             with _name_file_in_errors(source):
-                resources, concurrency = plan_resources(built, config.resources, config.max_concurrent_trials, nodes)
-            session = SweepController(candidates, search, journal, resources, retry_failed=retry_failed)
-            if session.has_more():
+                resources, concurrency = plan_resources(
+                    checked.configs, config.resources, config.max_concurrent_trials, nodes
+                )
+            controller = SweepController(trial_configs, checked.search, journal, resources, retry_failed=retry_failed)
+            if controller.has_more_trials():
                 from raylm.tuning.ray_tune import run_on_tune
 
-                data = _prepare(candidates, built)
-                with closing(session), on_first_signal(session.interrupt), show_progress(SweepProgress(session).lines):
-                    run_on_tune(session, data, concurrency=concurrency)
+                data = _prepare_datasets(trial_configs, checked.configs)
+                with (
+                    closing(controller),
+                    on_first_signal(controller.interrupt),
+                    show_progress(SweepProgress(controller).format_lines),
+                ):
+                    run_on_tune(controller, data, concurrency=concurrency)
             else:
                 logger.info("there are no more trials to run")
-        return finish_sweep(candidates, journal.state, interrupted=session.interrupted, started=started)
+        return finish_sweep(trial_configs, journal.state, interrupted=controller.interrupted, started=started)
 
 
-def _prepare(candidates: TrialConfigs, built: Sequence[TrainConfig]) -> dict[str, Any]:
+def _prepare_datasets(trial_configs: TrialConfigs, configs: Sequence[TrainConfig]) -> dict[str, "PreparedData"]:
     """Tokenizes each dataset of the trials once. Returns prepared data by key."""
     from raylm.training.checks import check_before_start
     from raylm.training.datasets import prepare_data
 
-    data: dict[str, Any] = {}
-    for config in list({compute_data_key(config): config for config in built}.values())[:_MAX_DATASETS]:
-        resolved = check_before_start(candidates.resolve(config))
+    data = {}
+    for config in list({compute_data_key(config): config for config in configs}.values())[:_MAX_DATASETS]:
+        resolved = check_before_start(trial_configs.resolve(config))
         key = compute_data_key(resolved.config)
-        folder = candidates.sweep_dir / "data" / key
+        folder = trial_configs.sweep_dir / "data" / key
         folder.mkdir(parents=True, exist_ok=True)
         data[key] = prepare_data(resolved, folder)
     return data

@@ -1,4 +1,4 @@
-"""Search algorithms, which choose the settings of trials.
+"""Search algorithms, which choose the hyperparameters of trials.
 
 Settings are a function of the seed, the number of the trial and the reports of other trials. So there is no state to
 save, and a resumed sweep chooses the same settings as one without interruption.
@@ -7,21 +7,26 @@ save, and a resumed sweep chooses the same settings as one without interruption.
 import random
 import zlib
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from pydantic import JsonValue
 
 from raylm.config.search_space import DimensionConfig
 from raylm.tuning.journal import SweepState, Trial
 from raylm.tuning.space import Settings, build_point, sample_point
 from raylm.tuning.trial_configs import TrialConfigs
 
+if TYPE_CHECKING:
+    from optuna.trial import BaseTrial, FrozenTrial
+
 
 class Search:
     """Chooses the settings of trials."""
 
-    def __init__(self, candidates: TrialConfigs) -> None:
-        self._config = candidates.config
-        self._base = candidates.base_settings
-        self._points = candidates.grid() if self._config.search.name == "grid" else None
+    def __init__(self, trial_configs: TrialConfigs) -> None:
+        self._config = trial_configs.config
+        self._base = trial_configs.base_settings
+        self._points = trial_configs.build_grid() if self._config.search.name == "grid" else None
         if self._points and self._config.scheduler.name != "none":
             # Schedulers compare a trial with earlier ones. They would never stop one if the trials got better in order.
             random.Random(self._config.seed).shuffle(self._points)
@@ -43,7 +48,7 @@ class Search:
     def _suggest_with_tpe(self, number: int, state: SweepState) -> Settings:
         """Uses the tree-structured Parzen estimator of Optuna. Source: Bergstra and others, NeurIPS 2011.
 
-        Each suggestion creates a study from the reports of all former trials. Running trials count as bad ones
+        Each suggestion creates a study from the reports of all earlier trials. Running trials count as bad ones
         (constant liar), so that concurrent trials do not try the same settings. Unlike Ray Tune's class for Optuna,
         this supports conditions in sweeps that are resumed.
         """
@@ -58,33 +63,39 @@ class Search:
         study = optuna.create_study(sampler=sampler, direction="minimize" if self._config.mode == "min" else "maximize")
         for trial in state.trials.values():
             if trial.number < number:
-                study.add_trial(self._convert(trial, state.result_of(trial, self._config.mode)))
+                study.add_trial(self._convert_trial(trial, state.compute_search_result(trial, self._config.mode)))
         return build_point(self._config.space, self._base, partial(_choose, study.ask()))
 
-    def _convert(self, trial: Trial, result: float | None) -> Any:
-        """Converts a former trial for Optuna."""
+    def _convert_trial(self, trial: Trial, result: float | None) -> "FrozenTrial":
+        """Converts an earlier trial for Optuna."""
         from optuna.trial import FixedTrial, TrialState, create_trial
 
         params: dict[str, Any] = {}
 
-        def record(key: str, dimension: DimensionConfig) -> Any:
+        def record(key: str, dimension: DimensionConfig) -> JsonValue:
             value = trial.settings[key]
-            params[_name(key, dimension)] = value if dimension.choice is None else dimension.choice.index(value)
+            params[_format_parameter_name(key, dimension)] = (
+                value if dimension.choice is None else dimension.choice.index(value)
+            )
             return value
 
         build_point(self._config.space, self._base, record)
         fixed = FixedTrial(params)
         build_point(self._config.space, self._base, partial(_choose, fixed))  # adds the distributions
-        state = (
-            TrialState.RUNNING if not trial.has_ended else TrialState.FAIL if result is None else TrialState.COMPLETE
-        )
-        value = result if state == TrialState.COMPLETE else None
+        value = None
+        if not trial.has_ended:
+            state = TrialState.RUNNING
+        elif result is None:
+            state = TrialState.FAIL
+        else:
+            state = TrialState.COMPLETE
+            value = result
         return create_trial(state=state, value=value, params=params, distributions=fixed.distributions)
 
 
-def _choose(trial: Any, key: str, dimension: DimensionConfig) -> Any:
+def _choose(trial: "BaseTrial", key: str, dimension: DimensionConfig) -> JsonValue:
     """Returns the value that a trial of Optuna has for a dimension."""
-    name = _name(key, dimension)
+    name = _format_parameter_name(key, dimension)
     if dimension.choice is not None:
         return dimension.choice[trial.suggest_categorical(name, range(len(dimension.choice)))]
     low, high = dimension.bounds
@@ -93,7 +104,7 @@ def _choose(trial: Any, key: str, dimension: DimensionConfig) -> Any:
     return trial.suggest_float(name, low, high, log=dimension.is_logarithmic)
 
 
-def _name(key: str, dimension: DimensionConfig) -> str:
+def _format_parameter_name(key: str, dimension: DimensionConfig) -> str:
     """Returns the parameter name for Optuna. It contains the values, because a setting can have several dimensions with
     different conditions, which Optuna must treat as separate parameters."""
     return f"{key} {dimension.kind} {dimension.choice or dimension.bounds}"

@@ -1,8 +1,10 @@
-"""Points of a sweep's space: settings by dotted key. A dimension can depend on other settings."""
+"""Points of a sweep's search space: hyperparameters by dotted key. A dimension can depend on other settings."""
 
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+
+from pydantic import JsonValue
 
 from raylm.config.search_space import DimensionConfig
 from raylm.errors import ConfigError
@@ -17,26 +19,29 @@ MAX_GRID = 100_000
 
 def sort_keys(space: Space) -> list[str]:
     """Returns the keys, each after those that its conditions refer to. Raises ConfigError for circular conditions."""
-    done: list[str] = []
-    while len(done) < len(space):
-        waiting = [key for key in space if key not in done]
-        ready = [key for key in waiting if not _dependencies(space[key]) & set(waiting)]
+    sorted_keys: list[str] = []
+    while len(sorted_keys) < len(space):
+        waiting = [key for key in space if key not in sorted_keys]
+        ready = [key for key in waiting if not _find_dependencies(space[key]) & set(waiting)]
         if not ready:
             raise ConfigError(
                 f"space.{waiting[0]}", "has `when` conditions that depend on each other.", "Change one of them."
             )
-        done.append(ready[0])
-    return done
+        sorted_keys.append(ready[0])
+    return sorted_keys
 
 
-def _dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
+def _find_dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
     keys = {key for dimension in alternatives for key in dimension.when}
     return keys | ({OPTIMIZER_KEY} if any(dimension.suggested for dimension in alternatives) else set())
 
 
-def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionConfig], Any]) -> Settings:
-    """Returns a point of the space. choose: returns the value for a key and its active dimension. base: flat settings
-    that apply if the space gives a setting no value."""
+def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionConfig], JsonValue]) -> Settings:
+    """Returns a point of the space.
+
+    base: flat settings that apply if the space gives a setting no value.
+    choose: returns the value for a key and its active dimension.
+    """
     settings: Settings = {}
     for key in sort_keys(space):
         if dimension := find_active_dimension(space[key], {**base, **settings}):
@@ -62,7 +67,7 @@ def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mappi
 def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:
     """Returns a random point. edges: only uses the ends of ranges."""
 
-    def choose(key: str, dimension: DimensionConfig) -> Any:
+    def choose(key: str, dimension: DimensionConfig) -> JsonValue:
         if dimension.choice is not None:
             return rng.choice(dimension.choice)
         if edges:
@@ -70,7 +75,7 @@ def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, e
         if dimension.kind == "integers":
             low, high = dimension.bounds
             return rng.randint(int(low), int(high))
-        return _value_at(dimension, rng.random())
+        return _interpolate(dimension, rng.random())
 
     return build_point(space, base, choose)
 
@@ -80,24 +85,27 @@ def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
     ConfigError if there are more than MAX_GRID."""
     points: list[Settings] = [{}]
     for key in sort_keys(space):
-        longer = []
+        extended_points = []
         for point in points:
             dimension = find_active_dimension(space[key], {**base, **point})
-            longer += [{**point, key: value} for value in _grid_values(dimension)] if dimension else [point]
-        points = longer
+            if dimension:
+                extended_points += [{**point, key: value} for value in _list_grid_values(dimension)]
+            else:
+                extended_points.append(point)
+        points = extended_points
         if len(points) > MAX_GRID:
             raise ConfigError("space", f"has more than {MAX_GRID:,} combinations.", "Set search.name=random.")
     return points
 
 
-def _grid_values(dimension: DimensionConfig) -> Sequence[Any]:
+def _list_grid_values(dimension: DimensionConfig) -> Sequence[JsonValue]:
     if dimension.choice is not None:
         return dimension.choice
     count = dimension.points or 2
-    return list(dict.fromkeys(_value_at(dimension, number / (count - 1)) for number in range(count)))
+    return list(dict.fromkeys(_interpolate(dimension, number / (count - 1)) for number in range(count)))
 
 
-def _value_at(dimension: DimensionConfig, fraction: float) -> float | int:
+def _interpolate(dimension: DimensionConfig, fraction: float) -> float | int:
     """Returns the value at a fraction of a range, on the scale of the dimension, with six significant digits."""
     low, high = dimension.bounds
     value = low * (high / low) ** fraction if dimension.is_logarithmic else low + fraction * (high - low)

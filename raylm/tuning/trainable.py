@@ -1,6 +1,6 @@
 """A trial as a Ray Tune trainable: an ordinary training on Ray Train. A report is a checkpoint with its metric.
 
-The training waits after each step that is reported (`pause_at_step`), and continues when Ray Tune asks for the next
+The training pauses after each step that is reported (`pause_at_step`), and continues when Ray Tune asks for the next
 report. So the scheduler always decides about the current step, even if steps are very short. docs/architecture.md has a
 drawing.
 
@@ -24,6 +24,7 @@ from raylm.data.batching.sampler import BatchOrder
 from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
 from raylm.runs.checkpoints.layout import find_checkpoint, format_checkpoint_name, read_meta
 from raylm.runs.control import STOP_FILE, pause_at_step
+from raylm.training.datasets import PreparedData
 from raylm.training.run import run_workers, write_end
 from raylm.training.start import start_run
 from raylm.tuning.controller import TrialPlan
@@ -39,11 +40,11 @@ time."""
 class RunningTrial:
     """A running trial. Creating the object starts the training."""
 
-    def __init__(self, plan: TrialPlan, data: Mapping[str, Any]) -> None:
+    def __init__(self, plan: TrialPlan, data: Mapping[str, PreparedData]) -> None:
         """data: prepared datasets by `compute_data_key`."""
         self._plan = plan
         self._config = plan.resolved.config
-        self._reported = plan.reported
+        self._reported_step = plan.reported_step
         self._context = ExitStack()
         prepared = data.get(compute_data_key(self._config))
         # If another process still trains this trial, its driver was killed, and it will end soon.
@@ -54,42 +55,44 @@ class RunningTrial:
         planned = self._started.data
         assert planned is not None
         assert isinstance(planned.order, BatchOrder), "trials are not read in windows"
-        self._step_tokens = planned.order.compute_tokens_per_step(planned.prepared.store.lengths)
+        self._tokens_per_step = planned.order.compute_tokens_per_step(planned.prepared.store.lengths)
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)
         self._thread.start()
 
-    def next_report(self) -> tuple[TrialReport | None, bool]:
+    def wait_for_report(self) -> tuple[TrialReport | None, bool]:
         """Lets the training continue to its next report. Returns it, and whether the training has ended. The report is
         None if the training ended without a new one. Raises the error with which it ended."""
         interval = self._plan.interval
         next_step = 0
         if interval:
-            next_step = (self._reported // interval + 1) * interval
+            next_step = (self._reported_step // interval + 1) * interval
             pause_at_step(self._run.path, next_step)
         checkpoint = self._run.checkpoints / format_checkpoint_name(next_step)
         while self._thread.is_alive():
             # The report of the last step comes after the end, so that no scheduler stops a finished trial.
             if next_step < self._num_steps and checkpoint.is_dir():
-                report = self._report(checkpoint)
-                return (report, False) if report else self.next_report()
+                report = self._read_report(checkpoint)
+                if report is None:
+                    return self.wait_for_report()
+                return report, False
             time.sleep(POLL_S)
         if self._error is not None:
             raise self._error
-        return self._report(find_checkpoint(self._run.checkpoints, "last")), True
+        return self._read_report(find_checkpoint(self._run.checkpoints, "last")), True
 
-    def _report(self, checkpoint: Path) -> TrialReport | None:
+    def _read_report(self, checkpoint: Path) -> TrialReport | None:
         """Returns the report in a checkpoint. None if it was reported before, or has no metric, as before a
         preemption."""
         meta = read_meta(checkpoint)
-        former = self._reported
-        self._reported = meta.step
-        if meta.score is None or meta.step <= former:
+        previous_step = self._reported_step
+        self._reported_step = meta.step
+        if meta.score is None or meta.step <= previous_step:
             return None
         value = -meta.score if self._config.checkpoint.mode == "max" else meta.score
         if not math.isfinite(value):
             raise TrainingError(f"step {meta.step}", f"{self._plan.metric} is {value}.")
-        return TrialReport(meta.step, value, self._num_steps, round(meta.step * self._step_tokens))
+        return TrialReport(meta.step, value, self._num_steps, round(meta.step * self._tokens_per_step))
 
     def stop(self) -> None:
         """Stops the training after its current step. Raises TrainingError if it does not stop in time."""
@@ -102,7 +105,7 @@ class RunningTrial:
         os.environ.setdefault("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "0.5")  # trials can be short
         try:
             write_end(self._run, run_workers(self._started))
-        except BaseException as error:  # next_report raises it
+        except BaseException as error:  # wait_for_report raises it
             self._error = error
         finally:
             self._context.close()
@@ -111,19 +114,23 @@ class RunningTrial:
 class SweepTrial(Trainable):
     """Each step returns one report of the training. The first step starts it."""
 
-    def setup(self, config: dict[str, Any], data: Mapping[str, Any] | None = None) -> None:
-        """config: `trial` is the plan. data: see RunningTrial."""
+    def setup(self, config: dict[str, TrialPlan], data: Mapping[str, PreparedData] | None = None) -> None:
+        """Stores the plan, `config["trial"]`, and the prepared datasets by `compute_data_key`."""
         self._data = data or {}
         self._reset(config["trial"])
 
     def _reset(self, plan: TrialPlan) -> None:
         self._plan = plan
         self._running: RunningTrial | None = None
-        self._last: dict[str, Any] = {"progress": 0.0, "value": math.nan}
+        self._last_result: dict[str, float] = {"progress": 0.0, "value": math.nan}
 
     def step(self) -> dict[str, Any]:
-        """Waits for the next report. `ended`: the training has ended by itself (Tune also sets `done` if it stops a
-        trial); `failure`: why it failed; `is_lost`: not because of its settings."""
+        """Waits for the next report, and returns it as a result for Tune, with these additional keys.
+
+        ended: whether the training has ended by itself. Tune also sets `done` if it stops a trial.
+        failure: why the training failed.
+        is_lost: whether it failed for a reason other than its settings.
+        """
         try:
             if self._running is None:
                 sweep_dir = Path(self._plan.resolved.config.run.dir).parents[1]
@@ -131,19 +138,19 @@ class SweepTrial(Trainable):
                     problem = "is not visible on the head node of the cluster."
                     raise ClusterError(str(sweep_dir), problem, "Set dir to shared storage.")
                 self._running = RunningTrial(self._plan, self._data)
-            report, has_ended = self._running.next_report()
+            report, has_ended = self._running.wait_for_report()
         except Exception as error:
             is_lost = not isinstance(error, RaylmError) or isinstance(
                 error, ClusterError | RunDirError | CheckpointError
             )
-            return {**self._last, "done": True, "failure": _reason(error), "is_lost": is_lost}
+            return {**self._last_result, "done": True, "failure": _describe_failure(error), "is_lost": is_lost}
         if report:
-            self._last = {"step": report.step, "progress": report.progress, "value": report.value}
-        elif "step" not in self._last and not self._plan.reported:
-            return {**self._last, "done": True, "failure": f"it ended before it reported {self._plan.metric}"}
-        return {**self._last, "report": report and asdict(report), "ended": has_ended, "done": has_ended}
+            self._last_result = {"step": report.step, "progress": report.progress, "value": report.value}
+        elif "step" not in self._last_result and not self._plan.reported_step:
+            return {**self._last_result, "done": True, "failure": f"it ended before it reported {self._plan.metric}"}
+        return {**self._last_result, "report": report and asdict(report), "ended": has_ended, "done": has_ended}
 
-    def reset_config(self, new_config: dict[str, Any]) -> bool:
+    def reset_config(self, new_config: dict[str, TrialPlan]) -> bool:
         """Prepares the process for another trial."""
         self.cleanup()
         self._reset(new_config["trial"])
@@ -157,7 +164,7 @@ class SweepTrial(Trainable):
             running.stop()
 
 
-def _reason(error: BaseException) -> str:
+def _describe_failure(error: BaseException) -> str:
     """Returns why a training failed, in one line."""
     if isinstance(error, RaylmError):
         return str(error)

@@ -43,15 +43,21 @@ def compute_data_key(config: TrainConfig) -> str:
     seed = config.run.seed if config.data.sample < 1 or config.data.eval_ratio else None
     parts = [data, config.model.path, config.model.revision, config.training.micro_batch_size, seed]
     parts += [config.objective.spec.row_kind]
-    parts += [config.rollout.max_tokens] if config.rollout else []  # which limits prompts
+    if config.rollout:
+        parts.append(config.rollout.max_tokens)  # it limits the length of prompts
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16]
 
 
 def inline_base(config: SweepConfig) -> SweepConfig:
     """Returns the configuration with the content of the base file, which may change later, and with the date of all
     trials. Raises ConfigError."""
-    base = read_scalars(read_yaml(Path(config.base)), {Any}) if isinstance(config.base, str) else config.base
-    refuse_other_tool(base, config.base if isinstance(config.base, str) else "base")
+    if isinstance(config.base, str):
+        base = read_scalars(read_yaml(Path(config.base)), {Any})
+        where = config.base
+    else:
+        base = config.base
+        where = "base"
+    refuse_other_tool(base, where)
     return config.model_copy(update={"base": {"data.date": date.today().isoformat(), **base}})
 
 
@@ -64,19 +70,21 @@ class TrialConfigs:
         self.config = inline_base(config)
         self.sweep_dir = sweep_dir
         self._base: dict[str, Any] = flat_overrides(self.config.base)  # type: ignore[assignment]
-        self._passed: set[str] = set()
-        earlier = read_journal(sweep_dir)
-        self.until = earlier.until if earlier.trials and earlier.until else time.time()
-        """See SweepState."""
+        self._checked_settings: set[str] = set()
+        state = read_journal(sweep_dir)
+        self.until = state.until if state.trials and state.until else time.time()
+        """Unix time of the first attempt. Trials train only on completions that a server recorded before it."""
         self._check_keys()
-        first = self._first()
-        self.base_settings = {k: v for k, v in flat_settings(first).items() if k not in self.config.space}
+        first_config = self._build_first_config()
+        self.base_settings = {
+            key: value for key, value in flat_settings(first_config).items() if key not in self.config.space
+        }
         """Flat settings of the base and `set`. They apply if the space gives a setting no value."""
         with suppress(ConfigError):  # the base may be valid only with the space
             self.base_settings = flat_settings(load_config(TrainConfig, self._base, self.config.set))
-        self.metric = self.config.metric or ("eval/loss" if first.data.has_evaluation else "train/loss")
+        self.metric = self.config.metric or ("eval/loss" if first_config.data.has_evaluation else "train/loss")
         """Metric by which trials are compared."""
-        _check_metric(self.metric, first)
+        _check_metric(self.metric, first_config)
 
     def _check_keys(self) -> None:
         config = self.config
@@ -100,7 +108,7 @@ class TrialConfigs:
                     if name == OPTIMIZER_KEY and value not in OPTIMIZERS:
                         raise ConfigError(where, f"{name} is never {value!r}.", suggest_name(str(value), OPTIMIZERS))
 
-    def _first(self) -> TrainConfig:
+    def _build_first_config(self) -> TrainConfig:
         """Returns the configuration of a point of the space. Its conditions refer to the unchecked base, which may need
         the space."""
         base = {OPTIMIZER_KEY: "adamw", **self._base, **self.config.set}
@@ -117,14 +125,15 @@ class TrialConfigs:
                 try:
                     load_config(TrainConfig, self._base, overrides)
                 except ConfigError as other:
-                    where = source if other.problem == error.problem else where
+                    if other.problem == error.problem:
+                        where = source
             raise ConfigError(where, error.problem, error.remedy) from None
 
     def build(self, number: int, settings: Mapping[str, Any]) -> TrainConfig:
         """Returns the complete configuration of a trial. Raises ConfigError."""
         merged = self.merge(settings)
         resources = self.config.resources
-        interval = self.report_interval(merged)
+        interval = self.get_report_interval(merged)
         if merged.cluster.is_elastic and resources.num_workers is None:
             raise ConfigError(
                 "cluster.num_workers", "is elastic, but a trial has a fixed number of workers.", "Set a single number."
@@ -144,7 +153,6 @@ class TrialConfigs:
             "export.enabled": False,
             # One mirror per trial, because a mirror holds the checkpoints of one run only.
             "checkpoint.mirror": merged.checkpoint.mirror and join_url(merged.checkpoint.mirror, f"{number:04d}"),
-            **({"checkpoint.saves_per_epoch": None, "checkpoint.interval_minutes": None} if interval else {}),
             "checkpoint.interval_steps": interval or merged.checkpoint.interval_steps,
             "checkpoint.keep_best": True,
             "checkpoint.metric": self.metric,
@@ -154,6 +162,9 @@ class TrialConfigs:
             "cluster.num_workers": workers,
             "cluster.cpus_per_worker": resources.cpus_per_worker or merged.cluster.cpus_per_worker or 1,
         }
+        if interval:
+            managed["checkpoint.saves_per_epoch"] = None
+            managed["checkpoint.interval_minutes"] = None
         if self.metric.startswith("train/"):
             managed["metrics.log_interval_steps"] = 1
         if resources.gpus_per_worker is not None:
@@ -169,7 +180,7 @@ class TrialConfigs:
         """Returns the run directory of a trial."""
         return self.sweep_dir / TRIALS_FOLDER / f"{number:04d}"
 
-    def report_interval(self, config: TrainConfig) -> int | None:
+    def get_report_interval(self, config: TrainConfig) -> int | None:
         """Returns the steps between reports. Each of these steps has the metric and a checkpoint. None means a single
         report, at the end."""
         evaluates = self.metric.startswith("eval/")
@@ -184,7 +195,7 @@ class TrialConfigs:
             )
         return interval
 
-    def grid(self) -> list[Settings]:
+    def build_grid(self) -> list[Settings]:
         """Returns all points of a grid search, in order."""
         return build_grid(self.config.space, self.base_settings)
 
@@ -196,7 +207,7 @@ class TrialConfigs:
         checks that `raylm train` makes. Returns the configurations of the points.
         """
         if self.config.search.name == "grid":
-            points = self.grid()
+            points = self.build_grid()
         else:
             rng = random.Random(self.config.seed)
             drawn = [sample_point(self.config.space, self.base_settings, rng, edges=True) for _ in range(NUM_SAMPLES)]
@@ -208,10 +219,10 @@ class TrialConfigs:
             raise ConfigError(
                 "space", "no `when` condition is ever met: all trials would equal the base.", "Correct the conditions."
             )
-        built = [self.build(number, point) for number, point in enumerate(points)]
-        if is_local(built[0].cluster.address):
-            count_local_cpus(built, self.config.max_concurrent_trials)
-        pairs = list(zip(built, points, strict=True))
+        configs = [self.build(number, point) for number, point in enumerate(points)]
+        if is_local(configs[0].cluster.address):
+            count_local_cpus(configs, self.config.max_concurrent_trials)
+        pairs = list(zip(configs, points, strict=True))
         samples = [pairs[index] for index in _cover_values(points)]
         for config, settings in samples:  # the fast checks first
             with _name_trial_in_errors(settings):
@@ -220,26 +231,26 @@ class TrialConfigs:
             _check_optimizer(config, settings)
         for config, settings in samples:
             self.check_trial(config, settings)
-        return built
+        return configs
 
     def resolve(self, config: TrainConfig) -> ResolvedRun:
-        """Resolves the configuration of a trial. All trials use the same recorded answers. Raises RaylmError."""
+        """Resolves the configuration of a trial. All trials use the same recorded completions. Raises RaylmError."""
         return resolve(config, now=datetime.fromtimestamp(self.until, UTC))
 
     def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> ResolvedRun:
         """Resolves a trial, and makes the checks that `raylm train` makes before it starts Ray: the slow ones once for
         trials that differ only in settings that they ignore. Raises RaylmError that names the trial's settings."""
         _check_optimizer(config, settings)
-        kind = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
+        relevant_settings = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
         with _name_trial_in_errors(settings):
             resolved = self.resolve(config)
-            if kind not in self._passed:
+            if relevant_settings not in self._checked_settings:
                 check_before_start(resolved)
-        self._passed.add(kind)
+        self._checked_settings.add(relevant_settings)
         return resolved
 
 
-_IGNORED_SETTINGS: Any = {
+_IGNORED_SETTINGS: dict[str, bool | set[str]] = {
     **dict.fromkeys(("run", "optimizer", "schedule", "loss", "checkpoint", "export", "metrics", "cluster"), True),
     "lora": {"rank", "alpha", "dropout"},
     "training": {"resume"},

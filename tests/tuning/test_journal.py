@@ -25,14 +25,14 @@ def test_the_best_trial_is_the_one_with_the_best_single_report(tmp_path: Path) -
     write_reports(journal, 0, [1.0, 0.2, 0.9])
     write_reports(journal, 1, [0.5, 0.5, 0.5])
     write_reports(journal, 2, [math.nan, math.nan])
-    best = journal.state.best("min")
-    worst = journal.state.best("max")
+    best = journal.state.find_best("min")
+    worst = journal.state.find_best("max")
     assert best is not None
     assert worst is not None
     assert (best[0].number, best[1].step, best[1].value) == (0, 2, 0.2)
     assert (worst[0].number, worst[1].step) == (0, 1)
     journal.close()
-    read = read_journal(tmp_path).best("min")
+    read = read_journal(tmp_path).find_best("min")
     assert read is not None
     assert (read[0].number, read[1]) == (0, best[1])
 
@@ -40,17 +40,17 @@ def test_the_best_trial_is_the_one_with_the_best_single_report(tmp_path: Path) -
 def test_nan_and_infinity_are_never_the_best(tmp_path: Path) -> None:
     journal = Journal(tmp_path)
     write_reports(journal, 0, [math.nan, math.inf])
-    assert journal.state.best("min") is None
-    assert SweepState().best("min") is None
+    assert journal.state.find_best("min") is None
+    assert SweepState().find_best("min") is None
 
 
 def test_trials_that_were_running_when_the_driver_died_are_unfinished(tmp_path: Path) -> None:
     """Ended trials stay ended. An incomplete last line is ignored and overwritten."""
     journal = Journal(tmp_path)
-    journal.write("session", folder="/first", objects={})
+    journal.write("attempt", folder="/first", objects={})
     write_reports(journal, 0, [1.0])
     journal.write("end", number=0, state="finished", reason="")
-    journal.write("session", folder="/second", objects={})
+    journal.write("attempt", folder="/second", objects={})
     write_reports(journal, 1, [1.0])
     journal.write("end", number=1, state="failed", reason="out of memory")
     write_reports(journal, 2, [1.0, 0.5])
@@ -76,7 +76,7 @@ def test_trials_that_were_running_when_the_driver_died_are_unfinished(tmp_path: 
 
 def test_a_damaged_line_in_the_middle_is_an_error(tmp_path: Path) -> None:
     (tmp_path / JOURNAL_FILE).write_text(
-        '{"event": "session", "time": 1.0, "folder": "", "objects": {}}\n{"eve\n{"event": "session", "time": 2.0}\n'
+        '{"event": "attempt", "time": 1.0, "folder": "", "objects": {}}\n{"eve\n{"event": "attempt", "time": 2.0}\n'
     )
     with pytest.raises(RunDirError, match=r"journal\.jsonl:2: is damaged"):
         read_journal(tmp_path)
@@ -125,9 +125,9 @@ def test_a_full_disk_leaves_no_part_of_a_line(tmp_path: Path) -> None:
     assert read_journal(tmp_path).trials[0].state == "finished"
 
 
-def test_wall_time_excludes_the_time_between_sessions(tmp_path: Path) -> None:
-    sessions = [{"event": "session", "time": at, "folder": "", "objects": {}} for at in (0.0, 100.0, 1000.0)]
+def test_wall_time_excludes_the_time_between_attempts(tmp_path: Path) -> None:
+    attempts = [{"event": "attempt", "time": at, "folder": "", "objects": {}} for at in (0.0, 100.0, 1000.0)]
     trials = [{"event": "trial", "time": at, "number": at, "settings": {}} for at in (30, 130)]
-    lines = [sessions[0], trials[0], sessions[1], trials[1], sessions[2]]
+    lines = [attempts[0], trials[0], attempts[1], trials[1], attempts[2]]
     (tmp_path / JOURNAL_FILE).write_text("".join(json.dumps(line) + "\n" for line in lines))
     assert read_journal(tmp_path).seconds == 60.0

@@ -46,7 +46,7 @@ def test_the_optimizer_recipe_covers_all_optimizers_with_their_suggested_ranges(
 ) -> None:
     monkeypatch.chdir(ROOT)
     config = load_config(SweepConfig, ROOT / "tune" / "optimizers.yaml")
-    points = TrialConfigs(inline_base(config), Path("sweep")).grid()
+    points = TrialConfigs(inline_base(config), Path("sweep")).build_grid()
     assert len({point["optimizer.name"] for point in points}) == 23
     for point in points:
         low, high = OPTIMIZERS[point["optimizer.name"]].learning_rates

@@ -38,8 +38,8 @@ def sweep(tmp_path: Path) -> tuple[TrialConfigs, SweepState]:
 
 
 def test_the_best_trial_is_first_and_those_without_a_report_are_last(sweep: tuple[TrialConfigs, SweepState]) -> None:
-    candidates, state = sweep
-    rows = build_result_rows(candidates, state)
+    trial_configs, state = sweep
+    rows = build_result_rows(trial_configs, state)
     assert [row["trial"] for row in rows] == [5, 4, 3, 2, 1, 0, 6]
     assert (rows[1]["value"], rows[1]["step"], rows[1]["tokens"]) == (1.58, 2, 16)
     assert rows[-1]["optimizer.learning_rate"] is None
@@ -55,9 +55,9 @@ def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_
     (tmp_path / "rows.json").touch()
     base = {"model": {"path": "m"}, "data": {"train": "rows.json"}, "run": run}
     space = {"optimizer.learning_rate": {"choice": [0.5]}}
-    candidates = TrialConfigs(load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), tmp_path)
+    trial_configs = TrialConfigs(load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), tmp_path)
     trial = Trial(0, {"optimizer.learning_rate": 0.5}, "finished", reports=[TrialReport(1, 2.0, 1, 8)])
-    result = finish_sweep(candidates, SweepState({0: trial}), interrupted=False, started=0.0)
+    result = finish_sweep(trial_configs, SweepState({0: trial}), interrupted=False, started=0.0)
     assert result.best_config is not None
     best = load_config(TrainConfig, result.best_config)
     expected = load_config(TrainConfig, base)

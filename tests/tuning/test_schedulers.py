@@ -1,4 +1,4 @@
-"""Schedulers of Ray Tune use the reports of earlier sessions."""
+"""Schedulers of Ray Tune use the reports of earlier attempts."""
 
 from types import SimpleNamespace
 from typing import Any

@@ -55,31 +55,31 @@ def save(run: Path, step: int, score: float | None) -> None:
     hidden.rename(folder)
 
 
-def test_a_training_waits_after_each_report(start: Any, tmp_path: Path) -> None:
-    goes_on = threading.Event()
+def test_a_training_pauses_after_each_report(start: Any, tmp_path: Path) -> None:
+    may_continue = threading.Event()
 
     def train() -> None:
         save(tmp_path / "run", 3, 2.0)
-        goes_on.wait(30)
+        may_continue.wait(30)
         save(tmp_path / "run", 6, None)  # before a preemption, without an evaluation
         save(tmp_path / "run", 9, 1.0)
 
     trial = start(train)
-    assert trial.next_report() == (TrialReport(3, 2.0, 9, 30), False)
+    assert trial.wait_for_report() == (TrialReport(3, 2.0, 9, 30), False)
     assert (tmp_path / "run" / PAUSE_FILE).read_text() == "3"
-    goes_on.set()
-    assert trial.next_report() == (TrialReport(9, 1.0, 9, 90), True)
+    may_continue.set()
+    assert trial.wait_for_report() == (TrialReport(9, 1.0, 9, 90), True)
     assert (tmp_path / "run" / PAUSE_FILE).read_text() in ("6", "9")
 
 
 def test_a_trial_without_intervals_has_one_report(start: Any, tmp_path: Path) -> None:
     """Accuracies are stored with the opposite sign, because the best checkpoint has the lowest score."""
     trial = start(lambda: save(tmp_path / "run", 9, -0.75), interval=None, mode="max")
-    assert trial.next_report() == (TrialReport(9, 0.75, 9, 90), True)
+    assert trial.wait_for_report() == (TrialReport(9, 0.75, 9, 90), True)
 
 
 def test_a_training_that_stops_between_reports_has_no_new_one(start: Any, tmp_path: Path) -> None:
-    assert start(lambda: save(tmp_path / "run", 2, None)).next_report() == (None, True)
+    assert start(lambda: save(tmp_path / "run", 2, None)).wait_for_report() == (None, True)
 
 
 def test_errors_and_infinite_metrics_fail_the_trial(start: Any, tmp_path: Path) -> None:
@@ -87,6 +87,6 @@ def test_errors_and_infinite_metrics_fail_the_trial(start: Any, tmp_path: Path) 
         raise MemoryError("no memory")
 
     with pytest.raises(MemoryError, match="no memory"):
-        start(fail).next_report()
+        start(fail).wait_for_report()
     with pytest.raises(TrainingError, match="step 9: eval/loss is nan"):
-        start(lambda: save(tmp_path / "run", 9, float("nan"))).next_report()
+        start(lambda: save(tmp_path / "run", 9, float("nan"))).wait_for_report()

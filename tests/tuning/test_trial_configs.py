@@ -29,15 +29,15 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
     }
 
 
-def candidates(settings: dict[str, Any], overrides: dict[str, Any] | None = None) -> TrialConfigs:
+def make_trial_configs(settings: dict[str, Any], overrides: dict[str, Any] | None = None) -> TrialConfigs:
     config = load_config(SweepConfig, settings, overrides or {})
     return TrialConfigs(config, Path(config.dir))
 
 
 def test_a_trial_has_its_own_folder_and_leaves_no_model(settings: dict[str, Any], tmp_path: Path) -> None:
-    found = candidates(settings, {"set": {"training.max_steps": 2}, "resources.num_workers": 2})
-    found.check()
-    trial = found.build(3, {"optimizer.learning_rate": 5e-4})
+    trial_configs = make_trial_configs(settings, {"set": {"training.max_steps": 2}, "resources.num_workers": 2})
+    trial_configs.check()
+    trial = trial_configs.build(3, {"optimizer.learning_rate": 5e-4})
     assert trial.run.dir == str(tmp_path / "sweep" / "trials" / "0003")
     assert trial.optimizer.learning_rate == 5e-4
     assert trial.training.max_steps == 2
@@ -45,8 +45,8 @@ def test_a_trial_has_its_own_folder_and_leaves_no_model(settings: dict[str, Any]
     assert trial.cluster.cpus_per_worker == 1
     assert not trial.export.enabled
     assert (trial.metrics.group, trial.metrics.run_name) == ("sweep", "sweep-0003")
-    assert found.metric == "train/loss"
-    assert found.report_interval(trial) is None
+    assert trial_configs.metric == "train/loss"
+    assert trial_configs.get_report_interval(trial) is None
 
 
 def test_trials_keep_the_date_on_which_the_sweep_started(
@@ -57,7 +57,7 @@ def test_trials_keep_the_date_on_which_the_sweep_started(
         monkeypatch.setattr("raylm.tuning.trial_configs.date", clock, raising=False)
 
     on_day(23)
-    started = candidates(settings)
+    started = make_trial_configs(settings)
     on_day(24)
     resumed = TrialConfigs(started.config, started.sweep_dir)
     assert [sweep.build(7, {}).data.date for sweep in (started, resumed)] == [date(2026, 12, 23)] * 2
@@ -66,29 +66,29 @@ def test_trials_keep_the_date_on_which_the_sweep_started(
 def test_checkpoints_are_saved_at_every_evaluation(settings: dict[str, Any], write_dataset: Any) -> None:
     evaluation = {"set": {"data.eval": str(write_dataset(PAIRS[:4], "e.json")), "training.eval_interval_steps": 2}}
     evaluation["set"]["checkpoint.saves_per_epoch"] = 1
-    found = candidates(settings, evaluation)
-    trial = found.build(0, {})
-    assert found.metric == "eval/loss"
-    assert (trial.checkpoint.interval_steps, found.report_interval(trial)) == (2, 2)
+    trial_configs = make_trial_configs(settings, evaluation)
+    trial = trial_configs.build(0, {})
+    assert trial_configs.metric == "eval/loss"
+    assert (trial.checkpoint.interval_steps, trial_configs.get_report_interval(trial)) == (2, 2)
     other = [evaluation["set"]["data.eval"], str(write_dataset(PAIRS[:2], "f.json"))]
     several = {"set": {**evaluation["set"], "data.eval": other}, "metric": "eval/f/loss"}
-    assert candidates(settings, several).metric == "eval/f/loss"
+    assert make_trial_configs(settings, several).metric == "eval/f/loss"
     with pytest.raises(
         ConfigError, match=r"metric: 'eval/g/loss' is not a metric of a run\. Did you mean eval/[ef]/loss"
     ):
-        candidates(settings, {**several, "metric": "eval/g/loss"})
+        make_trial_configs(settings, {**several, "metric": "eval/g/loss"})
 
 
 def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], write_dataset: Any, tmp_path: Path) -> None:
     (tmp_path / "piqa.jsonl").write_text('{"goal": "Sit.", "sol1": "a", "sol2": "b", "label": 0}')
     tasks = {"evaluation.tasks": ["piqa"], "evaluation.task_data": str(tmp_path)}
     evaluation = {"data.eval": str(write_dataset(PAIRS[:4], "e.json")), "training.eval_interval_steps": 2, **tasks}
-    found = candidates(settings, {"set": evaluation, "metric": "eval/piqa/accuracy"})
-    assert found.config.mode == "max"
-    found.check()
-    assert found.report_interval(found.build(0, {})) == 2
+    trial_configs = make_trial_configs(settings, {"set": evaluation, "metric": "eval/piqa/accuracy"})
+    assert trial_configs.config.mode == "max"
+    trial_configs.check()
+    assert trial_configs.get_report_interval(trial_configs.build(0, {})) == 2
     with pytest.raises(ConfigError, match=r"Did you mean eval/piqa/accuracy\?"):
-        candidates(settings, {"set": evaluation, "metric": "eval/piqua/accuracy"}).check()
+        make_trial_configs(settings, {"set": evaluation, "metric": "eval/piqua/accuracy"}).check()
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ def test_errors_are_raised_before_ray_starts(
 ) -> None:
     monkeypatch.setattr("raylm.tuning.trial_configs.is_local", lambda _: True)  # the tests may have a cluster
     with pytest.raises(kind, match=message):
-        candidates(settings, override).check()
+        make_trial_configs(settings, override).check()
 
 
 def test_the_checks_before_the_start_cover_every_value(settings: dict[str, Any]) -> None:
@@ -186,7 +186,7 @@ def test_the_checks_before_the_start_cover_every_value(settings: dict[str, Any])
         "training.micro_batch_size": {"choice": [1, 2, 3], "when": {"training.global_batch_size": 8}},
     }
     with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_size=3: .*multiple"):
-        candidates({**settings, "space": space}).check()
+        make_trial_configs({**settings, "space": space}).check()
 
 
 def test_every_point_of_a_grid_is_built(settings: dict[str, Any]) -> None:
@@ -198,18 +198,18 @@ def test_every_point_of_a_grid_is_built(settings: dict[str, Any]) -> None:
         },
     }
     with pytest.raises(ConfigError, match=r"global_batch_size=1 training.micro_batch_size=2: .*multiple"):
-        candidates({**settings, **grid}).check()
+        make_trial_configs({**settings, **grid}).check()
     grid["space"]["training.micro_batch_size"]["when"] = {"training.global_batch_size": [2, 4]}  # type: ignore[index]
-    found = candidates({**settings, **grid})
-    found.check()
-    assert len(found.grid()) == 6
+    trial_configs = make_trial_configs({**settings, **grid})
+    trial_configs.check()
+    assert len(trial_configs.build_grid()) == 6
 
 
 def test_errors_in_the_base_file_name_the_file(settings: dict[str, Any], tmp_path: Path) -> None:
     base = tmp_path / "base.yaml"
     base.write_text(yaml.safe_dump({**settings["base"], "optimizer": {"learning_rte": 1}}))
     with pytest.raises(ConfigError, match=rf"^base {base}: unknown key optimizer.learning_rte. Did you mean"):
-        candidates({**settings, "base": str(base)})
+        make_trial_configs({**settings, "base": str(base)})
 
 
 def test_a_setting_without_an_active_dimension_has_the_value_of_the_base(settings: dict[str, Any]) -> None:
@@ -221,14 +221,14 @@ def test_a_setting_without_an_active_dimension_has_the_value_of_the_base(setting
             {"choice": [0.2], "when": {"optimizer.name": "lion"}},
         ],
     }
-    found = candidates({**settings, "space": space})
-    assert [config.optimizer.weight_decay for config in found.check()] == [0.1]
+    trial_configs = make_trial_configs({**settings, "space": space})
+    assert [config.optimizer.weight_decay for config in trial_configs.check()] == [0.1]
 
 
 def test_a_space_whose_conditions_are_never_met_is_rejected(settings: dict[str, Any]) -> None:
     space = {"optimizer.weight_decay": {"choice": [0.1], "when": {"training.method": "lora"}}}
     with pytest.raises(ConfigError, match="space: no `when` condition is ever met"):
-        candidates({**settings, "space": space}).check()
+        make_trial_configs({**settings, "space": space}).check()
 
 
 def test_a_condition_that_is_never_met_causes_a_warning(
@@ -236,12 +236,12 @@ def test_a_condition_that_is_never_met_causes_a_warning(
 ) -> None:
     """It is not an error, because a space can be used with several bases."""
     space = {"space.optimizer.weight_decay": {"choice": [0.1], "when": {"training.method": "lora"}}}
-    candidates(settings, space).check()
+    make_trial_configs(settings, space).check()
     assert "space.optimizer.weight_decay is not used, because its `when` conditions are not met" in caplog.text
 
 
 @pytest.mark.parametrize("options", ["", "?region=eu-west-1&scheme=http"])
 def test_each_trial_has_its_own_mirror(settings: dict[str, Any], options: str) -> None:
-    found = candidates(settings, {"base.checkpoint.mirror": f"s3://bucket/sweep{options}"})
-    assert found.build(3, {}).checkpoint.mirror == f"s3://bucket/sweep/0003{options}"
-    assert candidates(settings).build(3, {}).checkpoint.mirror is None
+    trial_configs = make_trial_configs(settings, {"base.checkpoint.mirror": f"s3://bucket/sweep{options}"})
+    assert trial_configs.build(3, {}).checkpoint.mirror == f"s3://bucket/sweep/0003{options}"
+    assert make_trial_configs(settings).build(3, {}).checkpoint.mirror is None
