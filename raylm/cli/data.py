@@ -54,11 +54,11 @@ def _load(options: Any, command: str) -> Any:
     further ones, such as the files of a pattern that the shell has expanded."""
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.training.resolve import with_absolute_inputs
+    from raylm.training.resolve import make_inputs_absolute
     from raylm.utils.filesystem import format_path
 
     if options.config.endswith((".yaml", ".yml")):
-        return with_absolute_inputs(load_config(TrainConfig, options.config, options.overrides))
+        return make_inputs_absolute(load_config(TrainConfig, options.config, options.overrides))
     overrides = [item for item in options.overrides if "=" in item]
     files = [options.config, *(item for item in options.overrides if "=" not in item)]
     if not any(override.startswith("model.path=") for override in overrides):
@@ -66,8 +66,8 @@ def _load(options: Any, command: str) -> Any:
         remedy = f"Add the model: raylm data {command} {named} model.path=MODEL"
         raise ConfigError(format_path(files[0]), "a dataset needs a model to tokenize it.", remedy)
     if len(files) > 1:
-        return with_absolute_inputs(load_config(TrainConfig, {"data.train": files}, overrides))
-    return with_absolute_inputs(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides]))
+        return make_inputs_absolute(load_config(TrainConfig, {"data.train": files}, overrides))
+    return make_inputs_absolute(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides]))
 
 
 def _preview(options: Any) -> None:

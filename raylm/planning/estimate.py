@@ -16,7 +16,7 @@ from raylm.objectives.module import LossModule
 from raylm.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.checks import check_device
-from raylm.training.datasets import evaluation_plan, expected_steps, warn_of_length
+from raylm.training.datasets import estimate_steps, plan_evaluation, warn_about_run_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
@@ -110,11 +110,11 @@ def plan_training(
     if config.data.eval:
         evaluated = estimate_dataset(config.data.eval, config.data, source, seed=config.run.seed, where="data.eval")
         if evaluated.exact:
-            evaluation_plan(config, evaluated.table.lengths, evaluated.table.weights.sources)
+            plan_evaluation(config, evaluated.table.lengths, evaluated.table.weights.sources)
     module, trainable = _build_meta_module(config, precision)
-    steps_per_epoch, steps, tokens_per_step = expected_steps(config, data)
+    steps_per_epoch, steps, tokens_per_step = estimate_steps(config, data)
     if data.source != "beginning":  # else the number of steps is unknown
-        warn_of_length(config, steps)
+        warn_about_run_length(config, steps)
     tokens = tokens_per_step * steps
     flops = module.count_flops(tokens=1.0, loss_tokens=data.loss_token_ratio)
     workers = config.cluster.max_workers

@@ -29,7 +29,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     from raylm.data.tokenization.pipeline import build_row_tokenizer
     from raylm.models.export.save import check_savable
     from raylm.optim.build import check_optimizer
-    from raylm.training.export import tokenizer_and_end
+    from raylm.training.export import prepare_export_tokenizer
     from raylm.training.method_checks import check_compiler
     from raylm.training.model_checks import check_embedding, check_models, check_tokenizers
 
@@ -63,7 +63,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
             remedy = suggest_name(name, sorted(template.variables)) if template.variables else "Remove it."
             raise DataError("data.chat_template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
     check_tokenizers(config, model_config, tokenizer, resolved.train_files)
-    tokenizer, _ = tokenizer_and_end(config, tokenizer)
+    tokenizer, _ = prepare_export_tokenizer(config, tokenizer)
     check_embedding(config, tokenizer, model_config, section.path)
     if config.export.enabled:
         check_savable(section.path, model_config.save_pretrained, tokenizer.save_pretrained)

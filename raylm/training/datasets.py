@@ -23,7 +23,7 @@ from raylm.data.tokenization.table import SourceWeights
 from raylm.errors import DataError
 from raylm.runs.fingerprint import Model, fingerprint_content
 from raylm.runs.run_dir import RunDir
-from raylm.training.fingerprint import reference_adapter
+from raylm.training.fingerprint import fingerprint_reference_adapter
 from raylm.training.resolve import ResolvedRun
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import format_path
@@ -139,7 +139,7 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
     sample = estimate_dataset(section.train, without_cache, source, seed=config.run.seed, where="data.train")
     sample.report.check_kind("data.train", config.objective)
     assert training.max_steps is not None
-    steps_per_epoch, _, _ = expected_steps(config, sample)
+    steps_per_epoch, _, _ = estimate_steps(config, sample)
     is_known = sample.source != "beginning"
     about = f"about {format_count(steps_per_epoch[0], 'step')}" if is_known else "an unknown number of steps"
     logger.info("data.train: an epoch has %s, the run has %s", about, f"{training.max_steps:,}")
@@ -191,7 +191,11 @@ def reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
     import ray
 
     model = config.model
-    settings = [model.model_dump(mode="json", exclude={"path"}), reference_adapter(config), config.method.quantized]
+    settings = [
+        model.model_dump(mode="json", exclude={"path"}),
+        fingerprint_reference_adapter(config),
+        config.method.quantized,
+    ]
     parts = [fingerprint_content(Model(model.path, model.revision, "sample")), *settings]
     key = "reference-" + hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:40]
     root = resolve_cache_root(config.data.cache, num_nodes=sum(node["Alive"] for node in ray.nodes()))
@@ -202,10 +206,10 @@ def _with_evaluation(config: TrainConfig, data: PreparedData, table: "TokenTable
     """Adds evaluation rows. sets: see evaluation_plan."""
     if config.objective.is_online:
         return replace(data, prompts=table)
-    return replace(data, evaluation=(table, evaluation_plan(config, table.lengths, sets)))
+    return replace(data, evaluation=(table, plan_evaluation(config, table.lengths, sets)))
 
 
-def evaluation_plan(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) -> BatchOrder:
+def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) -> BatchOrder:
     """Plans one pass over each evaluation set: epoch k of the plan is set k.
 
     lengths, sets: (n,) number of tokens and number of the set for each sequence. Raises DataError if a set has no
@@ -254,7 +258,7 @@ def describe_steps(plan: BatchOrder) -> str:
     return f"an epoch has {format_count(steps, 'step')} of about {examples}, the run has {format_count(plan.num_steps, 'step')}"
 
 
-def warn_of_length(config: TrainConfig, num_steps: int) -> None:
+def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
     """Warns if the run has few steps, or a longer warm-up."""
     training = config.training
     warmup = config.schedule.warmup_steps
@@ -285,7 +289,7 @@ def warn_of_length(config: TrainConfig, num_steps: int) -> None:
         )
 
 
-def expected_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tuple[int, ...], int, int]:
+def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tuple[int, ...], int, int]:
     """Returns the steps per epoch, the steps of the run, and the tokens per step."""
     lengths = sample.table.lengths
     weights = sample.table.weights

@@ -38,7 +38,7 @@ _MAX_FILES = 32
 """Maximum number of files whose first rows are read to find out whether they are plain text."""
 
 
-def declared_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
+def read_declared_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
     """Returns the end tokens that the configuration, the generation settings and the tokenizer of a model name."""
     folder = fetch_model_files(
         [GENERATION_FILE], resolve_model_folder(section.path, section.revision), section.revision
@@ -55,17 +55,17 @@ def declared_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) ->
     return ids
 
 
-def learned_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
+def find_learned_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
     """Returns the tokens with which a model ends its answers before training. tokenizer: with the model's own template.
 
     The end of the template counts only if the model declares it, because some base models (Qwen) have a chat template.
     """
-    declared = declared_end_ids(section, model_config, tokenizer)
+    declared = read_declared_end_ids(section, model_config, tokenizer)
     in_template = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, section.path))
     return declared.intersection(in_template) or declared
 
 
-def warn_about_untrained_ends(
+def warn_about_untrained_end_tokens(
     config: TrainConfig, model_config: Any, tokenizer: Any, files: Sequence[SourceFile]
 ) -> None:
     """Warns if the row of a token that ends answers has near copies in the output layer, and the run does not train it.
@@ -83,7 +83,7 @@ def warn_about_untrained_ends(
         return
     unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), num_rows)}.difference(end_ids)
     neighbors = sorted((token for token in unused if token < num_rows), key=lambda token: abs(token - end_ids[0]))
-    is_declared = declared_end_ids(config.model, model_config, tokenizer).issuperset(end_ids)
+    is_declared = read_declared_end_ids(config.model, model_config, tokenizer).issuperset(end_ids)
     rows = read_output_embeddings(config.model, model_config, end_ids + neighbors[:_MAX_ROWS], download=not is_declared)
     if rows is None:
         return

@@ -48,7 +48,7 @@ from raylm.utils.files import write_atomically
 logger = logging.getLogger(__name__)
 
 
-def tokenizer_and_end(config: TrainConfig, tokenizer: Any = None) -> tuple[Any, list[str]]:
+def prepare_export_tokenizer(config: TrainConfig, tokenizer: Any = None) -> tuple[Any, list[str]]:
     """Returns the tokenizer with the chat template of the training, and the control tokens that end answers.
 
     tokenizer: the tokenizer of the model, if it is already loaded. Its chat template is replaced.
@@ -154,7 +154,7 @@ def export(
     """Writes a model, and its adapter if the method has one. meta: describes its weights. state: checkpoint with
     weights that replace those of the model."""
     is_quantized = bool(getattr(unwrap_model(model).config, "quantization_config", None))
-    tokenizer, find_end_tokens = tokenizer_and_end(config)
+    tokenizer, find_end_tokens = prepare_export_tokenizer(config)
     base = None
     with warn_if_unreadable("the exported model"):
         _check_disk_space(config, run, model)

@@ -45,15 +45,15 @@ def compute_run_fingerprint(config: TrainConfig, table: TokenTable, *, loss_toke
     if config.objective.spec.row_kind != SUPERVISED:  # pairs with swapped sides have the same lengths
         rows.update(table.digests.tobytes())
     tokens = hashlib.sha256(table.digests.tobytes())
-    return {**settings_identity(config), ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}
+    return {**compute_settings_fingerprint(config), ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}
 
 
-def settings_identity(config: TrainConfig) -> dict[str, Any]:
+def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
     """Returns the part of the identity that is known before the data."""
     objective = {
         "name": config.objective.name,
         **{key: value for key, value in config.objective.settings.items() if key != "teacher"},
-        "adapter of the reference model": reference_adapter(config),
+        "adapter of the reference model": fingerprint_reference_adapter(config),
     }
     templates = [config.data.template, *(source.template for source in config.data.train)]
     until = [format_timestamp(source.until) for source in config.data.train if source.until]
@@ -80,7 +80,7 @@ def settings_identity(config: TrainConfig) -> dict[str, Any]:
     }
 
 
-def reference_adapter(config: TrainConfig) -> str | None:
+def fingerprint_reference_adapter(config: TrainConfig) -> str | None:
     """Returns a digest of `lora.adapter` if it is part of the reference model, else None."""
     adapter = config.lora_or_default.adapter if config.method.adapter else None
     if not adapter or not config.objective.spec.needs_reference:
@@ -88,7 +88,7 @@ def reference_adapter(config: TrainConfig) -> str | None:
     return fingerprint_content(File(f"{adapter}/adapter_model.safetensors"))[:16]
 
 
-def keep_time(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -> TrainConfig:
+def pin_dates(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -> TrainConfig:
     """Returns the configuration with the date of the run's first start, and the time until which recorded answers are
     used, unless the user has set them. known: identity of the run; empty for a new one, which uses those until
     `now`."""
@@ -107,4 +107,4 @@ def keep_time(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -
 
 def check_checkpoint(checkpoint: Path, config: TrainConfig) -> None:
     """Raises CheckpointError if a checkpoint was made with other settings or another base model."""
-    check_fingerprint(checkpoint, read_meta(checkpoint), settings_identity(config))
+    check_fingerprint(checkpoint, read_meta(checkpoint), compute_settings_fingerprint(config))

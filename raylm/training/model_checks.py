@@ -13,7 +13,7 @@ from raylm.models.load import build_meta_model
 from raylm.models.rope import build_rope_overrides
 from raylm.objectives.load import check_model_use, locate_tokenizer
 from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_teacher_use
-from raylm.training.end_tokens import learned_end_ids, warn_about_untrained_ends
+from raylm.training.end_tokens import find_learned_end_ids, warn_about_untrained_end_tokens
 from raylm.training.method_checks import check_method
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ def check_tokenizers(config: TrainConfig, model_config: Any, tokenizer: Any, fil
     """
     if config.objective.teacher:
         _check_teacher(config, model_config, tokenizer)
-    warn_about_untrained_ends(config, model_config, tokenizer, files)
+    warn_about_untrained_end_tokens(config, model_config, tokenizer, files)
 
 
 def check_embedding(config: TrainConfig, tokenizer: Any, model_config: Any, name: str) -> None:
@@ -67,9 +67,11 @@ def _check_teacher(config: TrainConfig, model_config: Any, tokenizer: Any) -> No
     check_embedding(config, tokenizer, teacher_config, path)
     if teacher_tokenizer.chat_template != tokenizer.chat_template:
         logger.warning("objective.teacher: %s has another chat template than the model, whose template is used", path)
-    teacher_ends = learned_end_ids(use.config, teacher_config, teacher_tokenizer)
+    teacher_ends = find_learned_end_ids(use.config, teacher_config, teacher_tokenizer)
     template_ends = set(collect_end_token_ids(tokenizer, config.model.path, config.data))
-    model_ends = learned_end_ids(config.model, model_config, tokenizer) if config.objective.is_online else template_ends
+    model_ends = (
+        find_learned_end_ids(config.model, model_config, tokenizer) if config.objective.is_online else template_ends
+    )
     if not teacher_ends or not model_ends or teacher_ends & model_ends:
         return
     remedy = "Use a chat template that ends answers like the teacher, or another teacher."

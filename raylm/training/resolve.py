@@ -30,8 +30,8 @@ from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
-from raylm.training.fingerprint import keep_time
-from raylm.training.resume import find_origin, read_earlier_identity
+from raylm.training.fingerprint import pin_dates
+from raylm.training.resume import find_origin, read_earlier_fingerprint
 from raylm.utils.filesystem import get_scheme, join_url
 from raylm.utils.imports import load_function
 from raylm.utils.urls import has_hidden_argument
@@ -65,12 +65,12 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     """
     max_time_s = config.training.max_time_s
     deadline = None if max_time_s is None else time.time() + max_time_s
-    config = with_absolute_paths(config)
+    config = make_paths_absolute(config)
     _check_settings(config)
     run = RunDir(Path(config.run.dir), address=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
-    config = keep_time(config, read_earlier_identity(config, run), now=now or datetime.now(UTC))
+    config = pin_dates(config, read_earlier_fingerprint(config, run), now=now or datetime.now(UTC))
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
     check_optimizer_use(config)
@@ -86,8 +86,8 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
 
 
-def with_absolute_paths(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration for workers on any node: `with_absolute_inputs`, and the locations of the run directory
+def make_paths_absolute(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration for workers on any node: `make_inputs_absolute`, and the locations of the run directory
     and of its checkpoints. Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
     address = resolve_storage_uri(config)
     mirror = join_url(address, "checkpoints") if address else _absolute_location(config.checkpoint.mirror)
@@ -95,10 +95,10 @@ def with_absolute_paths(config: TrainConfig) -> TrainConfig:
         "run": config.run.model_copy(update={"dir": str(locate_run_dir(config))}),
         "checkpoint": config.checkpoint.model_copy(update={"mirror": mirror}),
     }
-    return with_absolute_inputs(config).model_copy(update=sections)
+    return make_inputs_absolute(config).model_copy(update=sections)
 
 
-def with_absolute_inputs(config: TrainConfig) -> TrainConfig:
+def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with absolute paths of the files that a run reads, the content of the DeepSpeed JSON
     file, and the LoRA settings of `lora.adapter`. For callers that do not use the run directory."""
     data = config.data

@@ -72,7 +72,7 @@ def find_origin(config: TrainConfig, run: RunDir) -> str | None:
     return attempts[-1].origin if attempts else None
 
 
-def read_earlier_identity(config: TrainConfig, run: RunDir) -> dict[str, Any]:
+def read_earlier_fingerprint(config: TrainConfig, run: RunDir) -> dict[str, Any]:
     """Returns the identity of the run that `training.resume` continues; empty for a new run. Raises CheckpointError."""
     location = locate_checkpoint(config, run)
     if location is None:

@@ -81,7 +81,7 @@ def run_training(
         has_adapter = config.method.adapter and (exported or run.adapter.is_dir())
         adapter_dir = _place(run, run.adapter) if has_adapter else None
         probe = read_probe(run.export if exported else run.adapter) if exported or has_adapter else None
-        write_end(run, outcome, model=export_dir or adapter_dir)
+        write_end_event(run, outcome, model=export_dir or adapter_dir)
         report = write_run_report(run.path)
         if run.address:
             copy_results(run.path, run.address, only_files=True)
@@ -118,7 +118,7 @@ def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> WorkerR
     return outcome
 
 
-def write_end(run: RunDir, outcome: WorkerResult, *, model: str | None = None) -> None:
+def write_end_event(run: RunDir, outcome: WorkerResult, *, model: str | None = None) -> None:
     """Writes the last event of an attempt. model: where it has exported its model."""
     reason = {"reason": outcome.stopped} if outcome.stopped else {}
     EventsWriter(run.path).write("stopped" if outcome.stopped else "done", model=model, **reason)

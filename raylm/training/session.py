@@ -42,7 +42,7 @@ from raylm.runs.progress import OPEN_END
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.training.checks import check_run
 from raylm.training.job import WorkerResult
-from raylm.training.run import write_end
+from raylm.training.run import write_end_event
 from raylm.training.start import StartedRun, start_run
 from raylm.utils.cluster import get_results, start_actor
 from raylm.utils.formatting import join_names
@@ -283,7 +283,7 @@ class Session:
     def _wait_for_workers(self) -> None:
         self._end_workers()
         if self._workers.exception() is None:
-            write_end(self._run, self._workers.result())
+            write_end_event(self._run, self._workers.result())
 
     def _call(self, name: str, **arguments: Any) -> list[Any]:
         """Returns the results of all workers. Raises their errors."""

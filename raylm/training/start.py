@@ -39,9 +39,9 @@ from raylm.training.datasets import (
     plan_order,
     prepare_data,
     reference_caches,
-    warn_of_length,
+    warn_about_run_length,
 )
-from raylm.training.fingerprint import compute_run_fingerprint, settings_identity
+from raylm.training.fingerprint import compute_run_fingerprint, compute_settings_fingerprint
 from raylm.training.job import WorkerJob
 from raylm.training.launch.nodes import Resources, find_resources
 from raylm.training.resolve import ResolvedRun
@@ -98,7 +98,7 @@ def start_run(
     config = resolved.config
     with open_run_dir(config, wait_s=wait_s) as run:
         point = find_resume_point(config, run)
-        _check_identity(resolved, run, point, settings_identity(config))
+        _check_identity(resolved, run, point, compute_settings_fingerprint(config))
         events = EventsWriter(run.start)
         events.write("starting Ray")
         needed_cpus = config.cluster.max_workers * (config.cluster.cpus_per_worker or 1) + 1
@@ -141,7 +141,7 @@ def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
     else:
         order = plan_order(resolved.config, prepared.store.lengths, prepared.store.weights)
         logger.info("data.train: %s", describe_steps(order))
-    warn_of_length(resolved.config, order.num_steps)
+    warn_about_run_length(resolved.config, order.num_steps)
     return PlannedData(prepared, order)
 
 
@@ -152,7 +152,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         first_step=point.step,
         num_steps=None,
         settings=dump_stored_settings(config),
-        identity=settings_identity(config),
+        identity=compute_settings_fingerprint(config),
         code=resolved.code,
         origin=point.origin,
         time=round(time.time(), 3),

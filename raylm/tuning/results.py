@@ -16,7 +16,7 @@ from raylm.config.load import dump_yaml
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.run_dir import RunDir
-from raylm.training.resolve import with_absolute_inputs
+from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.journal import SweepState, Trial, TrialReport
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.utils.files import write_atomically
@@ -104,7 +104,7 @@ def _keep_best(trial_configs: TrialConfigs, trial: Trial, report: TrialReport) -
     path = trial_configs.sweep_dir / BEST_FILE
     link = trial_configs.sweep_dir / BEST_LINK
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
-    write_atomically(path, heading + dump_yaml(with_absolute_inputs(trial_configs.merge(trial.settings))))
+    write_atomically(path, heading + dump_yaml(make_inputs_absolute(trial_configs.merge(trial.settings))))
     link.unlink(missing_ok=True)
     link.symlink_to(trial_configs.trial_dir(trial.number).relative_to(trial_configs.sweep_dir))
     run = RunDir(link)

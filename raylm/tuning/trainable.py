@@ -25,7 +25,7 @@ from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError,
 from raylm.runs.checkpoints.layout import find_checkpoint, format_checkpoint_name, read_meta
 from raylm.runs.control import STOP_FILE, pause_at_step
 from raylm.training.datasets import PreparedData
-from raylm.training.run import run_workers, write_end
+from raylm.training.run import run_workers, write_end_event
 from raylm.training.start import start_run
 from raylm.tuning.controller import TrialPlan
 from raylm.tuning.journal import TrialReport
@@ -104,7 +104,7 @@ class RunningTrial:
     def _train(self) -> None:
         os.environ.setdefault("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "0.5")  # trials can be short
         try:
-            write_end(self._run, run_workers(self._started))
+            write_end_event(self._run, run_workers(self._started))
         except BaseException as error:  # wait_for_report raises it
             self._error = error
         finally:

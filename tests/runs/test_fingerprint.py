@@ -183,12 +183,12 @@ def identity_of_results(command: str, settings: dict[str, Any], monkeypatch: pyt
 
 
 def identity_of_training(settings: dict[str, Any]) -> Any:
-    from raylm.training.fingerprint import settings_identity
+    from raylm.training.fingerprint import compute_settings_fingerprint
     from raylm.training.resolve import resolve
 
     run = resolve(load_config(TrainConfig, settings))
     files = [fingerprint_content(file) for file in (*run.train_files, *run.eval_files)]
-    return settings_identity(run.config), run.code, files, run.config.deepspeed
+    return compute_settings_fingerprint(run.config), run.code, files, run.config.deepspeed
 
 
 def identity_of_server(settings: dict[str, Any]) -> Any:

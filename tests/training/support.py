@@ -21,7 +21,7 @@ from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.training.datasets import plan_order
-from raylm.training.fingerprint import settings_identity
+from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import WorkerData, WorkerJob
 from raylm.training.worker.main import run_worker
 
@@ -139,7 +139,7 @@ def run_in_process(
             yield micro_batch
 
     stored = (Cache(str(run.reference), "model"),)
-    identity = settings_identity(config)
+    identity = compute_settings_fingerprint(config)
     job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, identity, start_from, reference_caches=stored)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from raylm.training.datasets import describe_steps, plan_order, warn_of_length
+from raylm.training.datasets import describe_steps, plan_order, warn_about_run_length
 from tests.training.support import make_config
 
 LENGTHS = np.full(24, 64, np.int32)
@@ -48,6 +48,6 @@ def test_max_steps_without_num_epochs_repeats_the_data(settings: list[str], step
 def test_short_runs_and_long_warm_ups_are_reported(
     settings: list[str], steps: int, warning: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_of_length(make_config(Path("m"), Path("r"), *settings), steps)
+    warn_about_run_length(make_config(Path("m"), Path("r"), *settings), steps)
     assert warning in caplog.text
     assert bool(caplog.text) == bool(warning)

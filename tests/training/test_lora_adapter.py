@@ -20,7 +20,7 @@ from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.run_dir import RunDir
 from raylm.training.checks import check_before_start
 from raylm.training.export import export
-from raylm.training.resolve import resolve, with_absolute_paths
+from raylm.training.resolve import make_paths_absolute, resolve
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -93,13 +93,13 @@ def test_qlora_continues_from_the_adapter_of_a_run(tiny_model_dir: Path, tmp_pat
 
 
 def test_settings_come_from_the_adapter(tiny_model_dir: Path, adapter: Path, tmp_path: Path) -> None:
-    config = with_absolute_paths(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", "lora.rank=4"))
+    config = make_paths_absolute(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", "lora.rank=4"))
     check_before_start(resolve(config))
     lora = config.lora_or_default
     assert (lora.rank, lora.alpha, lora.dropout, lora.target_modules) == (4, 12, 0.1, ("q_proj", "up_proj"))
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
     assert (
-        with_absolute_paths(load_config(TrainConfig, tmp_path / "config.yaml")) == config
+        make_paths_absolute(load_config(TrainConfig, tmp_path / "config.yaml")) == config
     )  # as a resumed run reads it
 
 
@@ -117,7 +117,7 @@ def test_settings_that_contradict_the_adapter_are_refused(
     tiny_model_dir: Path, adapter: Path, tmp_path: Path, override: str, message: str
 ) -> None:
     with pytest.raises(ModelError, match=message):
-        with_absolute_paths(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", override))
+        make_paths_absolute(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", override))
 
 
 @pytest.mark.parametrize(
@@ -134,13 +134,13 @@ def test_adapters_that_raylm_cannot_train_are_refused(
 ) -> None:
     own = _save(tmp_path / "own", tiny_model_dir, **settings)
     with pytest.raises(ModelError, match=message):
-        with_absolute_paths(_config(tiny_model_dir, tmp_path, f"lora.adapter={own}"))
+        make_paths_absolute(_config(tiny_model_dir, tmp_path, f"lora.adapter={own}"))
 
 
 def test_an_adapter_of_another_model_is_refused_before_weights_load(adapter: Path, tmp_path: Path) -> None:
     other = build_tiny_model(tmp_path / "other", hidden_size=64)
     save_file({}, other / "model.safetensors")
-    config = with_absolute_paths(_config(other, tmp_path, f"lora.adapter={adapter}"))
+    config = make_paths_absolute(_config(other, tmp_path, f"lora.adapter={adapter}"))
     with pytest.raises(ModelError, match=r"adapter: does not fit "):
         check_before_start(resolve(config))
 

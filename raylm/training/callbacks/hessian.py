@@ -52,7 +52,9 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
 def _loss_of_samples(seed: int, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the next-token loss for labels that are sampled from the model."""
     head = get_output_layer(causal)
-    return torch.stack([next_token_loss(hidden, head, draw_labels(hidden, head, batch.labels, _uniforms(batch, seed)))])
+    return torch.stack(
+        [next_token_loss(hidden, head, draw_labels(hidden, head, batch.labels, _draw_uniforms(batch, seed)))]
+    )
 
 
 @torch.no_grad()
@@ -73,7 +75,7 @@ def draw_labels(
     return drawn
 
 
-def _uniforms(batch: PackedBatch, seed: int) -> Tensor:
+def _draw_uniforms(batch: PackedBatch, seed: int) -> Tensor:
     """Returns random numbers between 0 and 1, (tokens,) fp32. They depend on the tokens of each sequence, and not on
     packing or ranks."""
     parts = []

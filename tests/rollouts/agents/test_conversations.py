@@ -16,7 +16,7 @@ from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import LIMIT_REACHED, AgentOutcome, Seeds, inspect_agent
 from raylm.rollouts.agents.server import AgentServer
 from raylm.rollouts.engine import Prompt, RolloutEngine, RolloutRequest, derive_seeds
-from raylm.training.resolve import with_absolute_inputs
+from raylm.training.resolve import make_inputs_absolute
 
 
 def config_with(settings: dict[str, Any]) -> TrainConfig:
@@ -60,7 +60,7 @@ def test_the_name_of_the_folder_does_not_change_an_agent(
     (folder / "agent.py").touch()
     (folder / "run.sh").touch()
     monkeypatch.chdir(folder)
-    resolved = with_absolute_inputs(config_with({"rollout.agent": agent})).rollout
+    resolved = make_inputs_absolute(config_with({"rollout.agent": agent})).rollout
     assert resolved is not None
     section = RolloutConfig.model_validate_json(resolved.model_dump_json())
     assert section.is_command == bool(command)

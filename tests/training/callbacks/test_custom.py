@@ -12,7 +12,7 @@ from raylm.errors import ConfigError
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.training.callbacks import Callback
 from raylm.training.callbacks.load import load_callback, pickle_callbacks
-from raylm.training.resolve import with_absolute_paths
+from raylm.training.resolve import make_paths_absolute
 from tests.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -39,7 +39,7 @@ def _check_stopped(lines: list[dict[str, Any]], config: TrainConfig) -> None:
 
 
 def test_a_callback_logs_a_metric_and_stops_the_run(tiny_model_dir: Path, tmp_path: Path, example: str) -> None:
-    config = with_absolute_paths(make_config(tiny_model_dir, tmp_path / "run", example, "export.enabled=true"))
+    config = make_paths_absolute(make_config(tiny_model_dir, tmp_path / "run", example, "export.enabled=true"))
     _check_stopped(run_in_process(config, ROWS), config)
 
 
@@ -69,7 +69,7 @@ class StopOnLastRank(Callback):
 
 def test_all_ranks_stop_if_one_asks(pool: Ranks, tiny_model_dir: Path, tmp_path: Path, example: str) -> None:
     common = ("cluster.num_workers=2", "export.enabled=true")
-    config = with_absolute_paths(make_config(tiny_model_dir, tmp_path / "example", *common, example))
+    config = make_paths_absolute(make_config(tiny_model_dir, tmp_path / "example", *common, example))
     _check_stopped(pool.run(2, train_rank, config, ROWS)[0], config)
     setting = f"training.callbacks=['{__name__}:StopOnLastRank']"
     pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path / "last", *common, setting), ROWS)

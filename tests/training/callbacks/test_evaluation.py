@@ -18,7 +18,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.reports.run_report import write_run_report
 from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.datasets import evaluation_plan
+from raylm.training.datasets import plan_evaluation
 from tests.training.support import Rows, make_config, make_plan, run_in_process
 
 ROWS = Rows()
@@ -71,12 +71,12 @@ def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) ->
 def test_the_plan_goes_through_one_set_after_the_other() -> None:
     config = make_config(Path("m"), Path("r"), "data.eval=[a.json,b.json]", "data.packing=false")
     lengths = np.array([9, 8, 7, 6, 5])
-    plan = evaluation_plan(config, lengths, np.array([0, 0, 1, 1, 1]))
+    plan = plan_evaluation(config, lengths, np.array([0, 0, 1, 1, 1]))
     assert [
         (plan.get_sequences(step, 0)[0], plan.get_sequences(step, 0)[1].tolist()) for step in range(plan.num_steps)
     ] == [*((0, [0]), (0, [1]), (1, [2]), (1, [3]), (1, [4]))]
     with pytest.raises(DataError, match=r"data\.eval: b\.json: no row can be used"):
-        evaluation_plan(config, lengths, np.zeros(5, int))
+        plan_evaluation(config, lengths, np.zeros(5, int))
 
 
 def test_evaluations_and_checkpoints_per_epoch_end_with_the_epochs(tiny_model_dir: Path, tmp_path: Path) -> None:

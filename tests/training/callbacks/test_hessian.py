@@ -22,7 +22,7 @@ from raylm.optim.checks import check_optimizer_use
 from raylm.optim.grad_scaler import LossScaler
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.training.callbacks import Run
-from raylm.training.callbacks.hessian import _uniforms, draw_labels, estimate_hessian
+from raylm.training.callbacks.hessian import _draw_uniforms, draw_labels, estimate_hessian
 from raylm.training.strategies.single import SingleStrategy
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
@@ -76,7 +76,7 @@ def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) 
         with torch.no_grad():
             causal = unwrap_model(strategy.module.model)
             hidden = strategy.module.compute_hidden_states(causal, single)
-            drawn.append(draw_labels(hidden, get_output_layer(causal), single.labels, _uniforms(single, 5)))
+            drawn.append(draw_labels(hidden, get_output_layer(causal), single.labels, _draw_uniforms(single, 5)))
     number = sum(int((labels != IGNORE_INDEX).sum()) for labels in drawn)
     total = torch.zeros(())
     for (ids, _), labels in zip(rows, drawn, strict=True):

@@ -8,7 +8,7 @@ import pytest
 import raylm
 from raylm.errors import ConfigError
 from raylm.runs.checkpoints.layout import find_checkpoint
-from raylm.training.resolve import resolve, with_absolute_paths
+from raylm.training.resolve import make_paths_absolute, resolve
 from tests.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -73,7 +73,7 @@ def test_each_strategy_measures_the_same_accuracy(
 def test_tasks_are_checked_before_the_run_starts(tiny_model_dir: Path, tmp_path: Path) -> None:
     (tmp_path / "gsm8k.jsonl").write_text(json.dumps({"question": "1 + 1?", "answer": "#### 2"}))
     settings = [f"evaluation.task_data={tmp_path}", "evaluation.tasks=gsm8k"]
-    config = with_absolute_paths(make_config(tiny_model_dir, tmp_path / "run", *settings))
+    config = make_paths_absolute(make_config(tiny_model_dir, tmp_path / "run", *settings))
     with pytest.raises(ConfigError, match="the model has to write answers for gsm8k"):
         resolve(config)
     (tmp_path / "piqa.jsonl").write_text('{"goal": "Sit.", "sol1": "a", "sol2": "b", "label": 0}')
