@@ -268,9 +268,9 @@ def describe_existing_result(run: RunDir) -> str | None:
     """Describes a result that shows that a run has had a checkpoint, such as its exported model. None if it has
     none."""
     results = {"export/config.json": "an exported model", "adapter/adapter_config.json": "an exported adapter"}
-    if run.address:  # the folder of a node can be that of an older run
+    if run.uri:  # the folder of a node can be that of an older run
         results[METRICS_FILE] = "metrics"  # which are copied at the end
-        return next((text for name, text in results.items() if is_stored(join_url(run.address, name))), None)
+        return next((text for name, text in results.items() if is_stored(join_url(run.uri, name))), None)
     if run.saved_step.is_file():
         results[run.saved_step.name] = f"trained at least up to step {run.saved_step.read_text()}"
     return next((text for name, text in results.items() if (run.path / name).is_file()), None)
@@ -292,13 +292,13 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
             check_writable(config.checkpoint.mirror)
             if not config.training.resume:
                 check_unused(config.checkpoint.mirror)
-        if run.address and not (config.training.resume or config.run.overwrite) and describe_existing_result(run):
+        if run.uri and not (config.training.resume or config.run.overwrite) and describe_existing_result(run):
             remedy = "Choose another run.dir, or replace it with run.overwrite=true."
-            raise RunDirError(format_path(run.address), "contains another run.", remedy)
+            raise RunDirError(format_path(run.uri), "contains another run.", remedy)
         _delete([run.start, *run.ranks.glob("session-*")])
         run.start.mkdir()
         run.ranks.mkdir(exist_ok=True)
-        run.session.touch()
+        run.attempt_marker.touch()
         yield run
 
 

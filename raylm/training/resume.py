@@ -59,14 +59,14 @@ def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
     resume = config.training.resume
     if resume != "auto":
         return resume
-    if not run.address and (newest := find_newest_checkpoint(run.checkpoints)):  # else a node can have an old copy
+    if not run.uri and (newest := find_newest_checkpoint(run.checkpoints)):  # else a node can have an old copy
         return str(newest)
     return find_newest_in_mirror(config.checkpoint.mirror) if config.checkpoint.mirror else None
 
 
 def find_origin(config: TrainConfig, run: RunDir) -> str | None:
     """Returns the checkpoint of another run that this one has started from, if it has none of its own yet."""
-    if config.training.resume != "auto" or run.address or locate_checkpoint(config, run):
+    if config.training.resume != "auto" or run.uri or locate_checkpoint(config, run):
         return None
     attempts = read_attempts(run.path)
     return attempts[-1].origin if attempts else None
@@ -127,13 +127,11 @@ def _at_checkpoint(checkpoint: Path, *, origin: str | None = None, unsaved: Atte
 
 def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None:
     """Checks that a run without a checkpoint may start again from `origin`. Returns `ResumePoint.unsaved`."""
-    if not run.address and list_checkpoint_folders(run.checkpoints):
+    if not run.uri and list_checkpoint_folders(run.checkpoints):
         raise CheckpointError(str(run.checkpoints), "contains no complete checkpoint.", _START_AGAIN)
     if result := describe_existing_result(run):
         problem = f"has {result}, but no checkpoint to continue from. Starting again would replace its results."
-        raise RunDirError(
-            format_path(run.address or str(run.path)), problem, f"Restore the checkpoint. Or: {_START_AGAIN}"
-        )
+        raise RunDirError(format_path(run.uri or str(run.path)), problem, f"Restore the checkpoint. Or: {_START_AGAIN}")
     unsaved = _find_unsaved(run)
     if unsaved and unsaved.origin != origin:
         problem = f"contains a run that has started from {unsaved.origin or 'the base model'}."
@@ -147,7 +145,7 @@ def _find_unsaved(run: RunDir) -> Attempt | None:
     has_steps = any(line["step"] for line in read_metrics(run.path))
     has_rounds = any(path.is_file() and path.stat().st_size for path in run.rollouts.glob("*"))
     attempts = read_attempts(run.path)
-    return attempts[-1] if attempts and (has_steps or has_rounds) and not run.address else None
+    return attempts[-1] if attempts and (has_steps or has_rounds) and not run.uri else None
 
 
 def describe_resume(config: TrainConfig, step: int, num_steps: int, former: int | None) -> str:

@@ -83,8 +83,8 @@ def run_training(
         probe = read_probe(run.export if exported else run.adapter) if exported or has_adapter else None
         write_end_event(run, outcome, model=export_dir or adapter_dir)
         report = write_run_report(run.path)
-        if run.address:
-            copy_results(run.path, run.address, only_files=True)
+        if run.uri:
+            copy_results(run.path, run.uri, only_files=True)
         return TrainResult(
             run_dir=str(run.path),
             export_dir=export_dir,
@@ -126,7 +126,7 @@ def write_end_event(run: RunDir, outcome: WorkerResult, *, model: str | None = N
 
 def _place(run: RunDir, folder: Path) -> str:
     """Returns the path of an exported folder, or its address in object storage."""
-    return join_url(run.address, folder.name) if run.address else str(folder)
+    return join_url(run.uri, folder.name) if run.uri else str(folder)
 
 
 def check_results(job: WorkerJob, outcome: WorkerResult) -> None:
@@ -143,15 +143,15 @@ def check_results(job: WorkerJob, outcome: WorkerResult) -> None:
 
 
 def _missing_result(job: WorkerJob, outcome: WorkerResult) -> str | None:
-    """Returns the first result that this machine does not see, or None. The storage of `run.address` is checked by the
+    """Returns the first result that this machine does not see, or None. The storage of `run.uri` is checked by the
     workers, which raise an error if they cannot write there."""
     newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
     saves = job.replay is None or job.replay.saves
-    if saves and not job.run.address and (newest is None or read_meta(newest).step < outcome.steps):
+    if saves and not job.run.uri and (newest is None or read_meta(newest).step < outcome.steps):
         return f"the checkpoint of step {outcome.steps}"
     has_new_steps = outcome.steps > (job.attempts[-1].first_step if job.attempts else 0)
     if has_new_steps and not outcome.stopped and read_latest_metrics(job.run.path).get("step", 0) < outcome.steps:
         return f"the last line of {METRICS_FILE}"
-    if outcome.exported_step is not None and not (job.run.address or job.run.export.is_dir()):
+    if outcome.exported_step is not None and not (job.run.uri or job.run.export.is_dir()):
         return "the exported model"
     return None

@@ -78,8 +78,8 @@ def find_resources(config: TrainConfig, run: RunDir) -> Resources:
     }
     check_nodes(config, hosts)
     # Nodes that join later are checked by their workers.
-    if not run.address and (names := find_missing([str(run.session)], hosts, os.W_OK)):
-        raise make_unshared_error(run, names[str(run.session)])
+    if not run.uri and (names := find_missing([str(run.attempt_marker)], hosts, os.W_OK)):
+        raise make_unshared_error(run, names[str(run.attempt_marker)])
     if missing := find_missing(list_worker_inputs(config), hosts):
         file, found = next(iter(missing.items()))
         remedy = "Copy it to a folder that all nodes share."

@@ -83,7 +83,7 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
     from ray import train
 
     config = job.config
-    if job.run.address:
+    if job.run.uri:
         data = replace(data, driver=start_receiver(job.run))
     runs_here = may_use_driver and uses_local_ray() and not resources.use_gpu and config.strategy == "single"
     if runs_here:
@@ -214,7 +214,7 @@ def free_placement_group(run: RunDir) -> None:
 
 def find_start_checkpoint(job: WorkerJob) -> Path | None:
     """Returns the newest checkpoint of the run, else the one that the run resumes from, else None."""
-    if not job.run.address:
+    if not job.run.uri:
         return find_newest_checkpoint(job.run.checkpoints) or job.start_from
     mirrored = find_newest_in_mirror(job.config.checkpoint.mirror or "")
     return job.run.checkpoints / get_basename(mirrored) if mirrored else job.start_from
@@ -367,7 +367,7 @@ def _share_files(job: WorkerJob, driver: Any) -> AbstractContextManager[None]:
     instead. Raises ClusterError."""
     import ray.train
 
-    if job.run.session.is_file():
+    if job.run.attempt_marker.is_file():
         return contextlib.nullcontext()
     if driver is None:
         raise make_unshared_error(job.run, [socket.gethostname()])
@@ -405,7 +405,7 @@ def _agree_on_start(
     windows = None
     if rank == 0:
         start_from = find_start_checkpoint(job)
-        if job.run.address:
+        if job.run.uri:
             update_checkpoints(job, start_from)
         if job.config.data.window_tokens:
             from raylm.data.batching.streaming import WindowReader
@@ -415,7 +415,7 @@ def _agree_on_start(
             windows.prepare.remote(job.count_planned_steps(start_from))
         if world_size == 1:
             return start_from, windows, None
-        receiver = start_receiver(job.run) if job.run.address else None
+        receiver = start_receiver(job.run) if job.run.uri else None
         # A reference, because Ray Train broadcasts only up to 1 kB.
         selected = start_from, ray.put((windows, receiver, ray.get_runtime_context().get_node_id()))
     start_from, others = broadcast_from_rank_zero(selected)

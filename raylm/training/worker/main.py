@@ -180,8 +180,8 @@ def run_worker(
         exported = export_at_end(job, strategy)
         exported_step = exported.step if exported.export_dir else None
         for folder in filter(None, (exported.adapter_dir, exported.export_dir)):
-            if job.run.address:
-                copy_results(Path(folder), join_url(job.run.address, Path(folder).name))
+            if job.run.uri:
+                copy_results(Path(folder), join_url(job.run.uri, Path(folder).name))
     return WorkerResult(run.step, run.stopped, exported_step)
 
 

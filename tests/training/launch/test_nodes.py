@@ -126,7 +126,7 @@ def other_node(ray_cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(nodes, "other_nodes", ray_cluster.nodes)
     run = RunDir(tmp_path, "token")
     run.ranks.mkdir()
-    run.session.touch()
+    run.attempt_marker.touch()
     return run
 
 
