@@ -17,7 +17,7 @@ from typing import Any
 from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.sources.resolve import list_files
-from raylm.evaluation.loglikelihood import Scorer
+from raylm.evaluation.loglikelihood import LoglikelihoodScorer
 from raylm.evaluation.tasks import Question, read_questions
 
 BATCH_SIZES = (1, 8, 32)
@@ -49,7 +49,7 @@ def accuracy(questions: list[Question], scores: list[list[float]], *, per_charac
     return right / len(questions)
 
 
-def compare(scorer: Scorer, harness: Any, task: TaskConfig, questions: list[Question]) -> dict[str, Any]:
+def compare(scorer: LoglikelihoodScorer, harness: Any, task: TaskConfig, questions: list[Question]) -> dict[str, Any]:
     """Scores the questions with both tools."""
     trials = {}
     for size in BATCH_SIZES:
@@ -90,7 +90,7 @@ def main() -> None:
         prompt = "{{ query }}" + ("" if name == "openbook_qa" else "\nAnswer:")
         data = SourceConfig(path=f"{options.data}/{name}.jsonl")
         tasks[name] = TaskConfig(data=data, prompt=prompt, choices="choices", answer="gold")
-    scorer = Scorer(EvaluateConfig(model=options.model, tasks=tuple(tasks), precision="fp32"), [])
+    scorer = LoglikelihoodScorer(EvaluateConfig(model=options.model, tasks=tuple(tasks), precision="fp32"), [])
     scorer.load(options.model, needs_chat=False)
     harness = HFLM(pretrained=options.model, dtype="float32", device=str(scorer._device), batch_size=1)
     report = {}

@@ -16,7 +16,7 @@ from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.folder_loss import measure_loss
-from raylm.evaluation.tasks import read_raw
+from raylm.evaluation.tasks import read_source_rows
 from raylm.weights.hub import resolve_source_folder
 from raylm.weights.quantization import quantize
 
@@ -29,7 +29,7 @@ def main() -> None:
     parser.add_argument("--rounded", default="int8,fp8,int4", help="types to measure with plain rounding")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     options = parser.parse_args()
-    rows = read_raw(list_files([SourceConfig(path=options.data)]), options.rows)
+    rows = read_source_rows(list_files([SourceConfig(path=options.data)]), options.rows)
     with tempfile.TemporaryDirectory() as scratch:
         known = Path(scratch, "known.jsonl")
         held_out = Path(scratch, "held-out.jsonl")

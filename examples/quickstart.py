@@ -10,7 +10,7 @@ from pathlib import Path
 from examples_support import GENERAL, IDENTITY, print_answers  # in this folder
 
 import raylm
-from raylm.evaluation.report import text_of
+from raylm.evaluation.report import format_results
 
 HERE = Path(__file__).parent
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -36,7 +36,9 @@ def main() -> None:
         }
     )
     print_answers(comparison.answers)
-    print(f"\nIs the model better, and did it forget anything?\n{text_of(comparison.results, comparison.unused)}")
+    print(
+        f"\nIs the model better, and did it forget anything?\n{format_results(comparison.results, comparison.unused)}"
+    )
     print(f"\nreports       {result.report}, {comparison.report}")
     print(f"talk to it    .venv/bin/raylm chat {result.run_dir}")
     print(f"serve it      .venv/bin/raylm serve {result.run_dir}")

@@ -42,7 +42,7 @@ class RowRefused(Exception):
         self.result = {"error": problem, "error_kind": kind}
 
 
-class Client:
+class ApiClient:
     """A connection to a server. url: its address without password, query and model name."""
 
     def __init__(self, address: str, api_key_env: str, options_setting: str = "request_options") -> None:
@@ -50,7 +50,7 @@ class Client:
         of the requests, for messages. Raises ConfigError for an invalid address."""
         import openai
 
-        self.url = without_secrets(address).partition("#")[0]
+        self.url = strip_url_secrets(address).partition("#")[0]
         self._api_key_env = api_key_env
         self._options_setting = options_setting
         parts = urlsplit(address)
@@ -187,15 +187,15 @@ class Client:
         return " ".join(reason.split()).rstrip(".")
 
 
-def is_address(model: str) -> bool:
+def is_server_url(model: str) -> bool:
     """Returns whether a model is the address of a server."""
     return model.lower().startswith(("http://", "https://"))
 
 
-def without_secrets(model: str) -> str:
+def strip_url_secrets(model: str) -> str:
     """Returns an address without its user, password and query, and other models unchanged. Raises ConfigError for an
     invalid address, without showing it."""
-    if not is_address(model):
+    if not is_server_url(model):
         return model
     try:
         parts = urlsplit(model)
@@ -208,7 +208,7 @@ def without_secrets(model: str) -> str:
     return parts._replace(netloc=parts.netloc.rpartition("@")[2], query="").geturl()
 
 
-def check_options(options: Mapping[str, Any], setting: str) -> None:
+def check_request_options(options: Mapping[str, Any], setting: str) -> None:
     """Raises ConfigError for parameters of requests that raylm sets itself, and for secrets."""
     check_no_secrets(options, setting)
     for key in [*options, *(options.get("extra_body") or ())]:

@@ -53,7 +53,7 @@ ISOLATIONS = (
 """The strongest first."""
 
 
-def runs(program: str) -> bool:
+def execute_program(program: str) -> bool:
     """Returns whether a Python program reaches the end of its last line within the limits. Raises ConfigError if no
     program can run on this system."""
     return _run(program, select_isolation())

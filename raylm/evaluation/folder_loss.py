@@ -15,9 +15,9 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
-from raylm.evaluation.loglikelihood import Scorer, choose_precision
+from raylm.evaluation.loglikelihood import LoglikelihoodScorer, choose_precision
 from raylm.evaluation.run import BATCH_ROWS
-from raylm.evaluation.tasks import read_raw
+from raylm.evaluation.tasks import read_source_rows
 from raylm.models.layerwise import upcast_weights
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.load import FrozenModel, load_checked
@@ -46,16 +46,16 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     Raises DataError if no row can be scored, and ModelError if `raylm evaluate` does not support the model.
     """
     files = list_files(config.data)
-    rows = read_raw(files, None)
+    rows = read_source_rows(files, None)
     num_characters = sum(len(row.raw.text or "") for row in rows)
     limit = max(_MIN_ROWS, len(rows) * MAX_CHARACTERS // max(1, num_characters))
     is_limited = limit < len(rows)
     if is_limited:
-        rows = read_raw(files, limit)
+        rows = read_source_rows(files, limit)
     section = ModelConfig(path=str(folder))
     device = torch.device("cpu")
     precision = choose_precision(config.precision, str(folder), device)
-    scorer = Scorer(config, files)
+    scorer = LoglikelihoodScorer(config, files)
     scorer.load_tokenizer(section, needs_chat=False)
     use = make_command_model_use(section, config.max_seq_len, scores=False)
     use = replace(use, kept_rows=lambda shape: slice(None), shares_prompts=False)  # only questions have shared prompts

@@ -16,8 +16,8 @@ from raylm.data.sources.readers import read_rows
 from raylm.data.templates.reasoning import ReasoningMarkers, get_final_answer
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.errors import ConfigError, DataError, RunDirError
-from raylm.evaluation.api_client import is_address
-from raylm.evaluation.served_model import check_server, write_texts
+from raylm.evaluation.api_client import is_server_url
+from raylm.evaluation.served_model import generate_with_server, send_trial_request
 from raylm.evaluation.tasks import Question
 from raylm.inference.generate import run_generation
 from raylm.models.folder import find_exported_model, resolve_model_folder
@@ -38,7 +38,7 @@ REWARD_ERRORS = (_UNSCORED[Status.FAILED], _UNSCORED[Status.DIVERGED])
 """Kinds of errors after which the next evaluation rates the texts again."""
 
 
-def write_answers(
+def run_generative_task(
     config: EvaluateConfig, model: str, folder: Path, name: str, task: TaskConfig, questions: Sequence[Question]
 ) -> list[Line]:
     """Returns the result of each question. folder: folder for the texts, which a killed evaluation continues.
@@ -60,20 +60,22 @@ def write_answers(
     texts = {row["id"]: _cut_answer(row, task.stop) for row in stored}
     if task.rewards:
         markers = _markers_of(config, model, task)
-        return rate(config, task, questions, [texts[question.id] for question in questions], markers)
-    lines = [judge(task, question, texts[question.id]) for question in questions]
+        return score_with_rewards(config, task, questions, [texts[question.id] for question in questions], markers)
+    lines = [grade_completion(task, question, texts[question.id]) for question in questions]
     if all(line.get("answer") is None for line in lines):
         problem = f"no answer matches the pattern of the task {name}."
         raise DataError(str(written), problem, "Read the answers, then change pattern, prompt or max_tokens.")
     return lines
 
 
-def try_server(config: EvaluateConfig, address: str, task: TaskConfig, questions: Sequence[Question]) -> None:
+def check_server_supports_task(
+    config: EvaluateConfig, address: str, task: TaskConfig, questions: Sequence[Question]
+) -> None:
     """Sends a trial request. Raises ServingError if the server cannot answer the task."""
-    check_server(config, address, _for_engine(task), _rows_of(questions))
+    send_trial_request(config, address, _for_engine(task), _rows_of(questions))
 
 
-def check_functions(rewards: Rewards, row: str, *, has_server: bool) -> PromptUse:
+def check_task_rewards(rewards: Rewards, row: str, *, has_server: bool) -> PromptUse:
     """Raises ConfigError for reward functions that cannot be loaded or need arguments that they would not get, and
     ModelError for models that are no reward models. row: see Question. has_server: whether a server answers.
 
@@ -113,8 +115,8 @@ def _for_engine(task: TaskConfig) -> TaskConfig:
 def _write(
     config: EvaluateConfig, model: str, task: TaskConfig, rows: Sequence[Line], written: Path, *, overwrite: bool
 ) -> None:
-    if is_address(model):
-        write_texts(config, model, task, rows, str(written), overwrite=overwrite)
+    if is_server_url(model):
+        generate_with_server(config, model, task, rows, str(written), overwrite=overwrite)
         return
     asked = written.with_suffix(".questions.jsonl")
     text = "".join(f"{json.dumps(row)}\n" for row in rows)
@@ -151,14 +153,14 @@ def _cut_answer(row: Line, stop: Sequence[str]) -> Line:
 
 def _markers_of(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[ReasoningMarkers, ...]:
     """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
-    if is_address(model):
+    if is_server_url(model):
         return ()
     tokenizer = load_tokenizer(resolve_model_folder(find_exported_model(model)))
     settings = {task.data.template or config.template} - {PLAIN}
     return find_reasoning_markers(settings, tokenizer, model, config.chat_template_kwargs)
 
 
-def rate(
+def score_with_rewards(
     config: EvaluateConfig,
     task: TaskConfig,
     questions: Sequence[Question],
@@ -169,7 +171,7 @@ def rate(
     from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
 
     # Two models must get the same arguments, and a server returns no ids.
-    has_ids = not any(is_address(model) for model in (config.model, config.against) if model)
+    has_ids = not any(is_server_url(model) for model in (config.model, config.against) if model)
     groups = {
         place: RolloutGroup(question.row, [_full_answer(text)], [text["token_ids"]] if has_ids else None)
         for place, (question, text) in enumerate(zip(questions, texts, strict=True))
@@ -205,7 +207,7 @@ def _rated(question: Question, text: Line, score: Score | None) -> Line:
     }
 
 
-def judge(task: TaskConfig, question: Question, row: Line) -> Line:
+def grade_completion(task: TaskConfig, question: Question, row: Line) -> Line:
     """Compares the last match of the pattern with the correct answer. Thinking is not part of the answer.
 
     A text without a match is wrong, and so is one that was truncated.

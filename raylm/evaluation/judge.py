@@ -19,9 +19,9 @@ from raylm.config.evaluation import JudgeConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.reasoning import get_final_answer, split_reasoning
 from raylm.errors import ConfigError, DataError
-from raylm.evaluation.api_client import Client, RowRefused, check_options, is_address
-from raylm.evaluation.statistics import mcnemar
-from raylm.evaluation.tasks import read_raw
+from raylm.evaluation.api_client import ApiClient, RowRefused, check_request_options, is_server_url
+from raylm.evaluation.statistics import compute_mcnemar_p_value
+from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.inference.fingerprint import describe
 from raylm.inference.result_log import ResultLog
@@ -93,12 +93,12 @@ class JudgeResult:
 
 def run_judge(config: JudgeConfig) -> JudgeResult:
     """Judges all pairs, or those that a killed call has left. Raises RaylmError."""
-    check_options(config.options, "options")
-    if not is_address(config.url):
+    check_request_options(config.options, "options")
+    if not is_server_url(config.url):
         raise ConfigError("url", "does not begin with http:// or https://.", "Write http://HOST:PORT/v1.")
-    client = Client(config.url, config.api_key_env, "options")
+    client = ApiClient(config.url, config.api_key_env, "options")
     files = list_files([SourceConfig(path=path) for path in (config.old, config.new)], "the files of answers")
-    old, new = ([json.loads(row.raw.text or "{}") for row in read_raw([file], None)] for file in files)
+    old, new = ([json.loads(row.raw.text or "{}") for row in read_source_rows([file], None)] for file in files)
     if [_turns(line, answers=False) for line in old] != [_turns(line, answers=False) for line in new]:
         raise DataError(config.new, f"has other questions than {config.old}.", "Answer the same data with both models.")
     pairs = [{"id": place, **_pair(*lines)} for place, lines in enumerate(zip(old, new, strict=True))]
@@ -118,7 +118,7 @@ def _summarize(output: str, lines: Sequence[Line]) -> JudgeResult:
     losses = points[0.0]
     num_failed = points[None]
     num_judged = len(lines) - num_failed
-    p_value = mcnemar(wins, losses)
+    p_value = compute_mcnemar_p_value(wins, losses)
     verdict = decide_verdict(p_value, is_better=wins > losses, num_rows=num_judged)
     doubts = [f"too few pairs for a verdict ({num_judged})"] if verdict == "cannot tell" else []
     # Such pairs are ties, so a judge that always answers A would let every model pass.
@@ -132,7 +132,7 @@ def _summarize(output: str, lines: Sequence[Line]) -> JudgeResult:
     return JudgeResult(output, wins, points[0.5], losses, p_value, num_failed, verdict, group_unused(lines), check)
 
 
-def _judge_all(client: Client, config: JudgeConfig, pairs: Sequence[Line], answers: ResultLog) -> None:
+def _judge_all(client: ApiClient, config: JudgeConfig, pairs: Sequence[Line], answers: ResultLog) -> None:
     waiting = [pair for place, pair in enumerate(pairs) if not any(a <= place < b for a, b in answers.done(0))]
     size = sum(len(_prompt(config, pair, "old", "new")) for pair in waiting) // 2  # two orders, 4 characters per token
     requests = format_count(2 * len(waiting), "request")
@@ -155,7 +155,7 @@ def _pair(old: Line, new: Line) -> Line:
     return {"question": question, "old": answers[0], "new": answers[1], "reference": new.get("reference")}
 
 
-def _judge(client: Client, config: JudgeConfig, pair: Line) -> Line:
+def _judge(client: ApiClient, config: JudgeConfig, pair: Line) -> Line:
     """Returns the verdict about a pair. `points` is 1 if the new answer is better, 0.5 for a tie, else 0."""
     if pair["old"] is None or pair["new"] is None:
         return {**pair, "error": "an answer is missing.", "error_kind": "no answer"}

@@ -43,7 +43,7 @@ class Likelihood:
     is_greedy: bool
 
 
-class Scorer:
+class LoglikelihoodScorer:
     """A model that scores rows and questions."""
 
     def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile]) -> None:

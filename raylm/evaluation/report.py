@@ -15,10 +15,10 @@ from raylm.evaluation.statistics import (
     Difference,
     Estimate,
     Line,
-    chance,
-    compare,
+    compare_paired,
+    compute_chance_accuracy,
     correct_p_values,
-    estimate,
+    estimate_metric,
 )
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.runs.reports.html import write_page
@@ -87,7 +87,7 @@ def _read_lines(file: Path) -> list[Line]:
     return lines
 
 
-def summarize(models: Mapping[str, Results], metrics: Sequence[str] = ()) -> list[TaskResult]:
+def summarize_results(models: Mapping[str, Results], metrics: Sequence[str] = ()) -> list[TaskResult]:
     """Returns the metrics of each task, and the difference between two models. models: name -> results, the new model
     last. metrics: names; by default those that fit the task. Raises DataError."""
     first, *others = models.values()
@@ -157,12 +157,12 @@ def _summarize(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequenc
             rows=len(common),
             skipped=len({line["id"] for lines in models.values() for line in lines}) - len(common),
             notes={model: counts for model, lines in models.items() if (counts := _count_notes(lines))},
-            scores={model: estimate(metric, lines) for model, lines in zip(models, aligned, strict=True)},
-            chance=chance(new) if metric.is_accuracy else None,
+            scores={model: estimate_metric(metric, lines) for model, lines in zip(models, aligned, strict=True)},
+            chance=compute_chance_accuracy(new) if metric.is_accuracy else None,
         )
         if len(models) > 1:
             is_comparable = metric.size != "tokens" or _have_same_tokens(old, new)
-            result = replace(result, difference=compare(metric, old, new), is_comparable=is_comparable)
+            result = replace(result, difference=compare_paired(metric, old, new), is_comparable=is_comparable)
         if len(models) > 1 and metric.is_accuracy:
             pairs = [(row, one["correct"], other["correct"]) for row, one, other in zip(common, old, new, strict=True)]
             result = replace(
@@ -215,35 +215,35 @@ def _with_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
     return judged
 
 
-def table(results: Sequence[TaskResult]) -> list[list[str]]:
+def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
     """Returns the cells of a table with a row for each task and metric. The first row has the headings."""
     names = list(results[0].scores)
     is_comparison = len(names) > 1
     last = ["difference", "95 % interval", "verdict"] if is_comparison else ["95 % interval", "chance"]
     rows = [["task", "metric", "rows", *names, *last]]
     for one in results:
-        scores = [show(one.metric, score.value) for score in one.scores.values()]
+        scores = [format_metric(one.metric, score.value) for score in one.scores.values()]
         if one.difference:
             change = one.difference
-            interval = f"{show(one.metric, change.low, sign='+')} to {show(one.metric, change.high, sign='+')}"
+            interval = f"{format_metric(one.metric, change.low, sign='+')} to {format_metric(one.metric, change.high, sign='+')}"
             p_value = "p < 0.001" if change.p_value < 0.001 else f"p = {change.p_value:.2g}"
-            more = [show(one.metric, change.value, sign="+"), interval, f"{one.verdict} ({p_value})"]
+            more = [format_metric(one.metric, change.value, sign="+"), interval, f"{one.verdict} ({p_value})"]
         else:
             (score,) = one.scores.values()
-            interval = f"{show(one.metric, score.low)} to {show(one.metric, score.high)}"
-            more = [interval, "" if one.chance is None else show(one.metric, one.chance)]
+            interval = f"{format_metric(one.metric, score.low)} to {format_metric(one.metric, score.high)}"
+            more = [interval, "" if one.chance is None else format_metric(one.metric, one.chance)]
         rows.append([one.task, one.metric, f"{one.rows:,}", *scores, *more])
     return rows
 
 
-def show(metric: str, value: float, *, sign: str = "") -> str:
+def format_metric(metric: str, value: float, *, sign: str = "") -> str:
     """Formats the value of a metric. sign: `+` to show the sign of positive values too."""
     return f"{value:{sign}.1%}".replace("%", " %") if METRICS[metric].is_accuracy else f"{value:{sign}.4g}"
 
 
-def text_of(results: Sequence[TaskResult], unused: Unused) -> str:
+def format_results(results: Sequence[TaskResult], unused: Unused) -> str:
     """Returns the table for a terminal, and lines about rows that were not complete or not used."""
-    return "\n".join([*align_columns(table(results)), *_notes(results, unused)])
+    return "\n".join([*align_columns(build_results_table(results)), *_notes(results, unused)])
 
 
 def _notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
@@ -258,9 +258,9 @@ def _notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
     return lines + _explain_verdicts(results)
 
 
-def write_report(folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results]) -> Path:
+def write_evaluation_report(folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results]) -> Path:
     """Writes report.html with the table and the answers. Returns its path."""
-    headings, *rows = table(results)
+    headings, *rows = build_results_table(results)
     return write_page(
         folder,
         Path(__file__).with_name("report.html.jinja"),
@@ -268,11 +268,11 @@ def write_report(folder: Path, results: Sequence[TaskResult], models: Mapping[st
         names=list(models),
         rows=[dict(zip(headings, cells, strict=True)) for cells in rows],
         notes=_notes(results, find_unused(models)),
-        answers=answers_of(models),
+        answers=collect_answers(models),
     )
 
 
-def answers_of(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:
+def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:
     """Returns the answers of the models side by side for each task, those with the largest change first. models: name
     -> results, the new model last. Choices are listed only if they have changed, after the tasks with written answers.
     """
@@ -297,7 +297,7 @@ def answers_of(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]
     return {task: shown[task] for task in sorted(shown, key=lambda task: "choices" in new[task][0]) if shown[task]}
 
 
-def text_of_answers(answers: Mapping[str, Sequence[Mapping[str, str]]]) -> list[str]:
+def format_answers(answers: Mapping[str, Sequence[Mapping[str, str]]]) -> list[str]:
     """Returns lines for a terminal with the first answers of the first task that has some."""
     for task, rows in answers.items():
         lines = [f"\nanswers to {task}, the largest changes first:"]

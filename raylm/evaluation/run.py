@@ -29,24 +29,29 @@ from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
-from raylm.evaluation.api_client import is_address, without_secrets
-from raylm.evaluation.generative import REWARD_ERRORS, check_functions, try_server, write_answers
+from raylm.evaluation.api_client import is_server_url, strip_url_secrets
+from raylm.evaluation.generative import (
+    REWARD_ERRORS,
+    check_server_supports_task,
+    check_task_rewards,
+    run_generative_task,
+)
 from raylm.evaluation.harness import read_task
-from raylm.evaluation.loglikelihood import Line, Scorer
+from raylm.evaluation.loglikelihood import Line, LoglikelihoodScorer
 from raylm.evaluation.report import (
     TaskResult,
     Unused,
-    answers_of,
     check_results,
+    collect_answers,
     find_unused,
+    format_answers,
+    format_results,
     read_results,
-    summarize,
-    text_of,
-    text_of_answers,
-    write_report,
+    summarize_results,
+    write_evaluation_report,
 )
-from raylm.evaluation.served_model import check_settings, with_name
-from raylm.evaluation.tasks import check_tests_can_fail, load_tasks, questions_of, read_raw
+from raylm.evaluation.served_model import add_model_name, check_server_settings
+from raylm.evaluation.tasks import build_dataset_questions, check_tests_can_fail, load_tasks, read_source_rows
 from raylm.evaluation.verdicts import Check
 from raylm.inference.fingerprint import describe
 from raylm.inference.progress import Progress
@@ -86,7 +91,9 @@ class EvaluationResult:
     check: Check
 
     def __str__(self) -> str:
-        return "\n".join([text_of(self.results, self.unused), *text_of_answers(self.answers), f"report: {self.report}"])
+        return "\n".join(
+            [format_results(self.results, self.unused), *format_answers(self.answers), f"report: {self.report}"]
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,17 +120,17 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     loaded."""
     config = _with_data(config)
     jobs = _read_jobs(config)
-    check_settings(config, [job.task for job in jobs if job.task])
-    models = [with_name(model, config.api_key_env) for model in (config.against, config.model) if model]
-    names = {model_name(model): model for model in models}
+    check_server_settings(config, [job.task for job in jobs if job.task])
+    models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
+    names = {derive_folder_name(model): model for model in models}
     if config.against and len(names) == 1:
         raise ConfigError(
             "against",
-            f"{' and '.join(map(without_secrets, models))} would write to the same folder, {next(iter(names))}.",
+            f"{' and '.join(map(strip_url_secrets, models))} would write to the same folder, {next(iter(names))}.",
             "Evaluate them with different values of output, then compare the folders with --compare.",
         )
     for model in models:
-        if is_address(model):
+        if is_server_url(model):
             _check_server(config, model, jobs)
         else:
             _check_local_model(config, find_exported_model(model), jobs)
@@ -131,7 +138,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     with ExitStack() as stack:
         work: list[Work] = []
         for name, path in names.items():
-            model = path if is_address(path) else resolve_model_folder(find_exported_model(path))
+            model = path if is_server_url(path) else resolve_model_folder(find_exported_model(path))
             try:
                 folders[name].mkdir(parents=True, exist_ok=True)
             except OSError as error:
@@ -141,7 +148,9 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
                 work += [] if answers.is_finished else [(model, job, answers)]
         for model, job, answers in work:  # these come first, while no other model uses the GPU
             if job.task and job.is_written:
-                lines = write_answers(config, model, answers.work.parent / "answers", job.name, job.task, job.rows)
+                lines = run_generative_task(
+                    config, model, answers.work.parent / "answers", job.name, job.task, job.rows
+                )
                 answers.add_lines(0, lines, len(lines))
                 answers.finish([0])
         scored = [one for one in work if not one[1].is_written]
@@ -156,16 +165,18 @@ def compare_folders(
     """Compares results without loading a model, and writes the page into the last folder. folders: model -> its
     folder, the new model last. Raises DataError."""
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
-    results = summarize(models, metrics)
-    report = write_report(list(folders.values())[-1], results, models)
+    results = summarize_results(models, metrics)
+    report = write_evaluation_report(list(folders.values())[-1], results, models)
     paths = {name: str(folder) for name, folder in folders.items()}
     unused = find_unused(models)
-    return EvaluationResult(results, paths, str(report), answers_of(models), unused, check_results(results, unused))
+    return EvaluationResult(
+        results, paths, str(report), collect_answers(models), unused, check_results(results, unused)
+    )
 
 
-def model_name(model: str) -> str:
+def derive_folder_name(model: str) -> str:
     """Returns the name of a model's folder: `runs/tiny/export` becomes tiny, `org/model` becomes model."""
-    model = model.partition("#")[2] if is_address(model) else model
+    model = model.partition("#")[2] if is_server_url(model) else model
     parts = [part for part in re.split(r"[/\\]", model.removesuffix(".gguf")) if part not in _GENERIC_NAMES]
     return re.sub(r"[^\w.-]+", "_", parts[-1] if parts else "model")
 
@@ -204,7 +215,7 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
     for source in config.data:
         files = list_files([source], "the setting data")
         if config.rewards:
-            found = questions_of(config, files, read_raw(files, config.limit))
+            found = build_dataset_questions(config, files, read_source_rows(files, config.limit))
             answered = TaskConfig(
                 data=source, prompt="a row", chat=True, max_tokens=config.max_tokens, rewards=config.rewards
             )
@@ -212,16 +223,16 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
             continue
         check_first_rows(files, config.role_map, ObjectiveConfig(), on_bad_row="error")
         # The tokenizer of the rows knows the files of all datasets.
-        rows = [replace(row, file=row.file + num_files) for row in read_raw(files, config.limit)]
+        rows = [replace(row, file=row.file + num_files) for row in read_source_rows(files, config.limit)]
         samples = min(config.sample_completions, len(rows))
         for place in (number * len(rows) // samples for number in range(samples)):
             rows[place] = replace(rows[place], is_answered=True)
         num_files += len(files)
         jobs.append(_Job(source.metric_name, files, rows))
-    has_server = any(is_address(model) for model in (config.model, config.against) if model)
+    has_server = any(is_server_url(model) for model in (config.model, config.against) if model)
     for job in jobs:
         if job.task and job.task.rewards:
-            use = check_functions(job.task.rewards, job.rows[0].row, has_server=has_server)
+            use = check_task_rewards(job.task.rewards, job.rows[0].row, has_server=has_server)
             if job.task.data in config.data:  # the prompt of a declared task names its columns
                 warn_about_unused_content(job.files, config.role_map, use)
     names = [job.name for job in jobs]
@@ -236,10 +247,10 @@ def _check_server(config: EvaluateConfig, address: str, jobs: Sequence[_Job]) ->
         if not job.is_written:
             problem = f"a server cannot measure {job.name}, because it returns no log-probabilities of given answers."
             remedy = "Use tasks in which the model writes, such as gsm8k, or set rewards."
-            raise ConfigError(without_secrets(address), problem, remedy)
+            raise ConfigError(strip_url_secrets(address), problem, remedy)
     for job in jobs:
         assert job.task is not None
-        try_server(config, address, job.task, job.rows)
+        check_server_supports_task(config, address, job.task, job.rows)
 
 
 def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job]) -> None:
@@ -270,7 +281,7 @@ def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
 
 def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
     """Opens the results of a task. Raises RunDirError if they belong to another version of the model or the task."""
-    identity = describe(BaseConfig(), [without_secrets(model)], job.files)
+    identity = describe(BaseConfig(), [strip_url_secrets(model)], job.files)
     used = {
         "limit",
         "template",
@@ -302,7 +313,7 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
         if not config.overwrite:
             raise
         return ResultLog(output, identity, overwrite=True)
-    if results.totals.failed.keys().isdisjoint(REWARD_ERRORS) and not is_address(model):
+    if results.totals.failed.keys().isdisjoint(REWARD_ERRORS) and not is_server_url(model):
         return results
     results.close()
     return ResultLog(output, identity, overwrite=True)  # the texts have their own log, which decides about reuse
@@ -316,13 +327,13 @@ def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:
     """
     files = [file for source in config.data for file in list_files([source])]
     if config.num_replicas == 1 and _runs_on_this_cpu(config):
-        scorer = Scorer(config, files)
+        scorer = LoglikelihoodScorer(config, files)
         _score_models(work, scorer.load, lambda batches: itertools.starmap(scorer.score, batches))
         return
     with connect_to_ray(config.cluster_address, num_cpus=max(os.cpu_count() or 1, config.num_replicas)) as ray:
         use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
         cpus = 1 if use_gpu else max(1, int(ray.cluster_resources()["CPU"]) // len(ray.nodes()) // config.num_replicas)
-        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu))(Scorer)
+        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu))(LoglikelihoodScorer)
         scorers = [replica.remote(config, files) for _ in range(config.num_replicas)]
         pool = ray.util.ActorPool(scorers)
         try:

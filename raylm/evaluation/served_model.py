@@ -10,7 +10,15 @@ from typing import Any
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.templates.reasoning import build_completion_fields, parse_server_completion
 from raylm.errors import ConfigError
-from raylm.evaluation.api_client import BATCH_ROWS, Client, Line, RowRefused, check_options, is_address, without_secrets
+from raylm.evaluation.api_client import (
+    BATCH_ROWS,
+    ApiClient,
+    Line,
+    RowRefused,
+    check_request_options,
+    is_server_url,
+    strip_url_secrets,
+)
 from raylm.inference.result_log import ResultLog
 from raylm.utils.formatting import format_count, join_names
 
@@ -20,15 +28,15 @@ _LOCAL_SETTINGS = ("template", "max_seq_len", "precision", "num_replicas")
 """Settings that a server decides itself."""
 
 
-def check_settings(config: EvaluateConfig, tasks: Sequence[TaskConfig]) -> None:
+def check_server_settings(config: EvaluateConfig, tasks: Sequence[TaskConfig]) -> None:
     """Raises ConfigError for a setting that none of the models can use. Warns if only one of two models uses it."""
-    is_server = [is_address(model) for model in (config.model, config.against) if model]
+    is_server = [is_server_url(model) for model in (config.model, config.against) if model]
     changed = list(config.model_dump(include={*_LOCAL_SETTINGS, "request_options"}, exclude_defaults=True))
     if not any(is_server):
         if "request_options" in changed:
             raise ConfigError("request_options", "applies only to the address of a server.", "Remove it.")
         return
-    check_options(config.request_options, "request_options")
+    check_request_options(config.request_options, "request_options")
     if any(source.template not in (None, "auto") for source in [*config.data, *(task.data for task in tasks)]):
         changed.append("template")
     for name in _LOCAL_SETTINGS:
@@ -38,12 +46,12 @@ def check_settings(config: EvaluateConfig, tasks: Sequence[TaskConfig]) -> None:
             logger.warning("%s applies only to the local model. The server has its own settings.", name)
 
 
-def with_name(model: str, api_key_env: str) -> str:
+def add_model_name(model: str, api_key_env: str) -> str:
     """Adds the name of the model to the address of a server that has only one. Returns other models and addresses
     unchanged. Raises ConfigError if the server has several models, and ServingError if it does not answer."""
-    if not is_address(model) or "#" in without_secrets(model):
+    if not is_server_url(model) or "#" in strip_url_secrets(model):
         return model
-    client = Client(model, api_key_env)
+    client = ApiClient(model, api_key_env)
     names = client.list_models()
     if len(names) != 1:
         problem = f"has {format_count(len(names), 'model')}: {join_names(names)}."
@@ -51,10 +59,10 @@ def with_name(model: str, api_key_env: str) -> str:
     return f"{model.removesuffix('#')}#{names[0]}"
 
 
-def check_server(config: EvaluateConfig, address: str, task: TaskConfig, rows: Sequence[Line]) -> None:
-    """Asks the first question of a task, and further ones if the server refuses it. rows: see `write_texts`. Raises
-    ServingError if the server cannot answer the task."""
-    client = Client(address, config.api_key_env)
+def send_trial_request(config: EvaluateConfig, address: str, task: TaskConfig, rows: Sequence[Line]) -> None:
+    """Asks the first question of a task, and further ones if the server refuses it. rows: see `generate_with_server`.
+    Raises ServingError if the server cannot answer the task."""
+    client = ApiClient(address, config.api_key_env)
     lines = []
     for row in rows[:BATCH_ROWS]:
         lines.append(_ask(client, address.partition("#")[2], config, task, row))
@@ -63,7 +71,7 @@ def check_server(config: EvaluateConfig, address: str, task: TaskConfig, rows: S
     client.check_refusals(lines)
 
 
-def write_texts(
+def generate_with_server(
     config: EvaluateConfig, address: str, task: TaskConfig, rows: Sequence[Line], output: str, *, overwrite: bool
 ) -> None:
     """Writes answers in the form of `raylm generate`. rows: `id`, `messages` or a `prompt`, and optionally `tools` and
@@ -71,7 +79,7 @@ def write_texts(
 
     Raises RunDirError if the output has other answers, unless `overwrite` is set, and ServingError.
     """
-    client = Client(address, config.api_key_env)
+    client = ApiClient(address, config.api_key_env)
     name = address.partition("#")[2]
     options = {
         key: value for key, value in _options(config, task).items() if key not in ("extra_headers", "extra_query")
@@ -94,7 +102,7 @@ def _options(config: EvaluateConfig, task: TaskConfig) -> dict[str, Any]:
     return options
 
 
-def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
+def _ask(client: ApiClient, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
     """Returns the answer to a row, or why the server refuses it."""
     try:
         if task.chat:
@@ -105,7 +113,7 @@ def _ask(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, ro
         return {"id": row["id"], "answer": None, **refusal.result}
 
 
-def _ask_in_chat(client: Client, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
+def _ask_in_chat(client: ApiClient, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
     from raylm.rollouts.agents.environments import to_openai_format
 
     variables = config.chat_template_kwargs | row.get("chat_template_kwargs", {})

@@ -69,7 +69,7 @@ class Difference(Estimate):
     p_value: float
 
 
-def estimate(metric: Metric, lines: Sequence[Line]) -> Estimate:
+def estimate_metric(metric: Metric, lines: Sequence[Line]) -> Estimate:
     """Returns a metric of one model."""
     value, influence = _ratio(metric, lines)
     count = len(lines)
@@ -82,7 +82,7 @@ def estimate(metric: Metric, lines: Sequence[Line]) -> Estimate:
     return Estimate(value, value - margin, value + margin)
 
 
-def compare(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Difference:
+def compare_paired(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Difference:
     """Compares two models on the same rows, given in the same order.
 
     Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: normal
@@ -99,7 +99,9 @@ def compare(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Differe
         count = len(pairs) + 2
         center = (gained - lost) / (len(pairs) + 2)
         margin = Z * math.sqrt(max(0.0, (gained + lost + 1) / count - center**2) / count)
-        return Difference(change, max(-1.0, center - margin), min(1.0, center + margin), mcnemar(gained, lost))
+        return Difference(
+            change, max(-1.0, center - margin), min(1.0, center + margin), compute_mcnemar_p_value(gained, lost)
+        )
     error = _standard_error(new_influence - old_influence)
     p_value = math.erfc(abs(change) / error / math.sqrt(2)) if error else float(change == 0)
     if len(new) < MIN_ROWS:
@@ -107,7 +109,7 @@ def compare(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Differe
     return Difference(change, change - Z * error, change + Z * error, p_value)
 
 
-def mcnemar(gained: int, lost: int) -> float:
+def compute_mcnemar_p_value(gained: int, lost: int) -> float:
     """Returns the two-sided p-value of the exact McNemar test: a binomial test of the rows that only one model answers
     correctly."""
     count = gained + lost
@@ -125,7 +127,7 @@ def correct_p_values(p_values: Sequence[float]) -> list[float]:
     return corrected
 
 
-def chance(lines: Sequence[Line]) -> float | None:
+def compute_chance_accuracy(lines: Sequence[Line]) -> float | None:
     """Returns the accuracy without reading the questions: of random answers or, if all questions have the same choices,
     of the best one of them. None for rows without choices."""
     sizes = [len(line.get("choices", ())) for line in lines]

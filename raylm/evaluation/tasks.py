@@ -22,7 +22,7 @@ from raylm.data.sources.readers import READERS, RawRow, format_position, read_ro
 from raylm.data.sources.resolve import SourceFile, count_unused_records
 from raylm.data.tokenization.prompts import serialize_reward_arguments
 from raylm.errors import ConfigError, DataError, first_line, suggest_name
-from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, runs
+from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, execute_program
 from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
 
@@ -132,7 +132,7 @@ class SourceRow:
     is_answered: bool = False
 
 
-def read_raw(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
+def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
     """Returns the rows of a dataset. limit: maximum number of rows. They are spread evenly over the dataset, because
     many datasets are sorted by subject. Raises DataError for a file that cannot be read."""
     count_unused_records(files)
@@ -152,7 +152,7 @@ def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], lim
     ConfigError if the declaration is invalid."""
     render = _Renderer(name, task)
     questions = []
-    for row in read_raw(files, limit):
+    for row in read_source_rows(files, limit):
         try:
             if row.raw.text is None:
                 raise ValueError(row.raw.problem)
@@ -173,7 +173,9 @@ def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
         raise DataError(f"task {name}", problem, f"{END_WITH_ASSERTION}.")
 
 
-def questions_of(config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]) -> list[Question]:
+def build_dataset_questions(
+    config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
+) -> list[Question]:
     """Returns the rows of a dataset as questions that the model answers in its own words. Raises DataError.
 
     Recorded rows that cannot be asked are skipped with a warning, because clients have written them.
@@ -259,7 +261,7 @@ class _Renderer:
 
     def _runs(self, row: dict[str, Any], text: str) -> bool:
         assert self._program
-        return runs(self._program.render(row, text=text))
+        return execute_program(self._program.render(row, text=text))
 
 
 def _without_notes(text: str) -> str:

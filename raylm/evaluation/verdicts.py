@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, Line, mcnemar
+from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, Line, compute_mcnemar_p_value
 from raylm.utils.formatting import format_count, join_names
 
 Verdict = Literal["better", "worse", "within noise", "cannot tell"]
@@ -43,7 +43,7 @@ def decide_verdict(p_value: float, *, is_better: bool, num_rows: int, num_tests:
     """Returns the verdict about a difference. p_value: already corrected for `num_tests` comparisons."""
     if p_value < SIGNIFICANCE:
         return "better" if is_better else "worse"
-    smallest_p_value = mcnemar(0, num_rows) * num_tests  # if all rows had become worse
+    smallest_p_value = compute_mcnemar_p_value(0, num_rows) * num_tests  # if all rows had become worse
     return "within noise" if num_rows >= MIN_ROWS and smallest_p_value < SIGNIFICANCE else "cannot tell"
 
 

@@ -11,15 +11,15 @@ import raylm
 from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError, DataError, ServingError
 from raylm.evaluation import code_execution
-from raylm.evaluation.code_execution import runs
+from raylm.evaluation.code_execution import execute_program
 from raylm.evaluation.tasks import load_tasks, read_questions
 
 
 def test_a_program_without_an_error_runs(tmp_path: Path) -> None:
-    assert runs("assert 1 + 1 == 2")
-    assert not runs("assert 1 + 1 == 3")
-    assert not runs("def f(:")
-    assert not runs("import sys; sys.exit(1)")
+    assert execute_program("assert 1 + 1 == 2")
+    assert not execute_program("assert 1 + 1 == 3")
+    assert not execute_program("def f(:")
+    assert not execute_program("import sys; sys.exit(1)")
 
 
 WRITE_EVERYTHING = """
@@ -54,11 +54,11 @@ os._exit(0)
     ],
 )
 def test_a_program_cannot_skip_its_tests(trick: str) -> None:
-    assert not runs(f"is_right = False\n{trick}\nassert is_right")
+    assert not execute_program(f"is_right = False\n{trick}\nassert is_right")
 
 
 def test_a_program_can_print_and_use_files_and_processes() -> None:
-    assert runs(
+    assert execute_program(
         "import multiprocessing, tempfile\n"
         "def double(x): return 2 * x\n"
         "print('x' * 10**6); open('file', 'w').write('x'); tempfile.TemporaryFile()\n"
@@ -69,16 +69,16 @@ def test_a_program_can_print_and_use_files_and_processes() -> None:
 def test_unittest_finds_the_tests_of_a_program() -> None:
     tests = "import unittest\nclass Tests(unittest.TestCase):\n    def test(self): assert {}\n"
     tests += "assert unittest.main(exit=False).result.wasSuccessful()"
-    assert [runs(tests.format(value)) for value in (True, False)] == [True, False]
+    assert [execute_program(tests.format(value)) for value in (True, False)] == [True, False]
 
 
 def test_a_program_has_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SECRET", "42")
-    assert not runs("bytearray(8 * 2**30)")
-    assert runs("import os; assert 'SECRET' not in os.environ and os.listdir() == []")
+    assert not execute_program("bytearray(8 * 2**30)")
+    assert execute_program("import os; assert 'SECRET' not in os.environ and os.listdir() == []")
     monkeypatch.setattr(code_execution, "TIMEOUT_S", 1)
-    assert not runs("while True: pass")
-    assert not runs("import time; time.sleep(60)")
+    assert not execute_program("while True: pass")
+    assert not execute_program("import time; time.sleep(60)")
 
 
 def test_a_program_is_isolated_where_the_system_allows_it(tmp_path: Path) -> None:
@@ -87,12 +87,12 @@ def test_a_program_is_isolated_where_the_system_allows_it(tmp_path: Path) -> Non
     with socket.create_server(("127.0.0.1", 0)) as server:
         connect = f"import socket\nsocket.create_connection({server.getsockname()}, 2).close()"
         exec(connect)
-        assert not runs(connect)
-    assert runs("import os; assert [name for name in os.listdir('/proc') if name.isdigit()] == ['1']")
+        assert not execute_program(connect)
+    assert execute_program("import os; assert [name for name in os.listdir('/proc') if name.isdigit()] == ['1']")
     file = tmp_path / "results"
     file.touch()
     make_writable = "ctypes.CDLL(None).syscall(442, -100, b'/', 0x8000, (ctypes.c_uint64 * 4)(0, 1), 32)"
-    assert not runs(f"import ctypes, os; {make_writable}; os.remove({str(file)!r})")
+    assert not execute_program(f"import ctypes, os; {make_writable}; os.remove({str(file)!r})")
     assert file.exists()
 
 
@@ -101,8 +101,8 @@ def test_missing_isolation_is_reported_once(monkeypatch: pytest.MonkeyPatch, cap
     monkeypatch.setattr(
         code_execution, "select_isolation", functools.cache(code_execution.select_isolation.__wrapped__)
     )
-    assert runs("pass")
-    assert not runs("exit()")
+    assert execute_program("pass")
+    assert not execute_program("exit()")
     (record,) = caplog.records
     assert record.levelname == "WARNING"
     assert "not isolated" in record.message

@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ModelError
-from raylm.evaluation.loglikelihood import Scorer
+from raylm.evaluation.loglikelihood import LoglikelihoodScorer
 from raylm.evaluation.tasks import Question
 
 TASK = TaskConfig(data="d", prompt="p", choices="c")
@@ -24,8 +24,8 @@ QUESTIONS = [
 ]
 
 
-def _scorer(folder: Path, *, needs_chat: bool = False, **settings: Any) -> Scorer:
-    scorer = Scorer(EvaluateConfig(model="m", tasks=("t",), **settings), [])
+def _scorer(folder: Path, *, needs_chat: bool = False, **settings: Any) -> LoglikelihoodScorer:
+    scorer = LoglikelihoodScorer(EvaluateConfig(model="m", tasks=("t",), **settings), [])
     scorer.load(str(folder), needs_chat)
     return scorer
 

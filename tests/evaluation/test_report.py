@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raylm.errors import DataError
-from raylm.evaluation.report import find_unused, read_results, summarize, text_of
+from raylm.evaluation.report import find_unused, format_results, read_results, summarize_results
 
 Line = dict[str, Any]
 
@@ -22,8 +22,8 @@ def _losses(nats: float, tokens: int) -> list[Line]:
 def test_the_new_model_is_better_worse_or_the_difference_is_noise() -> None:
     old = {"a": _choices(5), "b": _choices(25), "c": _choices(15)}
     new = {"a": _choices(25), "b": _choices(5), "c": _choices(17)}
-    assert [one.verdict for one in summarize({"old": old, "new": new})] == ["better", "worse", "within noise"]
-    assert [one.verdict for one in summarize({"old": {"a": _losses(2, 2)}, "new": {"a": _losses(1, 2)}})] == [
+    assert [one.verdict for one in summarize_results({"old": old, "new": new})] == ["better", "worse", "within noise"]
+    assert [one.verdict for one in summarize_results({"old": {"a": _losses(2, 2)}, "new": {"a": _losses(1, 2)}})] == [
         "better"
     ] * 2
 
@@ -31,7 +31,7 @@ def test_the_new_model_is_better_worse_or_the_difference_is_noise() -> None:
 def test_results_with_other_rows_say_so(tmp_path: Path) -> None:
     models = {"old": {"a": _choices(30)}, "new": {"a": _choices(30)[:20]}}
     assert (
-        text_of(summarize(models), find_unused(models))
+        format_results(summarize_results(models), find_unused(models))
         .splitlines()[-1]
         .startswith("a, new: 10 rows not used, missing (id 20, 21,")
     )
@@ -46,31 +46,31 @@ def test_rows_that_one_model_could_not_score_are_left_out_and_counted() -> None:
     old[0] = {"id": 0, "error": "has 9 tokens", "error_kind": "too_long"}
     new[1]["notes"] = ["truncated"]
     models = {"old": {"a": old}, "new": {"a": new}}
-    (result,) = summarize(models)
+    (result,) = summarize_results(models)
     assert (result.rows, result.skipped) == (29, 1)
-    assert text_of([result], find_unused(models)).splitlines()[2:] == [
+    assert format_results([result], find_unused(models)).splitlines()[2:] == [
         "a, new: 1 truncated",
         "a, old: 1 row not used, too_long (id 0): has 9 tokens",
     ]
     with pytest.raises(DataError, match="task a: no row could be scored: has 9 tokens"):
-        summarize({"old": {"a": old[:1]}})
+        summarize_results({"old": {"a": old[:1]}})
 
 
 def test_metrics_are_those_that_are_asked_for_if_a_task_has_them() -> None:
     models = {"new": {"a": _choices(3), "b": _losses(1, 2)}}
-    assert [one.metric for one in summarize(models)] == ["accuracy", "nll", "perplexity"]
-    assert [one.metric for one in summarize(models, ["nll"])] == ["nll", "nll"]
-    assert [one.metric for one in summarize(models, ["accuracy"])] == ["accuracy", "nll", "perplexity"]
+    assert [one.metric for one in summarize_results(models)] == ["accuracy", "nll", "perplexity"]
+    assert [one.metric for one in summarize_results(models, ["nll"])] == ["nll", "nll"]
+    assert [one.metric for one in summarize_results(models, ["accuracy"])] == ["accuracy", "nll", "perplexity"]
 
 
 def test_losses_of_different_tokenizers_are_compared_per_byte() -> None:
-    (result,) = summarize({"old": {"a": _losses(4, 2)}, "new": {"a": _losses(4, 4)}})
+    (result,) = summarize_results({"old": {"a": _losses(4, 2)}, "new": {"a": _losses(4, 4)}})
     assert (result.metric, result.verdict) == ("nll_per_byte", "within noise")
 
 
 def test_other_questions_cannot_be_compared() -> None:
     other = [{**line, "question": "another"} for line in _choices(3)]
     with pytest.raises(DataError, match="has different questions in both results"):
-        summarize({"old": {"a": _choices(3)}, "new": {"a": other}})
+        summarize_results({"old": {"a": _choices(3)}, "new": {"a": other}})
     with pytest.raises(DataError, match="old and new: have no task in common"):
-        summarize({"old": {"a": _choices(3)}, "new": {"b": _choices(3)}})
+        summarize_results({"old": {"a": _choices(3)}, "new": {"b": _choices(3)}})

@@ -13,7 +13,7 @@ import raylm
 from raylm.cli import main
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ConfigError, RunDirError, ServingError
-from raylm.evaluation.served_model import write_texts
+from raylm.evaluation.served_model import generate_with_server
 from raylm.inference.result_log import ResultLog
 from tests.tiny import build_tiny_model
 
@@ -176,7 +176,9 @@ def test_the_thinking_in_a_response_is_split_from_the_answer(
     monkeypatch.setattr(Server, "message", message)
     config = EvaluateConfig(model="m", tasks=("t",))
     task = TaskConfig(data="d", prompt="p", chat=True)
-    write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
+    generate_with_server(
+        config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False
+    )
     line = json.loads((tmp_path / "a.jsonl").read_text())
     assert line.get("final_answer", line["answer"]) == "4"
     assert line.get("full_completion", line["answer"]) == full_completion
@@ -188,7 +190,9 @@ def test_thinking_that_was_cut_off_stays_open(url: str, tmp_path: Path, monkeypa
     monkeypatch.setattr(Server, "finish_reason", "length")
     config = EvaluateConfig(model="m", tasks=("t",))
     task = TaskConfig(data="d", prompt="p", chat=True)
-    write_texts(config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False)
+    generate_with_server(
+        config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False
+    )
     line = json.loads((tmp_path / "a.jsonl").read_text())
     assert (line["full_completion"], line["answer"]) == ("<think>\n5, or", "")
 

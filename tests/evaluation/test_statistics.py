@@ -3,7 +3,14 @@
 import numpy as np
 import pytest
 
-from raylm.evaluation.statistics import METRICS, chance, compare, correct_p_values, estimate, mcnemar
+from raylm.evaluation.statistics import (
+    METRICS,
+    compare_paired,
+    compute_chance_accuracy,
+    compute_mcnemar_p_value,
+    correct_p_values,
+    estimate_metric,
+)
 
 ACCURACY = METRICS["accuracy"]
 NLL = METRICS["nll"]
@@ -23,7 +30,7 @@ def _simulate(rng: np.random.Generator, rows: int, gain: float = 0.0) -> tuple[n
 def test_equal_models_differ_significantly_in_five_percent_of_comparisons() -> None:
     rng = np.random.default_rng(0)
     pairs = [[_lines(side) for side in _simulate(rng, 400)] for _ in range(1000)]
-    p_values = [compare(ACCURACY, *pair).p_value for pair in pairs]
+    p_values = [compare_paired(ACCURACY, *pair).p_value for pair in pairs]
     assert 0.03 <= np.mean(np.array(p_values) < 0.05) <= 0.07
 
 
@@ -31,7 +38,7 @@ def test_intervals_contain_the_true_difference_in_95_percent_of_comparisons() ->
     rng = np.random.default_rng(1)
     gain = 0.1
     true = 0.1 - 0.1**2 / 2  # the difficulty cannot exceed 1
-    found = [compare(ACCURACY, *map(_lines, _simulate(rng, 200, gain))) for _ in range(1000)]
+    found = [compare_paired(ACCURACY, *map(_lines, _simulate(rng, 200, gain))) for _ in range(1000)]
     assert 0.93 <= np.mean([one.low <= true <= one.high for one in found]) <= 0.97
 
 
@@ -40,7 +47,7 @@ def test_intervals_contain_the_true_difference_in_95_percent_of_comparisons() ->
     [(0, 0, 1.0), (3, 0, 0.25), (20, 0, 1.9073486e-06), (9, 14, 0.40487289), (300, 250, 0.036578746)],
 )
 def test_the_exact_test_is_the_binomial_test_of_the_changed_answers(gained: int, lost: int, expected: float) -> None:
-    assert mcnemar(gained, lost) == pytest.approx(expected)
+    assert compute_mcnemar_p_value(gained, lost) == pytest.approx(expected)
 
 
 def test_intervals_of_losses_are_those_of_a_paired_test() -> None:
@@ -48,28 +55,28 @@ def test_intervals_of_losses_are_those_of_a_paired_test() -> None:
     before = rng.normal(3, 1, 400)
     after = rng.normal(2.95, 1, 400)
     old, new = ([{"nats": value, "tokens": 1} for value in side] for side in (before, after))
-    found = compare(NLL, old, new)
+    found = compare_paired(NLL, old, new)
     assert (found.low, found.high, found.p_value) == pytest.approx(
         (-0.232861, 0.045628, 0.187016), abs=1e-3
     )  # ttest_rel
-    assert compare(PERPLEXITY, old, new).value == pytest.approx(np.exp(after.mean()) - np.exp(before.mean()))
+    assert compare_paired(PERPLEXITY, old, new).value == pytest.approx(np.exp(after.mean()) - np.exp(before.mean()))
 
 
 def test_a_loss_counts_each_token_once() -> None:
     lines = [{"nats": 2.0, "tokens": 1}, {"nats": 1.0, "tokens": 2}]
-    assert estimate(NLL, lines).value == 1.0
-    assert estimate(METRICS["nll_per_completion"], lines).value == 1.5
+    assert estimate_metric(NLL, lines).value == 1.0
+    assert estimate_metric(METRICS["nll_per_completion"], lines).value == 1.5
 
 
 def test_an_interval_of_an_accuracy_is_wilsons() -> None:
-    found = estimate(ACCURACY, _lines(np.arange(50) < 48))
+    found = estimate_metric(ACCURACY, _lines(np.arange(50) < 48))
     assert (found.low, found.high) == pytest.approx((0.865399, 0.988961), abs=1e-6)
 
 
 def test_equal_results_are_no_difference() -> None:
     lines = [{"nats": 2.0, "tokens": 1, "correct": True}] * 20
     for metric in (ACCURACY, NLL):
-        found = compare(metric, lines, lines)
+        found = compare_paired(metric, lines, lines)
         assert (found.value, found.p_value) == (0.0, 1.0)
 
 
@@ -77,7 +84,7 @@ def test_equal_results_are_no_difference() -> None:
 def test_few_rows_have_an_exact_test(changes: list[float], expected: float) -> None:
     old = [{"nats": 2.0, "tokens": 1} for _ in changes]
     new = [{"nats": 2.0 + change, "tokens": 1} for change in changes]
-    assert compare(NLL, old, new).p_value == expected
+    assert compare_paired(NLL, old, new).p_value == expected
 
 
 def test_p_values_are_corrected_for_their_number() -> None:
@@ -86,7 +93,7 @@ def test_p_values_are_corrected_for_their_number() -> None:
 
 def test_chance_is_the_best_answer_without_reading_the_question() -> None:
     lines = [{"choices": "ABCD", "expected": expected} for expected in (2, 2, 2, 0)]
-    assert chance(lines) == 0.75
-    assert chance([{"choices": "ABCD", "expected": expected} for expected in range(4)]) == 0.25
-    assert chance([{"choices": [str(number), "other"], "expected": 0} for number in range(4)]) == 0.5
-    assert chance([{"nats": 1.0}]) is None
+    assert compute_chance_accuracy(lines) == 0.75
+    assert compute_chance_accuracy([{"choices": "ABCD", "expected": expected} for expected in range(4)]) == 0.25
+    assert compute_chance_accuracy([{"choices": [str(number), "other"], "expected": 0} for number in range(4)]) == 0.5
+    assert compute_chance_accuracy([{"nats": 1.0}]) is None

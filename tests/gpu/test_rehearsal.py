@@ -245,17 +245,17 @@ def losses_of_rows(rank: int, world_size: int, model: Path, data: Path) -> list[
     """Returns the losses that `raylm evaluate` measures on the CPU and on the pretended GPU."""
     from raylm.config.evaluation import EvaluateConfig
     from raylm.data.sources.resolve import list_files
-    from raylm.evaluation.loglikelihood import Scorer
-    from raylm.evaluation.tasks import read_raw
+    from raylm.evaluation.loglikelihood import LoglikelihoodScorer
+    from raylm.evaluation.tasks import read_source_rows
     from tests.gpu.pretended import pretended_gpu
 
     config = EvaluateConfig.model_validate({"model": str(model), "data": [str(data)], "precision": "bf16"})
     files = list_files(config.data, "data")
 
     def measure() -> list[float]:
-        scorer = Scorer(config, files)
+        scorer = LoglikelihoodScorer(config, files)
         scorer.load(str(model), needs_chat=False)
-        return [line["nats"] for line in scorer.score_rows(read_raw(files, None))]
+        return [line["nats"] for line in scorer.score_rows(read_source_rows(files, None))]
 
     expected = measure()
     with pretended_gpu():

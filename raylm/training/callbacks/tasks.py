@@ -8,7 +8,7 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, suggest_name
 from raylm.evaluation.harness import read_task
-from raylm.evaluation.loglikelihood import Scorer
+from raylm.evaluation.loglikelihood import LoglikelihoodScorer
 from raylm.evaluation.tasks import Question, load_tasks
 from raylm.training.callbacks.base import Run
 from raylm.training.callbacks.evaluation import Evaluation
@@ -43,7 +43,7 @@ class TaskScores(Evaluation):
             template=data.template,
             chat_template_kwargs=data.template_options,
         )
-        self._scorer = Scorer(settings, [])
+        self._scorer = LoglikelihoodScorer(settings, [])
         needs_chat = any(task.chat for task, _ in self._tasks.values())
         self._scorer.load_tokenizer(run.config.model, needs_chat)
         forward = strategy.module if strategy.has_full_weights else strategy.loss

@@ -207,16 +207,16 @@ def test_the_token_of_an_image_is_not_trained_without_its_image(tmp_path: Path, 
 
 def test_one_client_cannot_stop_an_evaluation(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     from raylm.config.evaluation import EvaluateConfig
-    from raylm.evaluation.tasks import questions_of, read_raw
+    from raylm.evaluation.tasks import build_dataset_questions, read_source_rows
 
     traffic = Traffic(tmp_path / "traffic")
     traffic.answer(0, "a cat", body=UNTRAINABLE["image"])
     files = list_files([traffic.source("auto")])
     config = EvaluateConfig.model_construct()
     with pytest.raises(DataError, match="has images"):
-        questions_of(config, files, read_raw(files, None))
+        build_dataset_questions(config, files, read_source_rows(files, None))
     traffic.answer(1, "yes")
-    assert len(questions_of(config, files, read_raw(files, None))) == 1
+    assert len(build_dataset_questions(config, files, read_source_rows(files, None))) == 1
     assert "1 recorded question" in caplog.text
 
 
@@ -363,14 +363,14 @@ def test_a_key_can_be_left_out(traffic: Traffic, caplog: pytest.LogCaptureFixtur
 def test_readers_print_what_they_do_not_use(
     command: str, tmp_path: Path, tiny_model_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    from raylm.evaluation.tasks import read_raw
+    from raylm.evaluation.tasks import read_source_rows
 
     traffic = Traffic(tmp_path / "traffic", is_earlier_format=True)
     traffic.answer(0, "a")
     traffic.answer(1, "b")
     traffic.rate(1, rating=1)
     if command == "evaluate":
-        read_raw(list_files([traffic.source()]), None)
+        read_source_rows(list_files([traffic.source()]), None)
     elif command == "convert":
         assert main(["data", command, str(traffic.folder), str(tmp_path / "out.jsonl"), "--format=conversation"]) == 0
     else:
