@@ -75,7 +75,7 @@ def answers(model: str, rows: list[dict[str, Any]], folder: Path, samples: int) 
     settings = {"n": samples, "temperature": 1.0, "max_tokens": 24, "overwrite": True}
     raylm.generate({"model": model, "data": str(source), "output": str(output), **settings})
     lines = map(json.loads, output.read_text().splitlines())
-    return [(rows[line["row"]], one["answer"]) for line in lines for one in line["answers"]]
+    return [(rows[line["row"]], one["completion"]) for line in lines for one in line["completions"]]
 
 
 def main() -> None:

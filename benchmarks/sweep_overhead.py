@@ -196,7 +196,7 @@ def _rates(count: int) -> list[float]:
 def _measure(folder: Path, base: dict[str, Any], options: argparse.Namespace, result: dict[str, Any]) -> None:
     concurrency = options.concurrency
     rates = _rates(options.trials)
-    full = _sweep(folder / "sweep", base, {"learning_rate": rates}, concurrency=concurrency)
+    full = _sweep(folder / "sweep", base, {"learning_rate": rates}, max_concurrent_trials=concurrency)
     print(f"sweep: {full}", flush=True)
     bare = _bare(folder, base, options.bare)
     mean = statistics.mean(bare)
@@ -218,10 +218,10 @@ def _measure(folder: Path, base: dict[str, Any], options: argparse.Namespace, re
 def _measure_asha(folder: Path, base: dict[str, Any], options: argparse.Namespace, result: dict[str, Any]) -> None:
     space = {"learning_rate": _rates(8), "weight_decay": [0.0, 0.01, 0.1]}
     concurrency = options.concurrency
-    full = _sweep(folder / "grid", base, space, concurrency=concurrency)
+    full = _sweep(folder / "grid", base, space, max_concurrent_trials=concurrency)
     print(f"grid: {full}", flush=True)
     scheduler = {"name": "asha", "reduction_factor": 3, "grace_percent": 12}
-    asha = _sweep(folder / "asha", base, space, concurrency=concurrency, scheduler=scheduler)
+    asha = _sweep(folder / "asha", base, space, max_concurrent_trials=concurrency, scheduler=scheduler)
     print(f"ASHA: {asha}", flush=True)
     result["tokens of ASHA, compared with the grid"] = round(asha["tokens"] / full["tokens"], 3)
     result["best loss of ASHA, compared with the grid"] = round(asha["value"] / full["value"], 4)

@@ -55,7 +55,7 @@ def draw_results() -> None:
     console = Console(highlight=False, record=True, width=110, file=io.StringIO())
     console.print("$ make quickstart\n…")
     folder = ROOT / "runs/evals"
-    print_answers(raylm.compare(folder / "SmolLM2-135M-Instruct", folder / "quickstart").answers, console)
+    print_answers(raylm.compare(folder / "SmolLM2-135M-Instruct", folder / "quickstart").completions, console)
     svg = console.export_svg(title="raylm")
     svg = re.sub(r"@font-face \{.*?\}", "", svg, flags=re.DOTALL)  # the fonts would be loaded from the internet
     (ROOT / "docs/images/quickstart.svg").write_text(svg)

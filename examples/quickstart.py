@@ -35,7 +35,7 @@ def main() -> None:
             "overwrite": True,
         }
     )
-    print_answers(comparison.answers)
+    print_answers(comparison.completions)
     print(
         f"\nIs the model better, and did it forget anything?\n{format_results(comparison.results, comparison.unused)}"
     )

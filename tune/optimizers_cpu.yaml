@@ -14,5 +14,5 @@ space:
              radam, adadelta, adagrad, yogi, novograd, sophia, lamb, lars, schedulefree_sgd, sgdp, sgd]
   optimizer.learning_rate: {suggested: true, points: 2}
 search: grid
-concurrency: 1
+max_concurrent_trials: 1
 resources: {cpus_per_worker: 2}

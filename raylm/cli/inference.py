@@ -4,49 +4,52 @@ import contextlib
 import dataclasses
 import json
 import sys
-from typing import Any
+from argparse import Namespace
 
 import raylm
-from raylm.cli.arguments import add_command, add_overrides, is_setting
+from raylm.cli.arguments import Commands, add_command, add_overrides, is_setting
 
 
-def add(commands: Any) -> None:
+def add(commands: Commands) -> None:
     """Declares generate and score."""
     generate = add_command(
         commands,
         "generate",
         _generate,
-        "answer prompts or a dataset into JSONL; continues after an interruption",
+        "batch inference: generate completions for prompts or a dataset; continues after an interruption",
     )
     generate.add_argument("model", help="hub id, folder, or GGUF file")
     generate.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use")
     generate.add_argument(
         "prompts", nargs="*", help="prompts, and settings such as max_tokens=100", metavar="PROMPT|key=value"
     )
-    generate.set_defaults(config_class="generate.GenerateConfig")
+    generate.set_defaults(config_class="raylm.config.generate:GenerateConfig")
     score = add_command(
-        commands, "score", _score, "score the answers in a dataset with a reward model; continues after an interruption"
+        commands,
+        "score",
+        _score,
+        "score the completions in a dataset with a reward model; continues after an interruption",
     )
     score.add_argument("model", help="run directory or exported folder of a reward model, or a hub id")
-    add_overrides(score, "score.ScoreConfig")
+    add_overrides(score, "raylm.config.score:ScoreConfig")
 
 
-def _score(options: Any) -> int:
+def _score(options: Namespace) -> int:
     with contextlib.redirect_stdout(sys.stderr):
         result = raylm.score({"model": options.model}, options.overrides)
     failed = sum(result.failed.values())
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
     else:
-        print(f"{result.answers} answers of {result.rows - failed} rows scored: {result.output}")
+        print(f"{result.completions} answers of {result.rows - failed} rows scored: {result.output}")
     if failed:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
         print(f"{failed} rows have no score; the output has the reasons: {kinds}", file=sys.stderr)
     return 3 if failed else 0
 
 
-def _generate(options: Any) -> int:
-    settings = [item for item in options.prompts if is_setting(item, "inference.GenerateConfig")]
+def _generate(options: Namespace) -> int:
+    settings = [item for item in options.prompts if is_setting(item, "raylm.config.generate:GenerateConfig")]
     prompts = [item for item in options.prompts if item not in settings]
     arguments = {"prompts": prompts, "adapter": options.adapter}
     with contextlib.redirect_stdout(sys.stderr):  # Ray prints messages about lost workers
@@ -57,7 +60,7 @@ def _generate(options: Any) -> int:
     else:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
         rate = f" ({result.tokens_per_second:.0f} tokens/s)" if result.tokens_per_second else ""
-        print(f"{result.prompts - failed} answers, {result.tokens} tokens{rate}: {result.output}")
+        print(f"{result.prompts - failed} answers, {result.completion_tokens} tokens{rate}: {result.output}")
         if failed:
             print(f"{failed} rows failed; the output has the reasons: {kinds}", file=sys.stderr)
     return 3 if failed else 0

@@ -47,7 +47,7 @@ class TaskConfig(BaseConfig):
     """Strings that end a text that the model writes."""
     rewards: Rewards = ()
     """Reward functions or reward models that rate the text that the model writes, in place of `answer`."""
-    program: str = ""
+    code: str = ""
     """Template of a Python program, in which {{ text }} is what the model has written. The answer is correct if the
     last line of the program runs without an error; a program that exits is wrong. Needs `allow_code=true`."""
     num_fewshot: int | None = Field(None, ge=0)

@@ -108,7 +108,7 @@ class SweepConfig(BaseConfig):
     scheduler: Annotated[SchedulerConfig, BeforeValidator(_by_name)] = SchedulerConfig()
     budget: BudgetConfig = BudgetConfig()
     resources: ResourcesConfig = ResourcesConfig()
-    concurrency: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
+    max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Maximum number of trials that run at the same time. `auto`: as many as fit into the cluster."""
     seed: int = Field(0, ge=0, lt=2**31)
     """Seed of the search. The trainings use `run.seed` of the base."""

@@ -236,7 +236,7 @@ def grade_completion(task: TaskConfig, question: Question, row: Line) -> Line:
 
 def _full_answer(row: Line) -> str:
     """Returns the completion with its thinking and all markers."""
-    return str(row.get("full_completion", row["answer"]))
+    return str(row.get("full_completion", row["completion"]))
 
 
 def _normalize(answer: str) -> str | float:

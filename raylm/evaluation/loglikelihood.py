@@ -76,7 +76,7 @@ class LoglikelihoodScorer:
         from raylm.data.batching.prefetch import BatchReader
         from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
         from raylm.data.tokenization.pipeline import build_row_tokenizer
-        from raylm.data.tokenization.row_tokenizer import detect_added_bos
+        from raylm.data.tokenization.row_renderer import detect_added_bos
         from raylm.models.rope import get_max_positions
         from raylm.objectives.load import check_model_use, locate_tokenizer
         from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
@@ -154,7 +154,11 @@ class LoglikelihoodScorer:
                 self._module.model, self._tokenizer, asked.values(), self._completions.show
             )
         for number, sample in zip(asked, samples, strict=True):
-            lines[number] |= {"asked": sample["question"], "expected": sample["expected"], "answer": sample["answer"]}
+            lines[number] |= {
+                "prompt": sample["prompt"],
+                "expected": sample["expected"],
+                "answer": sample["completion"],
+            }
         return list(lines.values())
 
     def score_questions(self, task: TaskConfig, questions: Sequence[Question]) -> list[Line]:
@@ -181,7 +185,7 @@ class LoglikelihoodScorer:
             if self._template and task.chat:
                 messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
                 begun = messages[-1]["content"] if messages[-1]["role"] == "assistant" else None
-                prompt = self._template.prompt({"messages": messages if begun is None else messages[:-1]})
+                prompt = self._template.render_prompt({"messages": messages if begun is None else messages[:-1]})
                 prompt = close_reasoning(prompt, self._template.reasoning_markers) + (begun or "")
             else:
                 assert isinstance(prompt, str), "only tasks in the chat format have messages"

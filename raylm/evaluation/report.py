@@ -287,7 +287,7 @@ def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, s
         names = list(models)
         shown[task] = [
             {
-                "question": str(after[row].get("asked", after[row]["question"])),
+                "question": str(after[row].get("prompt", after[row]["question"])),
                 "expected": _answer(after[row], "expected"),
                 **{name: _answer(lines[row], "answer") for name, lines in zip(names, (before, after), strict=False)},
                 **({"change": _describe(after[row], changes[row])} if len(names) > 1 else {}),

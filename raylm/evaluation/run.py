@@ -80,19 +80,19 @@ _GENERIC_NAMES = ("runs", "export", "best", "")
 @dataclass(frozen=True, slots=True)
 class EvaluationResult:
     """Results of each task and metric. folders: model -> folder with a file for each task. report: path of the page.
-    answers: task -> answers of the models side by side, the largest changes first. unused: task -> model -> rows
+    completions: task -> answers of the models side by side, the largest changes first. unused: task -> model -> rows
     without a result. check: whether the new model is not worse, as for `--fail-if worse`."""
 
     results: list[TaskResult]
     folders: dict[str, str]
     report: str
-    answers: dict[str, list[dict[str, str]]]
+    completions: dict[str, list[dict[str, str]]]
     unused: Unused
     check: Check
 
     def __str__(self) -> str:
         return "\n".join(
-            [format_results(self.results, self.unused), *format_answers(self.answers), f"report: {self.report}"]
+            [format_results(self.results, self.unused), *format_answers(self.completions), f"report: {self.report}"]
         )
 
 

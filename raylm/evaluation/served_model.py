@@ -108,9 +108,9 @@ def _ask(client: ApiClient, name: str, config: EvaluateConfig, task: TaskConfig,
         if task.chat:
             return {"id": row["id"], **_ask_in_chat(client, name, config, task, row)}
         choice = client.complete(name, row["prompt"], _options(config, task))
-        return {"id": row["id"], "answer": choice.text, "finish_reason": choice.finish_reason}
+        return {"id": row["id"], "completion": choice.text, "finish_reason": choice.finish_reason}
     except RowRefused as refusal:
-        return {"id": row["id"], "answer": None, **refusal.result}
+        return {"id": row["id"], "completion": None, **refusal.result}
 
 
 def _ask_in_chat(client: ApiClient, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:

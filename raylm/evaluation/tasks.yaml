@@ -68,7 +68,7 @@ tasks:
   humaneval:
     data: {path: "hf://openai/openai_humaneval", split: test}
     prompt: "{{ prompt }}"
-    program: "{{ prompt }}{{ text }}\n{{ test }}\ncheck({{ entry_point }})"
+    code: "{{ prompt }}{{ text }}\n{{ test }}\ncheck({{ entry_point }})"
     answer: canonical_solution
     max_tokens: 1024
     stop: ["\nclass", "\ndef", "\n#", "\nif", "\nprint"]

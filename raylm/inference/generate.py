@@ -56,14 +56,14 @@ _REQUESTS_AT_WORK = {"cpu": 256, "gpu": 1024}
 class GenerateResult:
     """Path of the answers (docs/generate.md), and counts.
 
-    prompts: number of rows, including those of earlier starts. tokens: tokens of the answers. failed: kind of error ->
-    number of rows; the output has the reason of each. resumed: rows of earlier starts. tokens_per_second: speed of this
-    start, from the first request; None if there were no answers.
+    prompts: number of rows, including those of earlier starts. completion_tokens: tokens of the answers. failed: kind
+    of error -> number of rows; the output has the reason of each. resumed: rows of earlier starts. tokens_per_second:
+    speed of this start, from the first request; None if there were no answers.
     """
 
     output: str
     prompts: int
-    tokens: int
+    completion_tokens: int
     prompt_tokens: int = 0
     failed: dict[str, int] = field(default_factory=dict)
     resumed: int = 0

@@ -146,7 +146,7 @@ class Answerer:
             "failed": Counter(row.error[0] for row in rows if row.error),
             "fault": faults[0] if faults else None,
             "cut_at": self._engine.max_model_len if cut and min(cut) < self._config.max_tokens else None,
-            "answers": sum(len(output.outputs) for row in rows if not row.error for output in row.outputs),
+            "completions": sum(len(output.outputs) for row in rows if not row.error for output in row.outputs),
             "prompt_tokens": sum(len(output.prompt_token_ids) for output in outputs),
             "tokens": sum(len(one.token_ids) for output in outputs for one in output.outputs),
             "seconds": time.monotonic() - began,
@@ -259,12 +259,12 @@ class Answerer:
             if question.reference is not None:
                 line["reference"] = question.reference
         if row.error:
-            line |= {"answer": None, "error": row.error[1], "error_kind": row.error[0]}
+            line |= {"completion": None, "error": row.error[1], "error_kind": row.error[0]}
         elif self._config.n == 1:
             line |= self._answer(row.outputs[-1], row.outputs[-1].outputs[0])
             line["prompt_tokens"] = len(row.outputs[-1].prompt_token_ids)
         else:
-            line["answers"] = [self._answer(row.outputs[-1], one) for one in row.outputs[-1].outputs]
+            line["completions"] = [self._answer(row.outputs[-1], one) for one in row.outputs[-1].outputs]
             line["prompt_tokens"] = len(row.outputs[-1].prompt_token_ids)
         if self._config.turns == "all" and row.outputs:
             line["turns"] = [
@@ -284,7 +284,7 @@ class Answerer:
         answer: dict[str, Any] = {
             **build_completion_fields(output.text, self._completion(request, output)),
             "finish_reason": output.finish_reason,
-            "tokens": len(output.token_ids),
+            "completion_tokens": len(output.token_ids),
         }
         if self._config.token_ids:
             answer["token_ids"] = list(output.token_ids)

@@ -30,7 +30,7 @@ class Totals:
     """Sums over the finished rows. failed: kind of error -> number of rows."""
 
     rows: int = 0
-    answers: int = 0
+    completions: int = 0
     prompt_tokens: int = 0
     tokens: int = 0
     failed: dict[str, int] = field(default_factory=dict)
@@ -120,7 +120,7 @@ class ResultLog:
         """Stores results of an output with a single input. start: row of the first one. A failed row has `error` and
         `error_kind`."""
         failed = Counter(line["error_kind"] for line in lines if "error" in line)
-        counts = {"failed": failed, "answers": len(lines) - failed.total(), "prompt_tokens": 0}
+        counts = {"failed": failed, "completions": len(lines) - failed.total(), "prompt_tokens": 0}
         tokens = sum(line.get("tokens", 0) for line in lines)
         rows = {"file": 0, "start": start, "stop": start + len(lines), "num_rows": num_rows, "rows": lines}
         self.add({**rows, **counts, "tokens": tokens})
@@ -206,7 +206,7 @@ class ResultLog:
             return
         self._places[batch["file"]][batch["start"]] = batch["stop"], offset
         self.totals.rows += batch["stop"] - batch["start"]
-        self.totals.answers += batch["answers"]
+        self.totals.completions += batch["completions"]
         self.totals.prompt_tokens += batch["prompt_tokens"]
         self.totals.tokens += batch["tokens"]
         for kind, rows in batch["failed"].items():

@@ -46,7 +46,7 @@ class ScoreResult:
 
     output: str
     rows: int
-    answers: int
+    completions: int
     failed: dict[str, int] = field(default_factory=dict)
     resumed: int = 0
 
@@ -67,7 +67,7 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
             if answers.unfinished(numbers):
                 _score_all(config, folder, max_seq_len, files, answers)
             answers.finish(numbers)
-    return ScoreResult(config.output, totals.rows, totals.answers, totals.failed, resumed)
+    return ScoreResult(config.output, totals.rows, totals.completions, totals.failed, resumed)
 
 
 def _check_model(config: ScoreConfig) -> int:
@@ -163,7 +163,7 @@ class ScoreStage:
             "stop": batch["start"] + len(rows),
             "rows": lines,
             "failed": failed,
-            "answers": len(sequences),
+            "completions": len(sequences),
             "prompt_tokens": sum(len(tokens.input_ids) for tokens in sequences),
             "tokens": 0,
             "seconds": time.monotonic() - began,
@@ -178,14 +178,14 @@ class ScoreStage:
             row = load_json(raw.text)
             if isinstance(row, dict):  # without the results of a former call
                 row = {key: value for key, value in row.items() if key not in ("score", "scores")}
-                failed = {"error", "error_kind"} <= row.keys() and not {"answer", "answers"} & row.keys()
+                failed = {"error", "error_kind"} <= row.keys() and not {"completion", "completions"} & row.keys()
                 row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
             answers = _generated(row) or split_completions(
                 parse_text(raw.text, raw.format, self._files[file], self._role_map)
             )
             sequences = []
             for answer in answers:
-                (tokens,) = self._encoder.encode([self._rows.render(answer, file).sequences[-1]])
+                (tokens,) = self._encoder.encode([self._rows.renderer.render(answer, file).sequences[-1]])
                 if isinstance(tokens, RowProblem):
                     raise tokens
                 sequences.append(tokens)
@@ -196,10 +196,14 @@ class ScoreStage:
 
 def _generated(row: Any) -> list[ParsedRow]:
     """Returns a conversation for each answer in a row of `raylm generate`, without thinking; none for other rows."""
-    if not isinstance(row, dict) or not {"answer", "answers"} & row.keys() or not {"messages", "prompt"} & row.keys():
+    if (
+        not isinstance(row, dict)
+        or not {"completion", "completions"} & row.keys()
+        or not {"messages", "prompt"} & row.keys()
+    ):
         return []
-    answers = [row] if "answer" in row else row["answers"]
-    texts = [get_final_answer(answer if isinstance(answer, dict) else {"answer": answer}) for answer in answers]
+    answers = [row] if "completion" in row else row["completions"]
+    texts = [get_final_answer(answer if isinstance(answer, dict) else {"completion": answer}) for answer in answers]
     if None in texts:
         raise RowProblem(f"has no answer: {row.get('error', 'the reason is missing')}")
     prompt = row["messages"] if "messages" in row else row["prompt"]

@@ -55,7 +55,7 @@ class Plan:
     tokens: int
     packed_sequences_per_step: int
     tokens_per_step: int
-    loss_share: float
+    loss_token_ratio: float
     flops_per_token: float
     flops: float
     tokens_per_second: float
@@ -163,7 +163,7 @@ def plan_training(
         tokens=tokens,
         packed_sequences_per_step=config.training.global_batch_size,
         tokens_per_step=tokens_per_step,
-        loss_share=data.loss_token_ratio,
+        loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,
         flops=flops * tokens,
         tokens_per_second=rate,

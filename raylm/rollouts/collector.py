@@ -54,7 +54,7 @@ ROUND_SCHEMA = pa.schema(
         ("step", pa.int32()),
         ("group", pa.int32()),
         ("sample", pa.int32()),
-        ("place", pa.string()),
+        ("location", pa.string()),
         ("prompt_ids", pa.list_(pa.int32())),
         ("completion_ids", pa.list_(pa.int32())),
         ("log_probs", pa.list_(pa.float32())),
@@ -71,7 +71,7 @@ ROUND_SCHEMA = pa.schema(
     ]
 )
 """One row per sequence of tokens, usually one per answer. `step`: the step (from 0) that trains on it. `group`: number
-of the prompt in the round. `sample`: number of the answer to the prompt. `place`: file and row of the prompt.
+of the prompt in the round. `sample`: number of the answer to the prompt. `location`: file and row of the prompt.
 `log_probs`, `weights_steps`: see Tokens. `rewards`: of each source. `reward`: their weighted sum, NaN without a
 reward. `status`, `problem`: see Score. `agent_failed`: the agent or the environment did not finish the
 conversation. `attempt`: number of the start of the run that has generated it (runs/attempts.py)."""
@@ -91,7 +91,7 @@ def fetch_prompts(table: TokenTable, indices: Sequence[int]) -> list[Prompt]:
 
     blocks = {int(block): ray.get(table.refs[int(block)]) for block in np.unique(table.blocks[list(indices)])}
     rows = [blocks[int(table.blocks[index])].slice(int(table.positions[index]), 1) for index in indices]
-    return [Prompt(*(row[name][0].as_py() for name in ("place", "input_ids", "row"))) for row in rows]
+    return [Prompt(*(row[name][0].as_py() for name in ("location", "input_ids", "row"))) for row in rows]
 
 
 class RolloutCollector:
@@ -323,7 +323,7 @@ def _describe(prompt: Prompt, answer: Rollout) -> list[dict[str, Any]]:
     """Returns the part of ROUND_SCHEMA that an answer determines."""
     return [
         {
-            "place": prompt.place,
+            "location": prompt.place,
             "prompt_ids": tokens.prompt_ids,
             "completion_ids": tokens.token_ids,
             "log_probs": tokens.log_probs,

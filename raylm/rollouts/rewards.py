@@ -234,11 +234,11 @@ class ModelScorer:
         loaded = json.loads(group.row)
         prompt = loaded["prompt"]
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
-        asked = loaded.get("asked", {"messages": messages})
+        asked = loaded.get("template_input", {"messages": messages})
         encoded: list[TokenSequence | RowProblem] = []
         for turns in _as_turns(group.answers):
             conversation = {**asked, "messages": [*asked["messages"], *_without_reasoning(turns, self._markers)]}
-            rendering = self._rows.render(ParsedRow("conversation", conversation), 0)
+            rendering = self._rows.renderer.render(ParsedRow("conversation", conversation), 0)
             encoded += self._encoder.encode(rendering.sequences[-1:])
         scores = iter(self._model.score([one for one in encoded if isinstance(one, TokenSequence)]))
         return [

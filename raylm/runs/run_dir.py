@@ -95,7 +95,7 @@ class RunDir:
     def session(self) -> Path:
         """Empty file that proves to workers on other nodes that they see this run directory, and not an older folder
         with the same path."""
-        return self.ranks / f"session-{self.token}"
+        return self.ranks / f"attempt-{self.token}"
 
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""
@@ -295,7 +295,7 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
         if run.uri and not (config.training.resume or config.run.overwrite) and describe_existing_result(run):
             remedy = "Choose another run.dir, or replace it with run.overwrite=true."
             raise RunDirError(format_path(run.uri), "contains another run.", remedy)
-        _delete([run.start, *run.ranks.glob("session-*")])
+        _delete([run.start, *run.ranks.glob("attempt-*")])
         run.start.mkdir()
         run.ranks.mkdir(exist_ok=True)
         run.attempt_marker.touch()

@@ -41,7 +41,7 @@ def plan_resources(
 
     configs: training configurations of the trials.
     nodes: resources of each node of the cluster.
-    Raises ClusterError if the cluster cannot run a single trial, or not as many at a time as `concurrency`.
+    Raises ClusterError if the cluster cannot run a single trial, or not as many at a time as `max_concurrent_trials`.
     """
     total_cpus = int(sum(node.get("CPU", 0) for node in nodes))
     total_gpus = sum(node.get("GPU", 0) for node in nodes)
@@ -67,9 +67,9 @@ def plan_resources(
         )
     if concurrency != "auto" and concurrency > max_trials:
         raise ClusterError(
-            "concurrency",
+            "max_concurrent_trials",
             f"the cluster can only run {format_count(max_trials, 'trial')} at a time, not {concurrency}.",
-            f"Set concurrency={max_trials}, or lower resources.",
+            f"Set max_concurrent_trials={max_trials}, or lower resources.",
         )
     resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=cpus)
     return resources, max_trials if concurrency == "auto" else concurrency

@@ -37,7 +37,7 @@ MARKER = ".raylm-sweep"
 """File that marks the folder of a sweep, because other tools also write a `sweep.yaml`. The driver locks it."""
 _MAX_DATASETS = 16
 """Maximum number of datasets that are prepared before the first trial. Trials prepare others themselves."""
-_MAY_CHANGE = ("budget", "concurrency", "resources", "keep", "export_best")
+_MAY_CHANGE = ("budget", "max_concurrent_trials", "resources", "keep", "export_best")
 """Settings that may change when a sweep is resumed."""
 
 

@@ -168,8 +168,8 @@ def _write_untrained(section: ModelConfig, layers: Sequence[int], target: Path) 
 
 
 def _generate_rows(config: DistillConfig, work: Path) -> list[dict[str, Any]]:
-    """Generates the answers of the target model. Returns rows such as {"messages": […], "answer": …}."""
-    answers = work / "answers.jsonl"
+    """Generates the answers of the target model. Returns rows such as {"messages": […], "completion": …}."""
+    answers = work / "completions.jsonl"
     generation = GenerateConfig(
         model=config.model,
         data=config.data,
@@ -187,7 +187,7 @@ def _generate_rows(config: DistillConfig, work: Path) -> list[dict[str, Any]]:
     run_generation(generation)
     with answers.open(encoding="utf-8") as file:  # str.splitlines would split at U+2028, which is valid in JSON
         rows = [json.loads(line) for line in file]
-    return [row for row in rows if row.get("answer")]
+    return [row for row in rows if row.get("completion")]
 
 
 def _train(config: DistillConfig, rows: Sequence[dict[str, Any]], draft: str, work: Path) -> str:
@@ -195,7 +195,7 @@ def _train(config: DistillConfig, rows: Sequence[dict[str, Any]], draft: str, wo
     data = work / "train.jsonl"
     with data.open("w", encoding="utf-8") as file:
         for row in rows:
-            messages = [*row["messages"], {"role": "assistant", "content": row["answer"]}]
+            messages = [*row["messages"], {"role": "assistant", "content": row["completion"]}]
             file.write(json.dumps(_conversation(row, messages), ensure_ascii=False) + "\n")
     result = run_training(_train_config(config, draft, str(data), work, max_seq_len=_seq_len(rows, draft)))
     assert result.export_dir is not None
@@ -204,7 +204,7 @@ def _train(config: DistillConfig, rows: Sequence[dict[str, Any]], draft: str, wo
 
 def _seq_len(rows: Sequence[dict[str, Any]], draft: str) -> int:
     """Returns the length of the longest row, plus a few tokens that the template adds after an answer."""
-    longest = max(row["prompt_tokens"] + row["tokens"] for row in rows)
+    longest = max(row["prompt_tokens"] + row["completion_tokens"] for row in rows)
     limit = get_max_positions(load_model_config(ModelConfig(path=draft)))
     wanted = max(_MIN_SEQ_LEN, longest + 8)
     return wanted if limit is None else min(wanted, limit)

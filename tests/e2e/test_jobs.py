@@ -83,7 +83,7 @@ def test_a_job_with_a_relative_run_dir_fails(submit: Submit) -> None:
 def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     """With two workers per trial. The base has no `run.dir`, so it has the default, which is relative. A second job
     resumes the sweep with a larger budget."""
-    file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"), concurrency=1)
+    file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"), max_concurrent_trials=1)
     folder = tmp_path / "sweep"
     first = result_of(submit("sweep", str(file), "budget.trials=1", "resources.num_workers=2", "--json"))
     assert first["states"] == {"finished": 1}

@@ -153,7 +153,7 @@ def test_a_task_whose_tests_cannot_pass_or_cannot_fail_is_refused(
 ) -> None:
     """A task that is accepted gets as far as the server, which does not exist."""
     (tmp_path / "rows.jsonl").write_text(json.dumps({"test": tests}) + "\n")
-    task = {"data": "rows.jsonl", "prompt": "a", "answer": "1", "program": "def double(x):\n{{ text }}\n{{ test }}\n"}
+    task = {"data": "rows.jsonl", "prompt": "a", "answer": "1", "code": "def double(x):\n{{ text }}\n{{ test }}\n"}
     (tmp_path / "tasks.yaml").write_text(json.dumps({"tasks": {"mine": task}}))
     settings = {"model": "http://127.0.0.1:1/v1#m", "tasks": f"{tmp_path}/tasks.yaml", "output": f"{tmp_path}/evals"}
     with pytest.raises(DataError if problem else ServingError, match=problem):

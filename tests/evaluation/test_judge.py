@@ -57,7 +57,9 @@ def url() -> Iterator[str]:
 
 
 def _answers(path: Path, answers: list[str | None]) -> str:
-    rows = [{"id": n, "messages": [{"role": "user", "content": f"q{n}"}], "answer": a} for n, a in enumerate(answers)]
+    rows = [
+        {"id": n, "messages": [{"role": "user", "content": f"q{n}"}], "completion": a} for n, a in enumerate(answers)
+    ]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return str(path)
 
@@ -125,8 +127,8 @@ def test_the_judge_sees_no_thinking(url: str, tmp_path: Path) -> None:
     history = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "<think>secret</think>b"}]
     messages = [*history, {"role": "user", "content": "c"}]
     answers = {
-        "old": {"answer": "<mm:think>a long secret</mm:think>no"},
-        "new": {"answer": "secretyes", "final_answer": "yes"},  # the markers are control tokens
+        "old": {"completion": "<mm:think>a long secret</mm:think>no"},
+        "new": {"completion": "secretyes", "final_answer": "yes"},  # the markers are control tokens
     }
     for name, fields in answers.items():
         (tmp_path / f"{name}.jsonl").write_text(json.dumps({"messages": messages, **fields}) + "\n")
@@ -139,7 +141,7 @@ def test_conversations_are_judged_with_their_reference_answers(url: str, tmp_pat
     for name, texts in {"old": ["4", "8"], "new": ["four", "it is eight"]}.items():
         history = [{"role": role, "content": text} for role, text in
                    (("user", "2 + 2?"), ("assistant", texts[0]), ("user", "Double it."))]  # fmt: skip
-        line = {"id": 81, "messages": history, "reference": ["It is 4.", "It is 8."], "answer": texts[1]}
+        line = {"id": 81, "messages": history, "reference": ["It is 4.", "It is 8."], "completion": texts[1]}
         (tmp_path / f"{name}.jsonl").write_text(json.dumps(line) + "\n")
     files = {name: str(tmp_path / f"{name}.jsonl") for name in ("old", "new")}
     raylm.judge({**files, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")})

@@ -103,7 +103,7 @@ def test_a_function_scores_the_answers_of_two_models(
     assert len(Server.requests) == 4 * (1 + 20), "another model may answer at the address now"
     (one,) = result.results
     assert {name: score.value for name, score in one.scores.items()} == {"echo": 0.95, "shout": 0.0}
-    assert [row["change"] for row in result.answers["rows"]] == ["reward -1"] * 19 + ["reward +0"]
+    assert [row["change"] for row in result.completions["rows"]] == ["reward -1"] * 19 + ["reward +0"]
     assert "secret-key" not in Path(result.report).read_text()
     assert main([*arguments, *overrides, "--fail-if", "worse"]) == 3
 
@@ -180,8 +180,8 @@ def test_the_thinking_in_a_response_is_split_from_the_answer(
         config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False
     )
     line = json.loads((tmp_path / "a.jsonl").read_text())
-    assert line.get("final_answer", line["answer"]) == "4"
-    assert line.get("full_completion", line["answer"]) == full_completion
+    assert line.get("final_answer", line["completion"]) == "4"
+    assert line.get("full_completion", line["completion"]) == full_completion
     assert ("skip_special_tokens" in Server.requests[0]) == (owner == "vllm")
 
 
@@ -194,7 +194,7 @@ def test_thinking_that_was_cut_off_stays_open(url: str, tmp_path: Path, monkeypa
         config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False
     )
     line = json.loads((tmp_path / "a.jsonl").read_text())
-    assert (line["full_completion"], line["answer"]) == ("<think>\n5, or", "")
+    assert (line["full_completion"], line["completion"]) == ("<think>\n5, or", "")
 
 
 def sums(url: str, folder: Path, **task: Any) -> dict[str, Any]:

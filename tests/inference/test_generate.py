@@ -116,7 +116,7 @@ def check(lines: list[dict[str, Any]]) -> None:
     assert [line["id"] for line in lines if str(line["id"]).startswith("c")] == [f"c{number}" for number in range(ROWS)]
     failed = {(Path(line["file"]).name, line["row"]): line["error_kind"] for line in lines if "error" in line}
     assert failed == {("a.jsonl", 40): "malformed", ("d.json", 1): "too_long", ("f.parquet", None): "malformed"}
-    assert all(line["answer"] is not None for line in lines if "error" not in line)
+    assert all(line["completion"] is not None for line in lines if "error" not in line)
 
 
 def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
@@ -146,7 +146,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
     lines = lines_of(output)
     check(lines[len(prompts) :])
     assert [line["messages"][-1]["content"] for line in lines[: len(prompts)]] == prompts
-    assert all(0 < line["tokens"] <= 20 for line in lines[: len(prompts)])
+    assert all(0 < line["completion_tokens"] <= 20 for line in lines[: len(prompts)])
     written = output.stat().st_mtime_ns
     again = raylm.generate(config)
     assert (again.prompts, again.resumed, output.stat().st_mtime_ns) == (total, total, written)

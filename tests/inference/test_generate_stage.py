@@ -81,7 +81,7 @@ def test_thinking_that_the_prompt_opens_is_no_answer(tmp_path: Path, tokenizer: 
     template = "Q: {input_text} A: <think>\n"
     texts = {"a.jsonl": json.dumps({"turns": ["hello", "again"]}) + "\n"}
     (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template)
-    assert (line["answer"], line["full_completion"], line["final_answer"]) == ("yes", "<think>\nyes", "")
+    assert (line["completion"], line["full_completion"], line["final_answer"]) == ("yes", "<think>\nyes", "")
     assert line["messages"][1] == {"role": "assistant", "content": ""}
     (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template, structured_outputs={"choice": ["yes"]})
     assert not {"full_completion", "final_answer"} & line.keys()
@@ -92,8 +92,8 @@ def test_half_of_a_surrogate_pair_in_an_id_ends_no_batch(tmp_path: Path, tokeniz
     loop = Loop()
     texts = {"a.jsonl": '{"id": "x\\ud83d", "question": "hello"}\n' + row(id="whole")}
     broken, whole = answered(tmp_path, texts, loop, tokenizer, temperature=1.0, seed=3)
-    assert (broken["id"], broken["answer"]) == ("x\ud83d", "yes")
-    assert (whole["id"], whole["answer"]) == ("whole", "yes")
+    assert (broken["id"], broken["completion"]) == ("x\ud83d", "yes")
+    assert (whole["id"], whole["completion"]) == ("whole", "yes")
     assert loop.seeds == [derive_seed(3, "x\ud83d"), derive_seed(3, "whole")]
     assert derive_seed(3, "x\ud83d") != derive_seed(3, "x\ud83e")
 
@@ -114,10 +114,10 @@ def test_a_template_that_fails_on_a_row_fails_that_row(tmp_path: Path, template:
     )
     texts = {"a.jsonl": row() + row(question="who are you?")}
     failed, fine = answered(tmp_path, texts, Loop(), tokenizer)
-    assert (failed["answer"], failed["error_kind"]) == (None, "template")
+    assert (failed["completion"], failed["error_kind"]) == (None, "template")
     assert says in failed["error"]
     assert "\n" not in failed["error"]
-    assert (fine["answer"], fine["prompt_tokens"]) == ("yes", len(tokenizer("who are you?")["input_ids"]))
+    assert (fine["completion"], fine["prompt_tokens"]) == ("yes", len(tokenizer("who are you?")["input_ids"]))
 
 
 def test_answers_that_the_context_cuts_off_are_one_warning(
@@ -128,7 +128,7 @@ def test_answers_that_the_context_cuts_off_are_one_warning(
         yield from map(answerer.answer, batches_of(read_rows(files[0].path), 0, (), 1))
 
     monkeypatch.setattr("raylm.inference.generate._answer_batches", answer_batches)
-    monkeypatch.setattr("raylm.inference.generate.ray_session", lambda *_, **__: nullcontext())
+    monkeypatch.setattr("raylm.inference.generate.connect_to_ray", lambda *_, **__: nullcontext())
     (tmp_path / "a.jsonl").write_text(row() * 3)
     given = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl")}
     for max_tokens, warnings in ((1, 0), (4, 1)):
@@ -177,5 +177,5 @@ def test_rows_with_images(tmp_path: Path, vision_model_dir: Path) -> None:
     tokenizer = load_tokenizer(str(vision_model_dir))
     good, bad = answered(tmp_path, {"a.jsonl": "\n".join(map(json.dumps, rows))}, loop, tokenizer)
     assert loop.images == [(30, 20)]
-    assert (good["answer"], good["messages"]) == ("yes", [{"role": "user", "content": parts}])
+    assert (good["completion"], good["messages"]) == ("yes", [{"role": "user", "content": parts}])
     assert "b.png cannot be read: there is no such file" in bad["error"]

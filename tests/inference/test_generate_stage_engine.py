@@ -131,16 +131,16 @@ def test_every_row_gets_a_line_and_a_fault_its_reason(answer: Any, tokenizer: An
     assert "not valid JSON" in lines[1]["error"]
     assert f"leaves none for an answer: max_model_len={MAX_MODEL_LEN}" in lines[2]["error"]
     assert "role 'bot'" in lines[3]["error"]
-    assert all(line["answer"] is None for line in lines if "error" in line)
+    assert all(line["completion"] is None for line in lines if "error" in line)
     for line in (lines[0], lines[4], lines[6]):
         prompt = PromptEncoder(tokenizer, "tiny").encode_conversation({"messages": line["messages"]})
         assert line["prompt_tokens"] == len(prompt)
-        assert 0 < line["tokens"] <= 6
+        assert 0 < line["completion_tokens"] <= 6
         assert line["finish_reason"] in ("stop", "length")
-    totals = {name: sum(batch[name] for batch in answer.batches) for name in ("answers", "tokens", "prompt_tokens")}
+    totals = {name: sum(batch[name] for batch in answer.batches) for name in ("completions", "tokens", "prompt_tokens")}
     assert totals == {
-        "answers": 3,
-        "tokens": sum(line.get("tokens", 0) for line in lines),
+        "completions": 3,
+        "tokens": sum(line.get("completion_tokens", 0) for line in lines),
         "prompt_tokens": sum(line.get("prompt_tokens", 0) for line in lines),
     }
     assert [batch["num_rows"] for batch in answer.batches] == [-1, -1, 7]
@@ -153,16 +153,16 @@ def test_several_answers_are_drawn_from_the_rows_own_seed(answer: Any) -> None:
     rows = [{"id": f"r{number}", **user(f"question {number % 3}")} for number in range(8)]
     options = {"n": 2, "temperature": 1.0, "seed": 5, "stop": ["zz"], "top_k": 50, "min_p": 0.01, "logprobs": 2}
     lines = answer(rows, **options)
-    assert all(len(line["answers"]) == 2 and "answer" not in line for line in lines)
-    texts = [tuple(one["answer"] for one in line["answers"]) for line in lines]
+    assert all(len(line["completions"]) == 2 and "completion" not in line for line in lines)
+    texts = [tuple(one["completion"] for one in line["completions"]) for line in lines]
     assert all(first != second for first, second in texts)
     assert len(set(texts)) == len(texts), "the same question draws anew in each row"
     alone = answer(rows, batch_size=1, done=[(0, 5), (6, 8)], **options)
     assert [line["id"] for line in alone] == ["r5"]
-    assert alone[0]["answers"] == lines[5]["answers"], "whatever runs beside it"
-    assert answer(rows, **{**options, "seed": 6})[0]["answers"] != lines[0]["answers"]
-    one = lines[0]["answers"][0]
-    assert len(one["logprobs"]) == one["tokens"]
+    assert alone[0]["completions"] == lines[5]["completions"], "whatever runs beside it"
+    assert answer(rows, **{**options, "seed": 6})[0]["completions"] != lines[0]["completions"]
+    one = lines[0]["completions"][0]
+    assert len(one["logprobs"]) == one["completion_tokens"]
     for place in one["logprobs"]:
         assert place["logprob"] <= 0
         assert [likely["logprob"] for likely in place["top"]] == sorted(
@@ -185,23 +185,23 @@ def test_each_turn_of_the_assistant_is_made_with_the_history_made_so_far(answer:
     ]  # fmt: skip
     assert not any(message["content"] == "GOLD" for message in line["messages"])
     assert len(line["turns"]) == 3
-    assert line["answer"] == line["turns"][2]["answer"]
-    made = [line["messages"][2]["content"], line["messages"][4]["content"], line["answer"]]
+    assert line["completion"] == line["turns"][2]["completion"]
+    made = [line["messages"][2]["content"], line["messages"][4]["content"], line["completion"]]
     for length, text in zip((2, 4, 6), made, strict=True):
         (alone,) = answer([{"messages": line["messages"][:length]}])
-        assert alone["answer"] == text, "each turn is what the same history gets by itself"
+        assert alone["completion"] == text, "each turn is what the same history gets by itself"
 
 
 def test_the_questions_of_mt_bench_are_answered_in_turn(answer: Any) -> None:
     (line,) = answer([{"question_id": 81, "turns": ["hello", "again"], "reference": ["a", "b"]}])
     assert [message["content"] for message in line["messages"][::2]] == ["hello", "again"]
     (alone,) = answer([user("hello")])
-    assert (line["messages"][1]["content"], line["reference"]) == (alone["answer"], ["a", "b"])
+    assert (line["messages"][1]["content"], line["reference"]) == (alone["completion"], ["a", "b"])
 
 
 def test_structures_hold_for_every_answer_and_faulty_ones_stop_at_once(answer: Any) -> None:
     lines = answer([user("hello"), user("yes")], structured_outputs={"regex": "(yes|no){2}"}, temperature=1.0)
-    assert all(line["answer"] in ("yesyes", "yesno", "noyes", "nono") for line in lines)
+    assert all(line["completion"] in ("yesyes", "yesno", "noyes", "nono") for line in lines)
     schema = {
         "type": "object",
         "properties": {"a": {"enum": ["x", "y"]}},
@@ -209,7 +209,7 @@ def test_structures_hold_for_every_answer_and_faulty_ones_stop_at_once(answer: A
         "additionalProperties": False,
     }
     (line,) = answer([user("hello")], structured_outputs={"json": schema}, max_tokens=60)
-    assert json.loads(line["answer"])["a"] in ("x", "y")
+    assert json.loads(line["completion"])["a"] in ("x", "y")
     with pytest.raises(ConfigError, match="structured_outputs: vLLM refuses it"):
         answer([user("hello")], structured_outputs={"regex": "(unclosed"})
 

@@ -27,7 +27,7 @@ PROMPTS = {"settings": {}, "input": {"prompts": "1"}}
 
 
 def row(file: int, number: int) -> dict[str, Any]:
-    return {"id": f"{file}:{number}", "answer": "é" * (number % 5)}
+    return {"id": f"{file}:{number}", "completion": "é" * (number % 5)}
 
 
 def answered(batch: dict[str, Any]) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def answered(batch: dict[str, Any]) -> dict[str, Any]:
     size = len(batch["rows"])
     rows = [row(batch["file"], number) for number in range(start, start + size)]
     sums = {
-        "answers": size,
+        "completions": size,
         "prompt_tokens": 10,
         "tokens": size,
         "failed": {"too_long": 1} if start == 0 < size else {},

@@ -29,7 +29,7 @@ def write_sweep(folder: Path, model: Path, data: Path, evaluation: Path, **setti
         },
         "dir": str(folder / "sweep"),
         "space": {"optimizer.learning_rate": {"loguniform": [1e-5, 3e-2]}},
-        "concurrency": 2,
+        "max_concurrent_trials": 2,
         "export_best": False,
     }
     path = folder / "sweep.yaml"

@@ -203,12 +203,14 @@ def check_train(case: Case, folder: Path) -> None:
 
 def check_resume(case: Case, folder: Path) -> None:
     run = case.interrupted(folder)
-    rounds = {path: path.stat().st_mtime_ns for path in RunDir(run).rounds.glob("*")}
+    rounds = {path: path.stat().st_mtime_ns for path in RunDir(run).rollouts.glob("*")}
     case.train(run, resume="auto")
     assert [attempt.first_step for attempt in read_attempts(run)] == [0, 2]
     expected, resumed = (read_checkpoint(path / "checkpoints/step-00000004") for path in (case.run, run))
     assert all(torch.equal(resumed[name], tensor) for name, tensor in expected.items())
-    assert {path: path.stat().st_mtime_ns for path in RunDir(run).rounds.glob("*")} == rounds, "no answer is made twice"
+    assert {path: path.stat().st_mtime_ns for path in RunDir(run).rollouts.glob("*")} == rounds, (
+        "no answer is made twice"
+    )
 
 
 def check_replay(case: Case, folder: Path) -> None:

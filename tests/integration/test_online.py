@@ -261,7 +261,7 @@ def test_a_sweep_by_the_rewards_of_answers(settings: dict[str, Any], tmp_path: P
     data = {"data.train": str(tmp_path / "rows.json"), "data.eval": str(tmp_path / "rows.json")}
     base = {**settings, **data, "objective.name": objective, "training.max_steps": 1, "run.dir": "unused"}
     space = {"optimizer.learning_rate": {"choice": [1e-3, 1e-2]}}
-    search = {"search": "grid", "metric": "eval/reward", "mode": "max", "concurrency": 1}
+    search = {"search": "grid", "metric": "eval/reward", "mode": "max", "max_concurrent_trials": 1}
     result = raylm.sweep({"base": base, "space": space, "dir": str(tmp_path / "sweep"), **search})
     assert sum(result.states.values()) == 2
     assert result.value is not None

@@ -176,7 +176,7 @@ def test_a_trial_that_ends_early_says_why_and_its_best_counts(sweep_file: Callab
 
 def test_a_lost_trial_gives_back_what_it_held(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
     """Kills the process of a trial, not one of its workers. The sweep's Ray has resources for only one trial."""
-    file = sweep_file(budget={"trials": 2}, concurrency=1, search="random", resources={"cpus_per_worker": 1})
+    file = sweep_file(budget={"trials": 2}, max_concurrent_trials=1, search="random", resources={"cpus_per_worker": 1})
     folder = tmp_path / "sweep"
     driver = sweep_process(str(file), "--json")
     try:

@@ -36,7 +36,7 @@ def test_answers_are_the_most_likely_ones_for_prompts_of_different_lengths(
     tokenizer = load_tokenizer(str(tiny_model_dir))
     rows = [_row(tokenizer, "Hi"), _row(tokenizer, "How many words does this longer question have?")]
     found = generate_greedy_completions(model, tokenizer, rows, CompletionReader(tokenizer).show)
-    assert [one["question"] for one in found] == ["Hi", "How many words does this longer question have?"]
+    assert [one["prompt"] for one in found] == ["Hi", "How many words does this longer question have?"]
     assert [one["expected"] for one in found] == ["yes", "yes"]
     for (prompt, _), one in zip(rows, found, strict=True):  # one token after the other, without padding or a cache
         ids = prompt.tolist()
@@ -45,4 +45,4 @@ def test_answers_are_the_most_likely_ones_for_prompts_of_different_lengths(
                 ids.append(int(model(torch.tensor([ids])).logits[0, -1].argmax()))
             if ids[-1] == tokenizer.eos_token_id:
                 break
-        assert one["answer"] == tokenizer.decode(ids[len(prompt) :], skip_special_tokens=True).strip()
+        assert one["completion"] == tokenizer.decode(ids[len(prompt) :], skip_special_tokens=True).strip()

@@ -231,7 +231,7 @@ def make_rounds(config: TrainConfig) -> tuple[RolloutCollector, Any]:
     table, _ = read_prompts(config.data.train, config.data, source, max_tokens=100, seed=0)
     engine = Engine()
     plan = plan_order(config, table.lengths, None)  # type: ignore[arg-type]
-    return RolloutCollector(config, RunDir(Path(config.run.dir)).rounds, table, plan, [engine], table), engine
+    return RolloutCollector(config, RunDir(Path(config.run.dir)).rollouts, table, plan, [engine], table), engine
 
 
 def test_a_round_has_the_answers_and_their_rewards(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:

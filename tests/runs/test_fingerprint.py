@@ -158,7 +158,7 @@ def originals(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
     for name in ("model", "second", *(f"hub/models--org--tiny/snapshots/{c}" for c in (COMMIT, "b" * 40))):
         shutil.copytree(tiny_model_dir, folder / name)
     build_adapter(folder / "adapters/polite", tiny_model_dir, seed=1)
-    answer = json.dumps({"id": 0, "messages": [{"role": "user", "content": "a"}], "answer": "b 1"})
+    answer = json.dumps({"id": 0, "messages": [{"role": "user", "content": "a"}], "completion": "b 1"})
     for name, text in {**FILES, HUB: COMMIT, "answers.jsonl": answer, "newer.jsonl": answer}.items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text)

@@ -50,7 +50,7 @@ def test_trials_with_fractions_of_gpus_share_them() -> None:
             "1 worker with 3 CPUs and 0 GPUs each. .* can run 0 such workers",
         ),
         ({}, {"gpus_per_worker": 1}, "auto", "1 worker with 1 CPU and 1 GPU each"),
-        ({}, {}, 3, "the cluster can only run 2 trials at a time, not 3. Set concurrency=2"),
+        ({}, {}, 3, "the cluster can only run 2 trials at a time, not 3. Set max_concurrent_trials=2"),
     ],
 )
 def test_requests_that_the_cluster_can_never_meet_are_rejected(

@@ -34,7 +34,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
         "dir": str(tmp_path / "sweep"),
         "space": {"optimizer.learning_rate": {"choice": [3e-2, 1e30, 1e-5]}},
         "search": "grid",
-        "concurrency": 2,
+        "max_concurrent_trials": 2,
     }
 
 
@@ -100,7 +100,7 @@ def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(settings: 
     with pytest.raises(ClusterError, match="1 worker with 1 CPU and 1 GPU each"):
         raylm.sweep(settings, {"resources.gpus_per_worker": 1})
     with pytest.raises(ClusterError, match="can only run 3 trials at a time, not 9"):
-        raylm.sweep(settings, {"concurrency": 9})
+        raylm.sweep(settings, {"max_concurrent_trials": 9})
     assert not read_journal(Path(settings["dir"])).trials
 
 
@@ -109,7 +109,7 @@ def test_a_resumed_sweep_must_have_the_same_configuration(settings: dict[str, An
         raylm.sweep(resume=tmp_path)
     folder = Path(settings["dir"])
     with pytest.raises(ClusterError):
-        raylm.sweep(settings, {"concurrency": 9})
+        raylm.sweep(settings, {"max_concurrent_trials": 9})
     with pytest.raises(ConfigError, match="space: differs from the original configuration"):
         raylm.sweep(resume=folder, overrides={"space.optimizer.learning_rate": {"choice": [1.0]}})
     assert json.loads((folder / "journal.jsonl").read_text() or "{}") == {}

@@ -70,7 +70,10 @@ def test_a_mapping_in_set_is_one_value() -> None:
         ),
         ({"budget": 12}, "budget=12 is not valid: expected a section with keys trials, time_s, tokens"),
         ({"budget.trials": 0}, "budget.trials=0 is not valid: input should be greater than or equal to 1"),
-        ({"concurrency": "max"}, "concurrency='max' is not valid: .* valid integer.*, or input should be 'auto'"),
+        (
+            {"max_concurrent_trials": "max"},
+            "max_concurrent_trials='max' is not valid: .* valid integer.*, or input should be 'auto'",
+        ),
         (
             {"space": {"schedule": {"warmup_steps": [2, 4]}}},
             r"space.schedule.warmup_steps: 2 is not a dimension. Write {choice: \[2, 4\]}",

@@ -51,7 +51,7 @@ def test_faults_are_found_before_anything_is_written(tmp_path: Path, tiny_model_
 def answered(text: str, *, finish_reason: str = "stop", **more: Any) -> dict[str, Any]:
     """Returns a row in the format of `raylm generate`."""
     messages = [{"role": "user", "content": text}]
-    return {"messages": messages, "answer": "yes", "finish_reason": finish_reason, "tokens": 3, **more}
+    return {"messages": messages, "completion": "yes", "finish_reason": finish_reason, "completion_tokens": 3, **more}
 
 
 def test_prompts_that_are_measured_with_and_cut_answers_are_not_trained_on() -> None:

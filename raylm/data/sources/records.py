@@ -25,21 +25,25 @@ from raylm.utils.locks import lock_file
 logger = logging.getLogger(__name__)
 
 RECORD_SUFFIX = ".traffic.jsonl"
-"""End of the names of recorded files."""
+"""Suffix of the names of recorded files."""
 FEEDBACK_START = b'{"feedback"'
 """First bytes of a line with feedback."""
 _BLOCK_BYTES = 2**20
 
 
 class RecordedCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One completion of a request, as the client got it.
+    """One completion of a request, as the client received it.
 
-    answer: its content. tool_calls: in OpenAI's format. is_cut: whether it ended before the model ended it.
-    completion_ids: the generated tokens. generated: their text, if it is not the content.
+    index: of the choice in the response.
+    answer: its content.
+    tool_calls: in OpenAI's format.
+    is_cut: whether it was truncated before the model ended it.
+    completion_ids: the generated tokens.
+    generated: their text, if it differs from the content.
     """
 
     index: int
-    answer: str
+    content: str
     reasoning: str = ""
     tool_calls: tuple[dict[str, Any], ...] = ()
     is_cut: bool = False
@@ -48,10 +52,13 @@ class RecordedCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ChatRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A chat request with its answers.
+    """A chat request with its completions.
 
-    key: name of the API key. time: see `format_timestamp`. problem: reason why the messages cannot be trained.
-    num_dropped, dropped: number of further answers that were not stored, and the reason.
+    id: of the response.
+    key: name of the API key.
+    time: see `format_timestamp`.
+    problem: reason why the messages cannot be trained.
+    num_dropped, dropped: number of further completions that were not stored, and the reason.
     """
 
     id: str
@@ -59,7 +66,7 @@ class ChatRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     model: str
     time: str
     request: dict[str, Any]
-    answers: tuple[RecordedCompletion, ...]
+    completions: tuple[RecordedCompletion, ...]
     prompt_ids: tuple[int, ...] = ()
     problem: str = ""
     num_dropped: int = 0
@@ -67,7 +74,7 @@ class ChatRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class FeedbackRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Feedback on an answer. feedback: id of the response. better: the correction."""
+    """Feedback on a completion. feedback: id of the response. better: the correction."""
 
     feedback: str
     key: str
@@ -79,7 +86,7 @@ class FeedbackRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SingleAnswerRecord(ChatRecord, frozen=True):
-    """A line of earlier versions, which wrote one for each answer, did not parse tool calls, and let clients choose
+    """A line of earlier versions, which wrote one for each completion, did not parse tool calls, and let clients choose
     the id."""
 
 
@@ -149,15 +156,17 @@ def open_locked(path: Path) -> Iterator[BinaryIO]:
                 return
 
 
-def find_record(path: Path, answer_id: str) -> ChatRecord | None:
+def find_record(path: Path, response_id: str) -> ChatRecord | None:
     """Returns the record of a response if it is in this file. Searches from the end, because most feedback is on recent
-    answers. Raises OSError."""
-    start = b'\n{"id":' + msgspec.json.encode(answer_id)
+    responses. Raises OSError."""
+    line_start = b'\n{"id":' + msgspec.json.encode(response_id)
     with suppress(FileNotFoundError), path.open("rb") as file:
         for offset in reversed(range(0, file.seek(0, os.SEEK_END), _BLOCK_BYTES)):
             file.seek(max(offset - 1, 0))
-            block = (b"" if offset else b"\n") + file.read(_BLOCK_BYTES + len(start))
-            position = block.find(start)
+            block = file.read(_BLOCK_BYTES + len(line_start))
+            if offset == 0:  # the first line has no line feed before it
+                block = b"\n" + block
+            position = block.find(line_start)
             if position >= 0:
                 file.seek(offset + position)
                 record = parse_line(file.readline())
@@ -171,8 +180,8 @@ def delete_records(folder: Path, key: str) -> DeletedRecords:
     Raises DataError if the folder has no records of the key, or if a file cannot be rewritten.
     """
     if not list_record_files(folder):
-        raise DataError(str(folder), "contains no answers of a server.", "Use the folder of `raylm serve record=…`.")
-    deleted: list[bool] = []
+        raise DataError(str(folder), "contains no recorded chats.", "Use the folder of `raylm serve record=…`.")
+    deleted_is_feedback: list[bool] = []
     other_keys: set[str] = set()
 
     def is_kept(line: bytes) -> bool:
@@ -182,7 +191,7 @@ def delete_records(folder: Path, key: str) -> DeletedRecords:
             return True
         if record is None and b'"key":' + msgspec.json.encode(key) not in line:
             return True
-        deleted.append(line.startswith(FEEDBACK_START))
+        deleted_is_feedback.append(line.startswith(FEEDBACK_START))
         return False
 
     with lock_file(folder / ".deleting"):
@@ -195,10 +204,10 @@ def delete_records(folder: Path, key: str) -> DeletedRecords:
                 raise DataError(str(path), f"cannot be rewritten: {error.strerror}.", remedy) from None
     if renamed := sorted(path.name for path in folder.glob(f"*{RECORD_SUFFIX}?*")):
         logger.warning("%s: renamed or compressed files were not searched: %s", folder, join_names(renamed))
-    if not deleted:
+    if not deleted_is_feedback:
         names = join_names([repr(name) for name in sorted(other_keys)]) if other_keys else "none"
         raise DataError(str(folder), f"has no records of the key {key!r}.", f"Keys with records: {names}.")
-    return DeletedRecords(num_requests=deleted.count(False), num_feedback=deleted.count(True))
+    return DeletedRecords(num_requests=deleted_is_feedback.count(False), num_feedback=deleted_is_feedback.count(True))
 
 
 def _rewrite(path: Path, is_kept: Callable[[bytes], bool]) -> None:

@@ -25,8 +25,13 @@ from raylm.errors import DataError
 
 @dataclass(frozen=True, slots=True)
 class FileRow:
-    """A row of a file. row: None if the row has a problem. is_malformed: False if the row is valid but cannot be
-    used, such as one that `raylm generate` could not answer. has_wrong_layout: the problem is a LayoutProblem."""
+    """A parsed row of a file, or its problem.
+
+    index, line: see RawRow.
+    row: None if the row has a problem.
+    is_malformed: False if the row is valid but cannot be used, such as one for which `raylm generate` has failed.
+    has_wrong_layout: whether the problem is a LayoutProblem.
+    """
 
     file: SourceFile
     index: int
@@ -47,7 +52,7 @@ def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -
     files = list_files(sources)
     count_unused_records(files)
     for file in files:
-        yield from _rows_of(file, role_map)
+        yield from _iterate_file(file, role_map)
 
 
 def check_unused_content(rows: Iterable[FileRow]) -> Iterator[FileRow]:
@@ -64,10 +69,10 @@ def check_unused_content(rows: Iterable[FileRow]) -> Iterator[FileRow]:
 
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
     """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
-    return list(check_unused_content(islice(_rows_of(file, role_map), NUM_FIRST_ROWS)))
+    return list(check_unused_content(islice(_iterate_file(file, role_map), NUM_FIRST_ROWS)))
 
 
-def _rows_of(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:
+def _iterate_file(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:
     for raw in read_rows(file.path, file.options):
         if raw.text is None:
             yield FileRow(file, raw.index, raw.line, None, raw.problem, is_malformed=True)
@@ -75,10 +80,10 @@ def _rows_of(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]
         try:
             file_row = FileRow(file, raw.index, raw.line, parse_text(raw.text, raw.format, file, role_map))
         except Exception as error:
-            fault = as_row_problem(error)
-            is_malformed = not isinstance(fault, UnusedRow)
+            problem = as_row_problem(error)
+            is_malformed = not isinstance(problem, UnusedRow)
             file_row = FileRow(
-                file, raw.index, raw.line, None, str(fault), is_malformed, isinstance(fault, LayoutProblem)
+                file, raw.index, raw.line, None, str(problem), is_malformed, isinstance(problem, LayoutProblem)
             )
         yield file_row
 
@@ -89,61 +94,72 @@ def check_first_rows(
     """Checks the first rows in the first local file of each dataset, to find unknown formats, unused content and rows
     for another objective before the run starts. Raises DataError."""
     for file in select_first_local_files(files):
-        first = next(iter(read_first_rows(file, role_map)), None)
-        if first and first.row and (problem := objective.describe_kind_mismatch(classify_row(first.row))):
-            raise DataError(first.where, *problem)
-        if first and first.is_malformed and on_bad_row == "error":
+        first_rows = read_first_rows(file, role_map)
+        if not first_rows:
+            continue
+        first = first_rows[0]
+        if first.row:
+            problem = objective.describe_kind_mismatch(classify_row(first.row))
+            if problem:
+                raise DataError(first.where, *problem)
+        if first.is_malformed and on_bad_row == "error":
             is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows
             remedy = "" if is_general else "Fix the row, or set data.on_bad_row=quarantine."
             raise DataError(first.where, first.problem, remedy)
 
 
-def parse_text(text: str, form: str, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow:
-    """Parses the JSON text of a row. form: format according to the file itself.
+def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow:
+    """Parses the JSON text of a row. declared_format: format according to the file itself.
 
     The result has `content_columns` only if its format is a guess. See `as_row_problem` for its errors.
     """
-    name = file.format if file.format != "auto" else form or "auto"
+    format_name = file.format
+    if format_name == "auto" and declared_format:
+        format_name = declared_format
     instance = load_json(text)
-    if name == "auto" and not file.columns and isinstance(instance, dict):
-        instance = _with_answer(instance)
+    if format_name == "auto" and not file.columns and isinstance(instance, dict):
+        instance = _convert_generated_row(instance)
     try:
-        row = parse_row(instance, name, role_map, file.columns)
+        row = parse_row(instance, format_name, role_map, file.columns)
     except LayoutProblem as problem:
         raise add_advice(problem, instance, file) from None
-    return replace(row, content_columns=()) if row.content_columns and not file.is_guessed(form) else row
+    if row.content_columns and not file.is_guessed(declared_format):
+        return replace(row, content_columns=())
+    return row
 
 
-def _with_answer(row: dict[str, Any]) -> dict[str, Any]:
+def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
     """Returns a row of `raylm generate` as a conversation, or as a text with its continuation. Other rows are returned
     unchanged.
 
-    Raises UnusedRow if it has no complete answer, and RowProblem if it has several.
+    Raises UnusedRow if it has no finished completion, and RowProblem if it has several.
     """
-    if "error_kind" in row and row.get("answer", "") is None:
-        raise UnusedRow("no_answer", f"has no answer: {row.get('error')}")
-    if not {"answer", "answers"} & row.keys() or "prompt_tokens" not in row:
+    if "error_kind" in row and row.get("completion", "") is None:
+        raise UnusedRow("no_completion", f"has no completion: {row.get('error')}")
+    if not {"completion", "completions"} & row.keys() or "prompt_tokens" not in row:
         return row
-    if "answers" in row:
-        raise RowProblem("has several answers, and training needs one.", "Generate them with n=1.")
+    if "completions" in row:
+        raise RowProblem("has several completions, and training needs one.", "Generate them with n=1.")
     if row.get("finish_reason") == "length":
-        raise UnusedRow("cut", "has an answer that was cut at max_tokens. Generate it again with a higher value.")
+        raise UnusedRow(
+            "cut", "has a completion that was truncated at max_tokens. Generate it again with a higher value."
+        )
     if "messages" not in row:
-        return {"prompt": row.get("prompt"), "completion": row["answer"]}
-    return {"messages": [*row["messages"], _answer_message(row)], "tools": row.get("tools")}
+        return {"prompt": row.get("prompt"), "completion": row["completion"]}
+    return {"messages": [*row["messages"], _build_assistant_turn(row)], "tools": row.get("tools")}
 
 
-def _answer_message(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the answer in a row of `raylm generate`. Raises UnusedRow if it has only thinking.
+def _build_assistant_turn(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the completion in a row of `raylm generate` as a message. Raises UnusedRow if it has only thinking.
 
     Thinking in <think> tags stays in the text, as in other datasets, so that templates without thinking can train it.
     Other markers belong to one family of models, and the template writes its own.
     """
     if not isinstance(row.get("final_answer"), str):
-        return {"role": "assistant", "content": row["answer"]}
+        return {"role": "assistant", "content": row["completion"]}
     if not row["final_answer"].strip():
-        raise UnusedRow("no_answer", "has thinking, but no answer after it.")
-    text = row.get("full_completion") or row["answer"]
+        raise UnusedRow("no_completion", "has thinking, but no final answer after it.")
+    text = row.get("full_completion") or row["completion"]
     reasoning = split_reasoning(text).reasoning
     if reasoning is None or text.lstrip().startswith("<think>"):
         return {"role": "assistant", "content": text}

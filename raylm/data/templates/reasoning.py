@@ -130,7 +130,7 @@ def close_reasoning(prompt: str, markers: Sequence[ReasoningMarkers] = ()) -> st
 def build_completion_fields(text: str, completion: ParsedCompletion) -> dict[str, str]:
     """Returns the keys of a completion in a file of answers (docs/generate.md). text: as the engine has returned it."""
     variants = {"full_completion": completion.text, "final_answer": completion.answer}
-    return {"answer": text} | {key: variant for key, variant in variants.items() if variant != text}
+    return {"completion": text} | {key: variant for key, variant in variants.items() if variant != text}
 
 
 def get_final_answer(line: Mapping[str, Any]) -> str | None:
@@ -138,7 +138,7 @@ def get_final_answer(line: Mapping[str, Any]) -> str | None:
     answer."""
     if "final_answer" in line:
         return str(line["final_answer"])
-    answer = line.get("answer")
+    answer = line.get("completion")
     return split_reasoning(answer).answer if isinstance(answer, str) else answer
 
 

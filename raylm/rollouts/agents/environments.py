@@ -129,7 +129,7 @@ def _converse(
     client = OpenAI(base_url=assignment.base_url, api_key="none", timeout=None, max_retries=0, http_client=http_client)
     row = json.loads(assignment.row)
     prompt = row["prompt"]
-    template_input = row.get("asked", {})
+    template_input = row.get("template_input", {})
     prompt_messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
     messages = to_openai_format(template_input.get("messages", prompt_messages))
     if hasattr(environment, "reset"):

@@ -85,7 +85,7 @@ def explain_run(
         raise RunDirError(str(run_dir), f"has no step {step}.", f"It has the steps {min(steps)} to {max(steps)}.")
     if config.objective.is_online:
         assert config.rollout is not None
-        rounds = RunDir(Path(config.rollout.replay or run_dir)).rounds
+        rounds = RunDir(Path(config.rollout.replay or run_dir)).rollouts
         found = _explain_answers(_read_answers(rounds, records), step, row, count)
     else:
         found = _explain_rows(run, config, records, step, row, count)
@@ -183,7 +183,7 @@ def _read_answers(rounds: Path, records: np.ndarray) -> list[_Answer]:
     losses = dict(zip(places, records["loss"].tolist(), strict=True))
     answers = []
     for line in _round_lines(rounds):
-        path, _, number = _ROW.sub(_number, line["place"]).rpartition(":")
+        path, _, number = _ROW.sub(_number, line["location"]).rpartition(":")
         explained = ExplainedRow(
             step=line["step"] + 1,
             row=f"{path.rpartition('/')[2]}:{number}",
@@ -220,7 +220,7 @@ def _round_lines(rounds: Path) -> Iterator[dict[str, Any]]:
     from pyarrow import feather
 
     for file in sorted(rounds.glob("batch-*.feather")):
-        table = feather.read_table(file, columns=["step", "group", "sample", "place", "prompt", "text", "reward"])
+        table = feather.read_table(file, columns=["step", "group", "sample", "location", "prompt", "text", "reward"])
         numbers = Counter[int]()
         known = set[tuple[int, int]]()
         for line in table.to_pylist():

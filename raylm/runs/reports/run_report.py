@@ -164,13 +164,13 @@ def _sample_answers(run: RunDir) -> list[dict[str, Any]]:
         texts: dict[str, dict[int, dict[str, Any]]] = {}
         for text in run.completions.read_text(encoding="utf-8").splitlines():
             line = json.loads(text)
-            texts.setdefault(line["question"], {})[line["step"]] = line
+            texts.setdefault(line["prompt"], {})[line["step"]] = line
         rows = [
             {
-                "question": question,
+                "prompt": question,
                 "expected": steps[max(steps)]["expected"],
                 **{
-                    f"after step {step}" if step else "before": steps[step]["answer"]
+                    f"after step {step}" if step else "before": steps[step]["completion"]
                     for step in (min(steps), max(steps))
                 },
             }
@@ -190,7 +190,9 @@ def _sample_answers(run: RunDir) -> list[dict[str, Any]]:
         for row in (row for group in by_reward for row in (group[-1], group[0])):
             prompt = json.loads(row["prompt"])["prompt"]
             shown = prompt if isinstance(prompt, str) else prompt[-1]["content"]
-            answers.append({"step": row["step"] + 1, "prompt": shown, "answer": row["text"], "reward": row["reward"]})
+            answers.append(
+                {"step": row["step"] + 1, "prompt": shown, "completion": row["text"], "reward": row["reward"]}
+            )
     return answers
 
 

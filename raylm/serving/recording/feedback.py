@@ -135,10 +135,10 @@ def _store(recorder: Recorder, feedback: Feedback, record: ChatRecord | None, ke
 
 
 def _find_answer(record: ChatRecord, index: int) -> RecordedCompletion:
-    num_answers = len(record.answers) + record.num_dropped
+    num_answers = len(record.completions) + record.num_dropped
     if index >= num_answers:
         raise HTTPException(400, f"index must be below {num_answers}, the number of answers in the response.")
-    for answer in record.answers:
+    for answer in record.completions:
         if answer.index == index:
             return answer
     raise HTTPException(410, f"The answer was not recorded because of the server's record_filter ({record.dropped}).")

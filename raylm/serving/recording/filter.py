@@ -1,6 +1,6 @@
 """Applies the operator's `record_filter` to copies of records, and keeps only what it has seen.
 
-The filter gets one mapping for each text of an answer, so a function that cleans `request` and `answer` also cleans
+The filter gets one mapping for each text of an answer, so a function that cleans `request` and `completion` also cleans
 thinking, tool calls and token ids. If it fails, no content is kept.
 """
 
@@ -41,7 +41,7 @@ class RecordDroppedError(Exception):
 
 class _FilteredText(msgspec.Struct, frozen=True):
     request: dict[str, Any]
-    answer: str
+    completion: str
 
 
 class RecordFilter:
@@ -57,8 +57,8 @@ class RecordFilter:
         answers: list[RecordedCompletion] = []
         reason = ""
         num_calls_left = _count_allowed_calls(record.request)
-        for answer in record.answers:
-            num_calls_left -= max(1, bool(answer.answer) + bool(answer.reasoning) + 2 * len(answer.tool_calls))
+        for answer in record.completions:
+            num_calls_left -= max(1, bool(answer.content) + bool(answer.reasoning) + 2 * len(answer.tool_calls))
             if num_calls_left < 0:
                 reason = TOO_LARGE
                 break
@@ -70,17 +70,17 @@ class RecordFilter:
                     answers = []
                     break
         if not answers:
-            num_dropped = len(record.answers)
-            return replace(record, request={}, answers=(), prompt_ids=(), num_dropped=num_dropped, dropped=reason)
-        is_unchanged = requests[0] == record.request and tuple(answers) == record.answers
+            num_dropped = len(record.completions)
+            return replace(record, request={}, completions=(), prompt_ids=(), num_dropped=num_dropped, dropped=reason)
+        is_unchanged = requests[0] == record.request and tuple(answers) == record.completions
         if is_unchanged and record.prompt_ids and self._accepts_tokens(record, decoded):
             return record
         return replace(
             record,
             request=requests[0],
-            answers=tuple(replace(answer, completion_ids=(), generated="") for answer in answers),
+            completions=tuple(replace(answer, completion_ids=(), generated="") for answer in answers),
             prompt_ids=(),
-            num_dropped=len(record.answers) - len(answers),
+            num_dropped=len(record.completions) - len(answers),
             dropped=reason,
         )
 
@@ -105,12 +105,12 @@ class RecordFilter:
             elif filtered.request != versions[0]:
                 logger.error("record_filter has changed the request of %s in two ways; an answer is dropped", record.id)
                 raise RecordDroppedError(DROPPED)
-            return filtered.answer
+            return filtered.completion
 
-        is_content_needed = answer.answer or not (answer.reasoning or answer.tool_calls)
+        is_content_needed = answer.content or not (answer.reasoning or answer.tool_calls)
         cleaned = replace(
             answer,
-            answer=clean(answer.answer) if is_content_needed else "",
+            content=clean(answer.content) if is_content_needed else "",
             reasoning=answer.reasoning and clean(answer.reasoning),
             tool_calls=tuple(
                 {**call, "function": {name: clean(text) for name, text in call["function"].items()}}
@@ -126,7 +126,7 @@ class RecordFilter:
         request = {**record.request, "messages": [{"role": "user", "content": decoded[record.prompt_ids]}]}
         texts = [
             (answer, text)
-            for answer in record.answers
+            for answer in record.completions
             for text in (decoded[answer.completion_ids], answer.generated)
             if text
         ]
@@ -142,7 +142,9 @@ class RecordFilter:
         self, record: ChatRecord, answer: RecordedCompletion, request: Mapping[str, Any], text: str
     ) -> _FilteredText:
         fixed = {"id": record.id, "index": answer.index, "key": record.key, "model": record.model, "time": record.time}
-        return self._call({**fixed, "request": request, "answer": text, "is_cut": answer.is_cut}, _read_filtered_text)
+        return self._call(
+            {**fixed, "request": request, "completion": text, "is_cut": answer.is_cut}, _read_filtered_text
+        )
 
     def _call(self, values: object, read: Callable[[dict[str, Any]], Result]) -> Result:
         """Calls the function with a copy of the values. read: validates a copy of its result. Raises

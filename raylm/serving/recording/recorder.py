@@ -92,7 +92,7 @@ class Recorder:
             if problem != "custom_prompt" and record.request != request:
                 problem = find_problem(record.request)
         self.share_secret()
-        record = replace(record, problem=problem if record.answers else "")
+        record = replace(record, problem=problem if record.completions else "")
         append_record(self._path(answer_id.day, answer_id.writer), record)
 
     def write_feedback(self, record: FeedbackRecord) -> None:
@@ -200,7 +200,7 @@ class RecordingMiddleware:
         record = _with_tokens(record, get_engine_states())
         decoded = {}
         if recorder.filter is not None and record.prompt_ids:
-            sequences = (record.prompt_ids, *(answer.completion_ids for answer in record.answers))
+            sequences = (record.prompt_ids, *(answer.completion_ids for answer in record.completions))
             decoded = {ids: self._tokenizer.decode(list(ids), skip_special_tokens=False) for ids in sequences}
         await recorder.run(lambda: recorder.write_chat(answer_id, record, decoded))
 
@@ -218,20 +218,20 @@ def _with_tokens(record: ChatRecord, states: Sequence[Any]) -> ChatRecord:
     """Returns a record with the token ids of its engine requests. Beam search has none: it makes one request for each
     token, under other ids. states: see serving/middleware/usage.py."""
     by_index = {state.request_index: state for state in states if state.external_req_id == record.id}
-    if by_index.keys() != {answer.index for answer in record.answers} or not by_index[0].prompt_token_ids:
+    if by_index.keys() != {answer.index for answer in record.completions} or not by_index[0].prompt_token_ids:
         return record
 
     def add_tokens(answer: RecordedCompletion) -> RecordedCompletion:
         state = by_index[answer.index]
         ids = tuple(state.detokenizer.output_token_ids)
         text = getattr(state.detokenizer, "output_text", "")  # missing if the engine has no tokenizer
-        generated = "" if text == answer.answer else text
+        generated = "" if text == answer.content else text
         # In a response that is not streamed, the reason `tool_calls` hides `length`.
         is_call_cut = bool(answer.tool_calls) and len(ids) == state.max_tokens_param
         return replace(answer, completion_ids=ids, generated=generated, is_cut=answer.is_cut or is_call_cut)
 
-    answers = tuple(map(add_tokens, record.answers))
-    return replace(record, answers=answers, prompt_ids=tuple(by_index[0].prompt_token_ids))
+    answers = tuple(map(add_tokens, record.completions))
+    return replace(record, completions=answers, prompt_ids=tuple(by_index[0].prompt_token_ids))
 
 
 def _today() -> int:

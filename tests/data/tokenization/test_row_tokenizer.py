@@ -106,13 +106,13 @@ def test_conversations_without_a_system_text_get_that_of_the_settings(tokenizer:
     assert "mine" in texts[1]
 
 
-GENERATED = {"id": "a:0", "file": "a", "row": 0, "finish_reason": "stop", "tokens": 2, "prompt_tokens": 9}
+GENERATED = {"id": "a:0", "file": "a", "row": 0, "finish_reason": "stop", "completion_tokens": 2, "prompt_tokens": 9}
 
 
 def test_answers_of_generate_are_trained(tokenizer: Any) -> None:
     """Conversations, and texts with template=none. The other keys of the output are no columns of a dataset."""
     question = {"messages": [user("hi")]}
-    rows = [{**GENERATED, **question, "answer": "yes"}, {**GENERATED, "prompt": "hi", "answer": " yes"}]
+    rows = [{**GENERATED, **question, "completion": "yes"}, {**GENERATED, "prompt": "hi", "completion": " yes"}]
     columns = _table(rows_of(tokenizer), *rows)
     assert (
         columns["input_ids"]
@@ -124,10 +124,10 @@ def test_answers_of_generate_are_trained(tokenizer: Any) -> None:
 @pytest.mark.parametrize(
     ("keys", "answer"),
     [
-        ({"answer": "sohi", "full_completion": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
-        ({"answer": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
-        ({"answer": "so</think>hi", "full_completion": "<think>so</think>hi"}, {"content": "<think>so</think>hi"}),
-        ({"answer": "finalhi", "full_completion": "hi"}, {"content": "hi"}),
+        ({"completion": "sohi", "full_completion": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
+        ({"completion": "[THINK]so[/THINK]hi"}, {"content": "hi", "reasoning": "so"}),
+        ({"completion": "so</think>hi", "full_completion": "<think>so</think>hi"}, {"content": "<think>so</think>hi"}),
+        ({"completion": "finalhi", "full_completion": "hi"}, {"content": "hi"}),
     ],
 )
 def test_the_thinking_in_answers_of_generate_stays_separate(keys: dict[str, str], answer: dict[str, str]) -> None:
@@ -136,16 +136,16 @@ def test_the_thinking_in_answers_of_generate_stays_separate(keys: dict[str, str]
 
 
 def test_rows_that_generate_has_not_answered_are_not_used(tokenizer: Any) -> None:
-    failed = {"id": 1, "answer": None, "error": "it is too long.", "error_kind": "too_long"}
+    failed = {"id": 1, "completion": None, "error": "it is too long.", "error_kind": "too_long"}
     question = {"messages": [user("hi")]}
     rows = [
         {**failed, **question},
         failed,
-        {**GENERATED, **question, "answer": "ye", "finish_reason": "length"},
-        {**question, "answers": [{"answer": "a"}, {"answer": "b"}], "prompt_tokens": 9},
+        {**GENERATED, **question, "completion": "ye", "finish_reason": "length"},
+        {**question, "completions": [{"completion": "a"}, {"completion": "b"}], "prompt_tokens": 9},
     ]
     columns = _table(rows_of(tokenizer), *rows)
-    assert columns["reason"] == ["no_answer", "no_answer", "cut", "malformed"]
+    assert columns["reason"] == ["no_completion", "no_completion", "cut", "malformed"]
     assert columns["problem"][0] == "has no answer: it is too long."
 
 
@@ -177,7 +177,7 @@ def test_white_space_before_an_answer_does_not_take_its_first_token_from_the_los
 def test_an_answer_that_loses_its_first_token_is_counted(tokenizer: Any) -> None:
     """'he' belongs to the prompt and 'llo' to the answer, but 'hello' is a single token."""
     columns = _table(rows_of(tokenizer), {"input": "world he", "output": "llo world"})
-    assert columns["omitted"] == [["the first token of an answer, which contains the end of its prompt"]]
+    assert columns["omitted"] == [["the first token of a completion, which contains the end of its prompt"]]
 
 
 @pytest.mark.parametrize("allowed", [False, True])
@@ -362,7 +362,10 @@ def test_a_conversation_may_need_several_sequences(tokenizer: Any) -> None:
     assert shorter["loss_tokens"] == columns["loss_tokens"]
     assert max(shorter["length"]) <= limit
     dropped = _table(rows_of(tokenizer, "qwen3", max_seq_len=limit), conversation)
-    assert (dropped["length"], dropped["omitted"]) == (columns["length"][:1], [["answers beyond data.max_seq_len"]])
+    assert (dropped["length"], dropped["omitted"]) == (
+        columns["length"][:1],
+        [["assistant turns beyond data.max_seq_len"]],
+    )
 
 
 def test_tokens_of_another_tool_are_used_as_they_are(tokenizer: Any) -> None:

@@ -309,7 +309,7 @@ def test_generation_answers_with_an_adapter(base: Path, made: Path, tmp_path: Pa
         settings: dict[str, Any] = {"model": str(base), "prompts": questions, "output": str(out), "max_tokens": 12}
         run_generation(GenerateConfig.model_validate({**settings, "dtype": "float32", **adapter}))
         rows = [json.loads(line) for line in out.read_text().splitlines()]
-        answers[name] = [row["answer"].replace("\ufffd", "") for row in rows]
+        answers[name] = [row["completion"].replace("\ufffd", "") for row in rows]
         model = merged_model(base, made / name if name else None)
         for question, answer in zip(questions, answers[name], strict=True):
             messages = [{"role": "user", "content": question}]

@@ -66,9 +66,9 @@ def test_records_and_training_rows_have_the_served_tokens(server: Running, kind:
         served.setdefault(choice["index"], []).extend(choice.get("token_ids") or [])
         texts[choice["index"]] = texts.get(choice["index"], "") + (message.get("content") or "")
     [record] = [line for line in lines_of(server) if line.get("id") == events[0]["id"]]
-    answers = record["answers"]
+    answers = record["completions"]
     assert {answer["index"]: answer["completion_ids"] for answer in answers} == served
-    assert {answer["index"]: answer["answer"] for answer in answers} == texts
+    assert {answer["index"]: answer["content"] for answer in answers} == texts
     if "tool call" in kind:
         assert answers[0]["tool_calls"][0]["function"] == {"name": "add", "arguments": "{}"}
     prompt = events[0]["prompt_token_ids"]
@@ -140,7 +140,7 @@ def test_a_client_cannot_choose_the_id(server: Running, stream: bool) -> None:
 def test_beam_search_is_recorded_as_text(server: Running) -> None:
     [response] = chat(server, max_tokens=3, n=2, use_beam_search=True)
     [record] = [line for line in lines_of(server) if line.get("id") == response["id"]]
-    assert [answer["answer"] for answer in record["answers"]] == [
+    assert [answer["content"] for answer in record["completions"]] == [
         choice["message"]["content"] for choice in response["choices"]
     ]
     assert "prompt_ids" not in record

@@ -37,8 +37,8 @@ from tests.serving.scripted_replica import ScriptedReplica, write_filter
 ONLY_MESSAGES_AND_ANSWER = f"""
     for message in record.get("request", {{}}).get("messages", ()):
         message["content"] = message["content"].replace("{MAIL}", "[mail]")
-    if "answer" in record:
-        record["answer"] = record["answer"].replace("{MAIL}", "[mail]")
+    if "completion" in record:
+        record["completion"] = record["completion"].replace("{MAIL}", "[mail]")
     return record | {{"id": "changed", "index": 7, "key": "other"}}
 """
 WITH_MAIL = [{"role": "user", "content": f"I am {MAIL}"}]
@@ -62,7 +62,7 @@ def test_what_the_filter_removes_is_in_no_file(script: Any, stream: bool, tokeni
     answer_id = replica.chat(stream=stream, **script)
     [line] = replica.lines()
     assert (line["id"], line["key"]) == (answer_id, "alice")
-    assert [answer["index"] for answer in line["answers"]] == list(range(len(script.get("answers", "a"))))
+    assert [answer["index"] for answer in line["completions"]] == list(range(len(script.get("answers", "a"))))
     assert MAIL not in stored_text(replica.folder, tokenizer)
 
 
@@ -70,7 +70,7 @@ def test_a_record_that_the_filter_does_not_change_keeps_its_tokens(tokenizer: An
     replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, ONLY_MESSAGES_AND_ANSWER))
     replica.chat(answers=["yes", "no"])
     [line] = replica.lines()
-    assert [tokenizer.decode(answer["completion_ids"]) for answer in line["answers"]] == ["yes", "no"]
+    assert [tokenizer.decode(answer["completion_ids"]) for answer in line["completions"]] == ["yes", "no"]
 
 
 @pytest.mark.parametrize(
@@ -82,10 +82,10 @@ def test_a_record_that_the_filter_does_not_change_keeps_its_tokens(tokenizer: An
         ("return True", "filter_failed"),
         ("return str(record)", "filter_failed"),
         ("return [record]", "filter_failed"),
-        ("return {'answer': ''}", "filter_failed"),
-        ("return record | {'answer': None}", "filter_failed"),
+        ("return {'completion': ''}", "filter_failed"),
+        ("return record | {'completion': None}", "filter_failed"),
         ("return record | {'request': {'messages': str(record)}}", "filter_failed"),
-        ("return record | {'answer': object()}", "filter_failed"),
+        ("return record | {'completion': object()}", "filter_failed"),
         ("return record if record['index'] == 0 else 1 / 0", "filter_failed"),
     ],
 )
@@ -105,7 +105,7 @@ def test_if_the_filter_drops_or_fails_only_the_reason_is_stored(
 
 def test_answers_with_another_filtered_request_are_dropped(tokenizer: Any, tmp_path: Path) -> None:
     """The request is stored once, and each answer must fit it."""
-    code = "    record.get('request', {})['user'] = record.get('answer')\n    return record"
+    code = "    record.get('request', {})['user'] = record.get('completion')\n    return record"
     replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, code))
     answer_id = replica.chat(answers=["a", "b", "a"])
     assert [replica.rate(answer_id, index=index)[0] for index in range(4)] == [200, 410, 200, 400]
@@ -130,7 +130,7 @@ def test_the_filter_gets_a_large_request_only_a_few_times(
     replica.chat(answers=answers, padding="a" * 4_000_000)
     assert len(calls.read_text()) <= 10
     [line] = replica.lines()
-    assert len(line["answers"]) == num_kept
+    assert len(line["completions"]) == num_kept
     assert Traffic(replica.folder).unused("auto").get("too_large", 0) == len(answers) - num_kept
 
 
@@ -152,7 +152,7 @@ def test_escapes_in_json_hide_nothing_from_the_filter(text: str, cleaned: str, t
     replica.rate(replica.chat(messages=[{"role": "user", "content": "a"}, *history], answers=[answer]), better=sent)
     chat, feedback = replica.lines()
     _, called, result = chat["request"]["messages"]
-    arguments = [message["tool_calls"][0]["function"]["arguments"] for message in (called, chat["answers"][0])]
+    arguments = [message["tool_calls"][0]["function"]["arguments"] for message in (called, chat["completions"][0])]
     for stored in (*arguments, result["content"], feedback["better"]):
         assert json.loads(stored) == {"body": cleaned}
         assert (stored == sent) == (text == cleaned)
@@ -181,7 +181,7 @@ def test_a_tool_call_at_max_tokens_is_cut(num_tokens: int, is_cut: bool, tokeniz
     replica = ScriptedReplica(tmp_path, tokenizer)
     answer = {"content": "", "tool_calls": [CALL]}
     replica.chat(answers=[answer], generated="<|im_start|>" * num_tokens, finish_reason="tool_calls")
-    assert replica.lines()[0]["answers"][0].get("is_cut", False) == is_cut
+    assert replica.lines()[0]["completions"][0].get("is_cut", False) == is_cut
 
 
 def test_a_client_cannot_name_an_image_in_the_cache(tokenizer: Any, tmp_path: Path) -> None:

@@ -30,8 +30,8 @@ def test_the_report_has_answers_before_and_after_the_training(
     run_in_process(config, kind(), evaluation=lambda: [rows.batch(range(12)), rows.batch(range(12, 24))])
     lines = [json.loads(text) for text in (tmp_path / "run/completions.jsonl").read_text().splitlines()]
     assert [line["step"] for line in lines] == [0] * 5 + [3] * 5
-    assert lines[0]["question"] == lines[5]["question"]
-    assert lines[0]["answer"] != lines[5]["answer"]
+    assert lines[0]["prompt"] == lines[5]["prompt"]
+    assert lines[0]["completion"] != lines[5]["completion"]
     (tmp_path / "run/config.yaml").write_text(dump_yaml(config))
     page = write_run_report(tmp_path / "run").read_text()
     assert "<th>before</th><th>after step 3</th>" in page
