@@ -28,7 +28,7 @@ from raylm.data.batching.sampler import BatchOrder
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.pipeline import TokenizerSource, iter_raw_tables, select_rows, tokenize_stage
-from raylm.data.tokenization.report import DataReport, describe_bad_share, make_table
+from raylm.data.tokenization.report import DataReport, describe_bad_ratio, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
@@ -183,7 +183,7 @@ def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
 def _check_total(data: WindowedData) -> None:
     """Raises DataError if too many of the rows that were read so far cannot be used."""
     total = data.summarize()
-    problem = describe_bad_share(total["used"], total["rejected"], data.config.max_bad_ratio)
+    problem = describe_bad_ratio(total["used"], total["rejected"], data.config.max_bad_ratio)
     if problem or not total["used"]:
         raise DataError("data.train", problem or "no row can be used.", f"See {data.folder / REJECTED_FILE}.")
 

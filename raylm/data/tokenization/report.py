@@ -103,7 +103,7 @@ class DataReport:
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
             raise DataError(where, f"no row can be used{detail}.", first)
-        if problem := describe_bad_share(self.used, self.rejected_by_reason, max_bad_ratio):
+        if problem := describe_bad_ratio(self.used, self.rejected_by_reason, max_bad_ratio):
             raise DataError(where, problem, first)
         if skipped := [row for row in bad_rows if row.reason.startswith(RECORDED)]:
             count_text = format_count(len(skipped), "recorded row")
@@ -171,7 +171,7 @@ class DataReport:
                 file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
 
-def describe_bad_share(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_ratio: float) -> str:
+def describe_bad_ratio(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_ratio: float) -> str:
     """Returns the problem if too many rows are rejected, else "". Blank and recorded rows are not bad."""
     counts = {
         reason: count
