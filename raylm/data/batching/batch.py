@@ -1,8 +1,8 @@
-"""Micro-batches as tensors: packed sequences in one row."""
+"""Micro-batches as tensors. The sequences of a micro-batch are concatenated, so the batch dimension is always 1."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields, replace
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -12,13 +12,18 @@ from raylm.data.batching.packing import join_sequences
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.table import ROW_ORIGIN
 
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+
 
 @dataclass(frozen=True, slots=True)
 class RolloutInputs:
-    """What policy gradients need for each label with loss of a batch, in order. All are (loss_tokens,) fp32.
+    """The inputs of a policy gradient loss for each label of a batch, in order. All are (loss_tokens,) fp32.
 
-    log_probs: log-probability under the model that generated the answer. advantages: advantage of the answer. weights:
-    weight in the loss. reference: log-probability before training, or None.
+    log_probs: log-probability under the policy that generated the rollout.
+    advantages: advantage of the rollout.
+    weights: weight in the loss.
+    reference: log-probability under the reference model, or None without a KL term.
     """
 
     log_probs: Tensor
@@ -44,29 +49,34 @@ class PackedBatch:
     step: int = 0
     """Training: number of the step."""
     eval_set: int = 0
-    """Evaluation: number of the dataset."""
+    """Evaluation: index of the evaluation set. Training does not read it."""
     rows: np.ndarray = field(default_factory=lambda: np.zeros(0, ROW_ORIGIN))
-    """Training: (rows,) where each sequence or pair comes from. Online training: step, and number of the answer."""
+    """Training: (rows,) where each sequence or pair comes from. Online RL: step, and index of the rollout."""
     digests: np.ndarray = field(default_factory=lambda: np.zeros(0, np.uint64))
     """Preferences: (pairs,) uint64, identifies each row, which consists of two sequences
     (data/formats/preference_pairs.py)."""
     margins_or_labels: Tensor = field(default_factory=lambda: torch.zeros(0))
-    """Preferences: (pairs,) fp32, margin or label of each row."""
+    """Preferences: (pairs,) fp32, the margin of each pair. KTO: the label of each row, 1 or -1. Otherwise empty."""
     group_sizes: tuple[int, ...] = ()
-    """Preferences, online training, evaluation of answers: numbers of consecutive sequences with the same prompt, which
-    is computed once (objectives/shared_prefix.py). Empty if unknown."""
+    """Preferences, online RL and log-likelihood tasks: numbers of consecutive sequences with the same prompt, which is
+    computed once (objectives/shared_prefix.py). Empty if unknown."""
     rollout_inputs: RolloutInputs | None = None
-    """Online training: see Samples."""
+    """Policy gradients: log-probabilities, advantages and weights of the labels."""
     images: dict[str, Tensor] = field(default_factory=dict)
     """Vision-language models: further arguments with the pixels of all images. Empty if there are none."""
-    group: Any = None
+    group: "ProcessGroup | None" = None
     """Sequence parallelism: process group of the ranks among which the tokens are split
-    (training/strategies/sequence_parallel.py). seq_lengths are those of the full row."""
+    (training/strategies/sequence_parallel.py). seq_lengths are those of the full batch."""
 
     @property
     def num_tokens(self) -> int:
         """Number of tokens in all sequences."""
         return self.input_ids.shape[1]
+
+    @property
+    def num_pairs(self) -> int:
+        """Number of rows that consist of two sequences: preference pairs, or rows of KTO."""
+        return len(self.margins_or_labels)
 
     def to(self, device: torch.device) -> "PackedBatch":
         """Copies the batch to a device, except seq_lengths."""
@@ -77,26 +87,27 @@ class PackedBatch:
         return self._copy(Tensor.pin_memory)
 
     def _copy(self, copy: Callable[[Tensor], Tensor]) -> "PackedBatch":
-        copied = {
-            name: copy(getattr(self, name)) for name in ("input_ids", "position_ids", "labels", "margins_or_labels")
-        }
-        images = {name: copy(values) for name, values in self.images.items()}
-        samples = self.rollout_inputs and RolloutInputs(
-            *(value if value is None else copy(value) for value in _values(self.rollout_inputs))
+        inputs = self.rollout_inputs
+        if inputs is not None:
+            reference = None if inputs.reference is None else copy(inputs.reference)
+            inputs = RolloutInputs(copy(inputs.log_probs), copy(inputs.advantages), copy(inputs.weights), reference)
+        return replace(
+            self,
+            input_ids=copy(self.input_ids),
+            position_ids=copy(self.position_ids),
+            labels=copy(self.labels),
+            margins_or_labels=copy(self.margins_or_labels),
+            rollout_inputs=inputs,
+            images={name: copy(values) for name, values in self.images.items()},
         )
-        return replace(self, **copied, rollout_inputs=samples, images=images)
-
-
-def _values(samples: RolloutInputs) -> list[Tensor | None]:
-    return [getattr(samples, one.name) for one in fields(samples)]
 
 
 def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> PackedBatch:
     """Creates a batch from sequences, each (n,), and their masks, which are True for tokens with loss."""
     columns = join_sequences(input_ids, loss_masks).values()
-    ids, targets, lengths = (torch.tensor(column, dtype=torch.int64) for column in columns)
+    ids, labels, lengths = (torch.tensor(column, dtype=torch.int64) for column in columns)
     positions = torch.arange(len(ids)) - (lengths.cumsum(0) - lengths).repeat_interleave(lengths)
-    return PackedBatch(ids[None], positions[None], targets, lengths, int((targets != IGNORE_INDEX).sum()))
+    return PackedBatch(ids[None], positions[None], labels, lengths, int((labels != IGNORE_INDEX).sum()))
 
 
 def make_empty_batch() -> PackedBatch:
@@ -106,25 +117,30 @@ def make_empty_batch() -> PackedBatch:
 
 def append_sequences(batch: PackedBatch, others: PackedBatch) -> PackedBatch:
     """Adds the sequences and the images of another batch to a batch without images, for a forward pass."""
-    pairs = {name: (getattr(batch, name), getattr(others, name)) for name in ("input_ids", "position_ids", "labels")}
-    joined = {name: torch.cat(pair, dim=-1) for name, pair in pairs.items()}
-    lengths = torch.cat([batch.seq_lengths, others.seq_lengths])
-    return replace(batch, **joined, seq_lengths=lengths, group_sizes=(), images=others.images)
+    return replace(
+        batch,
+        input_ids=torch.cat([batch.input_ids, others.input_ids], dim=-1),
+        position_ids=torch.cat([batch.position_ids, others.position_ids], dim=-1),
+        labels=torch.cat([batch.labels, others.labels]),
+        seq_lengths=torch.cat([batch.seq_lengths, others.seq_lengths]),
+        group_sizes=(),
+        images=others.images,
+    )
 
 
 def keep_first_sequences(batch: PackedBatch) -> PackedBatch:
     """Removes the second sequence of each row from a batch with two sequences per row."""
-    if not len(batch.margins_or_labels):
+    if not batch.num_pairs:
         return batch
     lengths = batch.seq_lengths
-    kept = torch.arange(len(lengths)) % 2 == 0
-    tokens = kept.repeat_interleave(lengths).to(batch.input_ids.device)
+    is_first = torch.arange(len(lengths)) % 2 == 0
+    is_kept = is_first.repeat_interleave(lengths).to(batch.input_ids.device)
     return replace(
         batch,
-        input_ids=batch.input_ids[:, tokens],
-        position_ids=batch.position_ids[:, tokens],
-        labels=batch.labels[tokens],
-        seq_lengths=lengths[kept],
+        input_ids=batch.input_ids[:, is_kept],
+        position_ids=batch.position_ids[:, is_kept],
+        labels=batch.labels[is_kept],
+        seq_lengths=lengths[is_first],
         group_sizes=(),
-        loss_tokens=int((batch.labels[tokens] != IGNORE_INDEX).sum()),
+        loss_tokens=int((batch.labels[is_kept] != IGNORE_INDEX).sum()),
     )

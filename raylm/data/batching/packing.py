@@ -1,9 +1,9 @@
-"""Best-fit packing of tokenized sequences into rows of fixed length.
+"""Best-fit packing of tokenized sequences into packed sequences of a maximum length.
 
-A row contains complete sequences, and attention never crosses a boundary (models/attention/packed.py). The plan depends
-only on (lengths, seed, epoch): tokens are read when a row is needed, and any position of any epoch can be read
-directly. The cost is a sort per window and a little padding. Concatenating and splitting would need no padding but cut
-conversations.
+A packed sequence contains complete sequences, and attention never crosses a boundary (models/attention/packed.py). The
+plan depends only on (lengths, seed, epoch): tokens are read when they are needed, and any position of any epoch can be
+read directly. The cost is a sort per window and a little unused space. Concatenating and splitting would fill every
+packed sequence but cut conversations.
 """
 
 from bisect import bisect_left, insort
@@ -23,10 +23,10 @@ WINDOW = 4096
 
 @dataclass(frozen=True, slots=True)
 class EpochPlan:
-    """The sequences of each packed row of an epoch.
+    """The sequences that make up each packed sequence of an epoch.
 
-    sequences: (n,) int64 indices of sequences, row after row. offsets: (rows + 1,) int64; row i contains
-    sequences[offsets[i]:offsets[i + 1]].
+    sequences: (n,) int64 indices of sequences, in the order of the packed sequences.
+    offsets: (packed sequences + 1,) int64. Packed sequence i contains sequences[offsets[i]:offsets[i + 1]].
     """
 
     sequences: np.ndarray
@@ -34,11 +34,12 @@ class EpochPlan:
 
     @property
     def num_packed_sequences(self) -> int:
-        """Number of packed rows in the epoch."""
+        """Number of packed sequences in the epoch."""
         return len(self.offsets) - 1
 
     def get_sequences(self, first: int, count: int) -> np.ndarray:
-        """Returns the sequences of `count` packed rows. Rows after the end of the epoch are empty."""
+        """Returns the indices of the sequences in `count` packed sequences. Those after the end of the epoch are
+        empty."""
         start, end = np.minimum([first, first + count], self.num_packed_sequences)
         return self.sequences[self.offsets[start] : self.offsets[end]]
 
@@ -53,7 +54,7 @@ def plan_epoch(
     epoch: int,
     weights: SourceWeights | None = None,
 ) -> EpochPlan:
-    """Plans the packed rows of an epoch. Each sequence is used once, or as often as its weight says.
+    """Plans the packed sequences of an epoch. Each sequence is used once, or as often as its weight says.
 
     lengths: (n,) tokens of each sequence, between 1 and max_seq_len. The result depends only on the arguments.
     """
@@ -67,10 +68,10 @@ def plan_epoch(
     for start in range(0, len(order), WINDOW):
         window = order[start : start + WINDOW]
         packed = pack_best_fit(lengths[window], max_seq_len)
-        row_order = rng.permutation(len(packed)) if shuffle else range(len(packed))
-        rows = [packed[index] for index in row_order]
-        sizes.append(np.fromiter(map(len, rows), np.int64, len(rows)))
-        sequences.append(window[np.fromiter(chain.from_iterable(rows), np.int64, len(window))])
+        bin_order = rng.permutation(len(packed)) if shuffle else range(len(packed))
+        bins = [packed[index] for index in bin_order]
+        sizes.append(np.fromiter(map(len, bins), np.int64, len(bins)))
+        sequences.append(window[np.fromiter(chain.from_iterable(bins), np.int64, len(window))])
     return EpochPlan(np.concatenate(sequences).astype(np.int64), np.cumsum(np.concatenate(sizes)))
 
 
@@ -80,37 +81,37 @@ def _repeat_by_weight(weights: SourceWeights, seed: int, epoch: int) -> np.ndarr
     For the fraction of a weight, an epoch uses the next part of one permutation of the dataset, which starts again at
     its end. So two epochs of weight 0.5 use each sequence once, and any epoch can be planned without the earlier ones.
     """
-    times = np.floor(weights.by_source).astype(np.int64)[weights.sources]
+    repeats = np.floor(weights.by_source).astype(np.int64)[weights.sources]
     for source, weight in enumerate(weights.by_source.tolist()):
         members = np.flatnonzero(weights.sources == source)
-        part = weight % 1 * len(members)
-        if part:
+        num_extra = weight % 1 * len(members)
+        if num_extra:
             order = np.random.default_rng([seed, source, 1]).permutation(members)
-            start, end = (ceil(round(part * number, 6)) for number in (epoch, epoch + 1))
-            times[order[np.arange(start, end) % len(members)]] += 1
-    return np.repeat(np.arange(len(times)), times)
+            start, end = (ceil(round(num_extra * number, 6)) for number in (epoch, epoch + 1))
+            repeats[order[np.arange(start, end) % len(members)]] += 1
+    return np.repeat(np.arange(len(repeats)), repeats)
 
 
 def pack_best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
-    """Packs sequences with best-fit decreasing: the longest first, each into the fullest row with enough space.
+    """Packs sequences with best-fit decreasing: the longest first, each into the fullest bin with enough space.
 
-    Returns the indices of the sequences in each row, in ascending order.
+    Returns the indices of the sequences in each bin, in ascending order.
     """
-    rows: list[list[int]] = []
-    space: list[tuple[int, int]] = []  # (free tokens, row), sorted
+    bins: list[list[int]] = []
+    free_space: list[tuple[int, int]] = []  # (free tokens, index of the bin), sorted
     for member in np.argsort(-lengths, kind="stable").tolist():
         length = int(lengths[member])
-        position = bisect_left(space, (length, -1))
-        if position == len(space):
-            rows.append([member])
+        position = bisect_left(free_space, (length, -1))
+        if position == len(free_space):
+            bins.append([member])
             free = capacity - length
-            row = len(rows) - 1
+            bin_index = len(bins) - 1
         else:
-            free, row = space.pop(position)
-            rows[row].append(member)
+            free, bin_index = free_space.pop(position)
+            bins[bin_index].append(member)
             free -= length
-        insort(space, (free, row))
-    return sorted(sorted(row) for row in rows)
+        insort(free_space, (free, bin_index))
+    return sorted(sorted(members) for members in bins)
 
 
 def join_sequences(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> dict[str, np.ndarray]:

@@ -1,7 +1,7 @@
 """Reads micro-batches and decodes their images in threads, ahead of the training step.
 
-Each worker reads its own, because pixels need many times the memory of a JPEG file. Almost all of the time is spent in
-Ray, Pillow and NumPy, where threads run in parallel.
+Each worker decodes its own images, because pixels need many times the memory of a JPEG file. Almost all of the time is
+spent in Ray, Pillow and NumPy, where threads run in parallel.
 """
 
 from collections import deque
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -22,6 +22,9 @@ from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
 from raylm.models.folder import resolve_model_folder
 
+if TYPE_CHECKING:
+    from transformers import ProcessorMixin
+
 THREADS = 4
 """Number of threads of a worker, and of micro-batches that are read ahead."""
 MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
@@ -30,37 +33,39 @@ MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
 class BatchReader:
     """Reads the tokens and images of micro-batches."""
 
-    def __init__(self, section: ModelConfig) -> None:
-        """section: the model, whose processor is loaded for the first image."""
-        self._section = section
+    def __init__(self, model_config: ModelConfig) -> None:
+        """model_config: the model, whose processor is loaded for the first image."""
+        self._model_config = model_config
 
     def read(self, batches: Iterable[BatchIndices]) -> Iterator[PackedBatch]:
         """Yields the batches, in order."""
-        waiting: deque[Future[PackedBatch]] = deque()
+        pending: deque[Future[PackedBatch]] = deque()
         for batch in batches:
-            waiting.append(self._threads.submit(self._read, batch))
-            if len(waiting) > THREADS:
-                yield waiting.popleft().result()
-        while waiting:
-            yield waiting.popleft().result()
+            pending.append(self._threads.submit(self._read, batch))
+            if len(pending) > THREADS:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
 
-    def _read(self, batch: BatchIndices) -> PackedBatch:
-        found = gather_sequences(batch.table, batch.rows)
-        read = replace(
-            collate(found.input_ids, found.loss_masks),
-            step=batch.step,
-            eval_set=batch.epoch,
-            rows=found.rows,
-            digests=found.digests,
-            margins_or_labels=torch.from_numpy(found.margins_or_labels),
-            group_sizes=(2,) * len(found.margins_or_labels),
-            images=self.load_pixels(found.images),
+    def _read(self, indices: BatchIndices) -> PackedBatch:
+        sequences = gather_sequences(indices.table, indices.rows)
+        batch = replace(
+            collate(sequences.input_ids, sequences.loss_masks),
+            step=indices.step,
+            eval_set=indices.epoch,
+            rows=sequences.rows,
+            digests=sequences.digests,
+            margins_or_labels=torch.from_numpy(sequences.margins_or_labels),
+            group_sizes=(2,) * len(sequences.margins_or_labels),
+            images=self.load_pixels(sequences.images),
         )
-        return read.pin_memory() if torch.cuda.is_available() else read
+        return batch.pin_memory() if torch.cuda.is_available() else batch
 
     def load_pixels(self, images: list[str]) -> dict[str, Tensor]:
-        """Returns the arguments of the model for the images of a batch, none without images. images: see
-        data.images.load_image. Raises DataError if an image cannot be read or has changed."""
+        """Returns the model's inputs for the images of a batch; an empty dictionary without images.
+
+        images: URIs as `load_image` accepts them. Raises DataError if an image cannot be read or has changed.
+        """
         if not images:
             return {}
         from raylm.data.formats.images import load_image
@@ -92,9 +97,9 @@ class BatchReader:
         return ThreadPoolExecutor(max_workers=THREADS, thread_name_prefix="reader")
 
     @cached_property
-    def _processor(self) -> Any:
+    def _processor(self) -> "ProcessorMixin":
         from raylm.models.tokenizer import load_processor
 
-        section = self._section
-        folder = resolve_model_folder(section.path, section.revision)
-        return load_processor(folder, revision=section.revision, trust_remote_code=section.trust_remote_code)
+        model_config = self._model_config
+        folder = resolve_model_folder(model_config.path, model_config.revision)
+        return load_processor(folder, revision=model_config.revision, trust_remote_code=model_config.trust_remote_code)

@@ -16,7 +16,9 @@ from raylm.data.tokenization.table import TokenTable
 class BatchIndices(NamedTuple):
     """The stored rows of a forward pass. `gather` returns their tokens.
 
-    rows: (n,) indices in the table. step: from 0. epoch: number of the epoch, or of the evaluation set.
+    rows: (n,) indices in the table.
+    step: counted from 0.
+    epoch: index of the epoch, or of the evaluation set.
     """
 
     table: TokenTable
@@ -28,7 +30,7 @@ class BatchIndices(NamedTuple):
 def iter_planned_batches(
     table: TokenTable, plan: BatchOrder, size: int, *, start_step: int = 0
 ) -> Iterator[BatchIndices]:
-    """Yields the micro-batches of a plan from `start_step` on. size: number of packed rows in each."""
+    """Yields the micro-batches of a plan from `start_step` on. size: number of packed sequences in each."""
     for step in range(start_step, plan.num_steps):
         for position in range(0, plan.global_batch_size, size):
             epoch, rows = plan.get_sequences(step, position, size)
@@ -36,11 +38,11 @@ def iter_planned_batches(
 
 
 def iter_missing_batches(
-    table: TokenTable, plan: BatchOrder, known: np.ndarray, *, row_tokens: int
+    table: TokenTable, plan: BatchOrder, known_digests: np.ndarray, *, row_tokens: int
 ) -> Iterator[BatchIndices]:
-    """Yields the rows that a run uses, packed and without duplicates. Rows with known digests are skipped."""
+    """Yields the rows that a run uses, packed and without duplicates. Skips rows whose digest is in `known_digests`."""
     rows = plan.find_used_sequences()
     rows = rows[np.unique(table.digests[rows], return_index=True)[1]]
-    rows = rows[~np.isin(table.digests[rows], known)]
+    rows = rows[~np.isin(table.digests[rows], known_digests)]
     for members in pack_best_fit(table.lengths[rows], row_tokens):
         yield BatchIndices(table, rows[members])

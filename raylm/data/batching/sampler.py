@@ -1,10 +1,11 @@
-"""The order of a run: which packed rows each step reads.
+"""The order of a run: which packed sequences each step reads.
 
 Global batch k depends only on (lengths, seed, epoch, k), so a run can start at any step without reading earlier data.
 The last batch of an epoch may be smaller. It is not filled from the next epoch, so that each epoch uses every sequence
 exactly once.
 """
 
+import math
 from dataclasses import dataclass
 
 import numpy as np
@@ -15,7 +16,7 @@ from raylm.data.tokenization.table import SourceWeights
 
 @dataclass(frozen=True, slots=True)
 class BatchOrder:
-    """The epochs of a run, divided into global batches of `global_batch_size` packed rows."""
+    """The epochs of a run, divided into global batches of `global_batch_size` packed sequences."""
 
     epochs: tuple[EpochPlan, ...]
     global_batch_size: int
@@ -24,7 +25,7 @@ class BatchOrder:
 
     def count_steps_in_epoch(self, epoch: int) -> int:
         """Returns the number of global batches in an epoch, including a smaller last one."""
-        return -(-self.epochs[epoch].num_packed_sequences // self.global_batch_size)
+        return math.ceil(self.epochs[epoch].num_packed_sequences / self.global_batch_size)
 
     @property
     def steps_per_epoch(self) -> tuple[int, ...]:
@@ -38,24 +39,27 @@ class BatchOrder:
     def find_used_sequences(self) -> np.ndarray:
         """Returns the indices of all sequences that the run uses, ascending and without duplicates."""
         sequences: list[np.ndarray] = [np.zeros(0, np.int64)]
-        left = self.num_steps
+        remaining_steps = self.num_steps
         for epoch, plan in enumerate(self.epochs):
-            sequences.append(
-                plan.get_sequences(0, min(left, self.count_steps_in_epoch(epoch)) * self.global_batch_size)
-            )
-            left -= min(left, self.count_steps_in_epoch(epoch))
+            num_steps = min(remaining_steps, self.count_steps_in_epoch(epoch))
+            sequences.append(plan.get_sequences(0, num_steps * self.global_batch_size))
+            remaining_steps -= num_steps
         return np.unique(np.concatenate(sequences))
 
     def get_sequences(self, step: int, position: int, count: int = 1) -> tuple[int, np.ndarray]:
-        """Returns the epoch, and the sequences of `count` packed rows from `position` on in the global batch of `step`
-        (from 0). Rows after the end of the epoch are empty."""
-        first = 0
+        """Returns the epoch, and the indices of the sequences in a part of a global batch.
+
+        step: counted from 0.
+        position: index of the first packed sequence in the global batch.
+        count: number of packed sequences. Those after the end of the epoch are empty.
+        """
+        first_step = 0
         for epoch, plan in enumerate(self.epochs):
             steps = self.count_steps_in_epoch(epoch)
-            if step < first + steps:
-                return epoch, plan.get_sequences((step - first) * self.global_batch_size + position, count)
-            first += steps
-        raise IndexError(f"step {step} is past the end of the run ({first} steps)")
+            if step < first_step + steps:
+                return epoch, plan.get_sequences((step - first_step) * self.global_batch_size + position, count)
+            first_step += steps
+        raise IndexError(f"step {step} is past the end of the run ({first_step} steps)")
 
 
 def plan_run(
@@ -89,5 +93,7 @@ def plan_run(
             weights=weights,
         )
         epochs.append(plan)
-        num_steps += -(-plan.num_packed_sequences // global_batch_size)
-    return BatchOrder(tuple(epochs), global_batch_size, num_steps if max_steps is None else min(num_steps, max_steps))
+        num_steps += math.ceil(plan.num_packed_sequences / global_batch_size)
+    if max_steps is not None:
+        num_steps = min(num_steps, max_steps)
+    return BatchOrder(tuple(epochs), global_batch_size, num_steps)

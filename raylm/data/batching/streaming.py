@@ -7,6 +7,7 @@ run directory contains the position of each window in the files, so a resumed ru
 
 import heapq
 import json
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,7 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import reduce
 from operator import itemgetter
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
@@ -34,6 +35,10 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
 from raylm.utils.cluster import get_results
 
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+    from transformers import PreTrainedTokenizerBase
+
 WINDOWS_FILE = "windows.jsonl"
 REJECTED_FILE = "rejected.jsonl"
 CPUS_PER_TOKENIZER = 8
@@ -42,11 +47,13 @@ CPUS_PER_TOKENIZER = 8
 
 @dataclass(frozen=True, slots=True)
 class WindowedData:
-    """Datasets that are read in windows of `section.window_tokens`, repeatedly until the run ends.
+    """Datasets that are read in windows of `data.window_tokens`, repeatedly until the run ends.
 
-    sizes: estimated number of rows of each dataset, which determines their proportions. folder: the run directory.
-    max_seq_len: length of a packed row. steps_per_epoch: estimated from the first rows of each file. node: id of the
-    driver's node, whose run directory has `windows.jsonl`.
+    sizes: estimated number of rows of each dataset, which determines their proportions.
+    folder: the run directory.
+    max_seq_len: length of a packed sequence.
+    steps_per_epoch: estimated from the first rows of each file.
+    node: id of the driver's node, whose run directory has `windows.jsonl`.
     """
 
     files: Sequence[SourceFile]
@@ -63,17 +70,18 @@ class WindowedData:
     node: str
 
     def summarize(self) -> dict[str, Any]:
-        """Returns the total counts of all windows that the run has read, in the form of DataReport.summary."""
-        return dict(reduce(_sum, (line["data"] for line in _read_log(self.folder))))
+        """Returns the total counts of all windows that the run has read, in the form of DataReport.summarize."""
+        return dict(reduce(_add_counts, (line["data"] for line in _read_log(self.folder))))
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
     """Start of a window.
 
-    step: first step of the window, from 0. epoch: number of completed passes over the data. number: index of the window
-    in this pass. rows: for each dataset, the number of rows that this pass has read, and file and index of the last
-    one.
+    step: first step of the window, from 0.
+    epoch: number of completed passes over the data.
+    number: index of the window in this pass.
+    rows: for each dataset, the number of rows that this pass has read, and file and index of the last one.
     """
 
     step: int = 0
@@ -81,8 +89,8 @@ class Position:
     number: int = 0
     rows: dict[int, tuple[int, ...]] = field(default_factory=dict)
 
-    def order(self) -> tuple[int, int, int]:
-        """Returns what identifies the window and sorts it. A window without usable rows has no step of its own."""
+    def get_sort_key(self) -> tuple[int, int, int]:
+        """Returns a key that identifies and sorts windows. A window without usable rows has no step of its own."""
         return self.step, self.epoch, self.number
 
 
@@ -101,7 +109,7 @@ class WindowReader:
     def __init__(self, data: WindowedData) -> None:
         self._data = data
         self._windows: Iterator[Window] = iter(())
-        self._known: list[Window] = []
+        self._recent: list[Window] = []
 
     def prepare(self, step: int) -> None:
         """Reads the window of the first step while the workers load the model."""
@@ -113,20 +121,24 @@ class WindowReader:
         """Returns the window that contains a step. Workers ask for one window after the other. After a restart, they
         may begin at an earlier step."""
         while True:
-            for window in self._known:
+            for window in self._recent:
                 if window.start.step <= step < window.start.step + window.plan.num_steps:
                     return window
-            if not self._known or step < self._known[0].start.step:
+            if not self._recent or step < self._recent[0].start.step:
                 start = _find_window(self._data.folder, step)
-                self._known, self._windows = [], _prefetch(read_windows(self._data, start))
+                self._recent = []
+                self._windows = _prefetch(read_windows(self._data, start))
             # An error ends the iterator. Then, no window is known, and the next call starts a new one.
-            former = self._known[-3:]
-            self._known = []
-            self._known = [*former, next(self._windows)]
+            previous = self._recent[-3:]
+            self._recent = []
+            self._recent = [*previous, next(self._windows)]
 
 
-def iter_windowed_batches(reader: Any, size: int, *, num_steps: int, start_step: int = 0) -> Iterator[BatchIndices]:
-    """Same as `iter_planned_batches`, with the windows of a WindowReader. Raises its errors, such as DataError."""
+def iter_windowed_batches(
+    reader: "ActorHandle", size: int, *, num_steps: int, start_step: int = 0
+) -> Iterator[BatchIndices]:
+    """Yields the micro-batches of a run from `start_step` on, from the windows of a WindowReader actor. size: number of
+    packed sequences in each. Raises the errors of the actor, such as DataError."""
     step = start_step
     while step < num_steps:
         (window,) = get_results([reader.find.remote(step)])
@@ -142,16 +154,16 @@ def iter_windowed_batches(reader: Any, size: int, *, num_steps: int, start_step:
 def _prefetch(windows: Iterator[Window]) -> Iterator[Window]:
     """Yields windows, and prepares the next one in a thread."""
     with ThreadPoolExecutor(1) as thread:
-        following = thread.submit(next, windows, None)
-        while window := following.result():
-            following = thread.submit(next, windows, None)
+        next_window = thread.submit(next, windows, None)
+        while window := next_window.result():
+            next_window = thread.submit(next, windows, None)
             yield window
 
 
 def _find_window(folder: Path, step: int) -> Position:
     """Returns the start of the last known window that does not begin after `step`."""
     starts = (Position(**line["start"]) for line in _read_log(folder))
-    start = max((start for start in starts if start.step <= step), key=Position.order, default=Position())
+    start = max((start for start in starts if start.step <= step), key=Position.get_sort_key, default=Position())
     return replace(start, rows={int(dataset): tuple(position) for dataset, position in start.rows.items()})
 
 
@@ -161,19 +173,19 @@ def read_windows(data: WindowedData, start: Position) -> Iterator[Window]:
     Raises DataError for rows that stop a run (`data.on_bad_row`, `data.max_bad_ratio`), for unused content, and for
     rows of another kind.
     """
-    section = data.config
+    config = data.config
     tokenizer = data.source.load()
     while start.step < data.num_steps:
-        for blocks in split_windows(_tokenize(data, tokenizer, start), section.window_tokens or 1):
+        for blocks in split_windows(_tokenize(data, tokenizer, start), config.window_tokens or 1):
             heads = [block.select(HEAD_SCHEMA.names) for block in blocks]
-            table, report = make_table(heads, data.files, section.train)
+            table, report = make_table(heads, data.files, config.train)
             report.check_unused_content()
-            report.check_malformed(section.on_bad_row)
+            report.check_malformed(config.on_bad_row)
             report.check_kind("data.train", data.objective)
             _log_window(data.folder, start, report)
             _check_total(data)
             window = _plan_window(data, start, table, blocks)
-            start = _next_position(data, window, heads, report)
+            start = _compute_next_position(data, window, heads, report)
             yield window
             if start.step >= data.num_steps:
                 return
@@ -197,27 +209,29 @@ def _plan_window(data: WindowedData, start: Position, table: TokenTable, blocks:
         packing=data.config.packing,
         shuffle=data.config.shuffle,
         seed=int(np.random.SeedSequence([data.seed, start.number]).generate_state(1)[0]),
-        epoch=start.epoch + start.number,  # of a weight of 0.1, each window uses another tenth
+        epoch=start.epoch + start.number,  # with a weight of 0.1, each window uses another tenth
         weights=table.weights,
     )
-    num_steps = -(-epoch.num_packed_sequences // data.global_batch_size)
+    num_steps = math.ceil(epoch.num_packed_sequences / data.global_batch_size)
     table = replace(table, refs=[ray.put(block) for block in blocks])
     return Window(start, table, BatchOrder((epoch,), data.global_batch_size, num_steps))
 
 
-def _next_position(data: WindowedData, window: Window, heads: Sequence[pa.Table], report: DataReport) -> Position:
+def _compute_next_position(
+    data: WindowedData, window: Window, heads: Sequence[pa.Table], report: DataReport
+) -> Position:
     """Returns the start of the next window in the same pass."""
     start = window.start
     rows = pa.concat_tables(heads)
     files = np.asarray(rows["file"])
     indices = np.asarray(rows["index"])
     datasets = np.array([file.source for file in data.files])[files]
-    read = dict(start.rows)
-    for number in np.unique(datasets).tolist():
-        last = np.flatnonzero(datasets == number)[-1]
-        count = read.get(number, (0, 0, 0))[0] + report.sources[number].rows
-        read[number] = (count, int(files[last]), int(indices[last]))
-    return Position(start.step + window.plan.num_steps, start.epoch, start.number + 1, read)
+    progress = dict(start.rows)
+    for dataset in np.unique(datasets).tolist():
+        last = np.flatnonzero(datasets == dataset)[-1]
+        count = progress.get(dataset, (0, 0, 0))[0] + report.sources[dataset].rows
+        progress[dataset] = (count, int(files[last]), int(indices[last]))
+    return Position(start.step + window.plan.num_steps, start.epoch, start.number + 1, progress)
 
 
 def split_windows(blocks: Iterable[pa.Table], window_tokens: int) -> Iterator[list[pa.Table]]:
@@ -227,36 +241,41 @@ def split_windows(blocks: Iterable[pa.Table], window_tokens: int) -> Iterator[li
     """
     window: list[pa.Table] = []
     tokens = 0
-    last = (-1, -1)
+    last_position = (-1, -1)
     for block in blocks:
         if not block.num_rows:
             continue
         positions = np.stack([np.asarray(block["file"]), np.asarray(block["index"])], axis=1)
-        is_new_row = np.any(np.diff(positions, axis=0, prepend=[last]) != 0, axis=1)
+        is_new_row = np.any(np.diff(positions, axis=0, prepend=[last_position]) != 0, axis=1)
         lengths = np.where(np.asarray(pc.equal(block["reason"], "")), np.asarray(block["length"]), 0).astype(np.int64)
-        before = tokens + np.cumsum(lengths) - lengths
+        tokens_before = tokens + np.cumsum(lengths) - lengths
         start = 0
-        while len(ends := np.flatnonzero(is_new_row & (before >= window_tokens))):
+        while True:
+            ends = np.flatnonzero(is_new_row & (tokens_before >= window_tokens))
+            if not len(ends):
+                break
             end = int(ends[0])
-            yield [*window, block.slice(start, end - start)] if end > start else window
+            if end > start:
+                window.append(block.slice(start, end - start))
+            yield window
             window = []
             start = end
-            before -= before[end]
+            tokens_before -= tokens_before[end]
         window.append(block.slice(start))
-        tokens = int(before[-1] + lengths[-1])
-        last = tuple(positions[-1])
+        tokens = int(tokens_before[-1] + lengths[-1])
+        last_position = tuple(positions[-1])
     if window:
         yield window
 
 
-def _tokenize(data: WindowedData, tokenizer: Any, start: Position) -> Iterator[pa.Table]:
+def _tokenize(data: WindowedData, tokenizer: "PreTrainedTokenizerBase", start: Position) -> Iterator[pa.Table]:
     """Yields the tokenized rows of a pass from `start` on. Ray Data tokenizes them in advance."""
     import ray
 
     cpus = int(ray.cluster_resources().get("CPU", 1))
     actors = max(1, cpus // CPUS_PER_TOKENIZER)
     raw = ray.data.from_items([{"pass": start.epoch}]).map_batches(
-        lambda _: iter_raw_tables(mixed_rows(data, start)), batch_size=None, batch_format="pyarrow", num_cpus=0
+        lambda _: iter_raw_tables(interleave_datasets(data, start)), batch_size=None, batch_format="pyarrow", num_cpus=0
     )
     # The actors reserve no CPU, because elastic workers reserve all CPUs of a cluster.
     pool = ray.data.ActorPoolStrategy(size=actors)
@@ -266,28 +285,30 @@ def _tokenize(data: WindowedData, tokenizer: Any, start: Position) -> Iterator[p
     yield from dataset.iter_batches(batch_size=None, batch_format="pyarrow")
 
 
-def mixed_rows(data: WindowedData, start: Position) -> Iterator[tuple[int, RawRow]]:
+def interleave_datasets(data: WindowedData, start: Position) -> Iterator[tuple[int, RawRow]]:
     """Yields (index of the file, row) of a pass from `start` on. The rows of each dataset are distributed evenly."""
-    datasets = [_rows_of(data, dataset, start) for dataset in range(len(data.sizes))]
-    return ((number, row) for _, number, row in heapq.merge(*datasets, key=itemgetter(0)))
+    datasets = [_iter_dataset_rows(data, dataset, start) for dataset in range(len(data.sizes))]
+    return ((file_index, row) for _, file_index, row in heapq.merge(*datasets, key=itemgetter(0)))
 
 
-def _rows_of(data: WindowedData, dataset: int, start: Position) -> Iterator[tuple[float, int, RawRow]]:
+def _iter_dataset_rows(data: WindowedData, dataset: int, start: Position) -> Iterator[tuple[float, int, RawRow]]:
     """Yields (fraction of the dataset before the row, index of the file, row) for the rows after `start`."""
     num_read, last_file, last_index = start.rows.get(dataset, (0, -1, -1))
-    for number, file in enumerate(data.files):
-        if file.source != dataset or number < last_file:
+    for file_index, file in enumerate(data.files):
+        if file.source != dataset or file_index < last_file:
             continue
-        for row in select_rows(number, file, data.config, data.seed):
-            if number != last_file or row.index > last_index:
-                yield (num_read + 0.5) / max(1.0, data.sizes[dataset]), number, row
+        for row in select_rows(file_index, file, data.config, data.seed):
+            if file_index != last_file or row.index > last_index:
+                yield (num_read + 0.5) / max(1.0, data.sizes[dataset]), file_index, row
                 num_read += 1
 
 
 def _read_log(folder: Path) -> list[dict[str, Any]]:
     file = folder / WINDOWS_FILE
+    if not file.is_file():
+        return []
     windows: list[dict[str, Any]] = []
-    for line in file.read_text().splitlines() if file.is_file() else ():
+    for line in file.read_text().splitlines():
         with suppress(json.JSONDecodeError):  # cut off by a full disk: the window is read again
             windows.append(json.loads(line))
     return windows
@@ -295,16 +316,16 @@ def _read_log(folder: Path) -> list[dict[str, Any]]:
 
 def _log_window(folder: Path, start: Position, report: DataReport) -> None:
     """Appends the start and the counts of a window to the log, unless they are already there."""
-    if all(Position(**note["start"]).order() != start.order() for note in _read_log(folder)):
+    if all(Position(**line["start"]).get_sort_key() != start.get_sort_key() for line in _read_log(folder)):
         report.write_rejected(folder / REJECTED_FILE, append=True)
-        with (folder / WINDOWS_FILE).open("a") as notes:
-            notes.write("\n" + json.dumps({"start": asdict(start), "data": report.summarize()}))
+        with (folder / WINDOWS_FILE).open("a") as log:
+            log.write("\n" + json.dumps({"start": asdict(start), "data": report.summarize()}))
 
 
-def _sum(one: Any, other: Any) -> Any:
-    """Adds the counts of two reports."""
-    if isinstance(one, dict):
-        return {**one, **other, **{key: _sum(one[key], other[key]) for key in one.keys() & other.keys()}}
-    if isinstance(one, list):
-        return list(map(_sum, one, other))
-    return one if isinstance(one, str) else one + other
+def _add_counts(left: Any, right: Any) -> Any:
+    """Adds the numbers in two JSON values of the same structure. Keeps the strings of `left`."""
+    if isinstance(left, dict):
+        return {**left, **right, **{key: _add_counts(left[key], right[key]) for key in left.keys() & right.keys()}}
+    if isinstance(left, list):
+        return list(map(_add_counts, left, right))
+    return left if isinstance(left, str) else left + right

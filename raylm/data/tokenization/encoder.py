@@ -4,8 +4,9 @@ The complete rendering is encoded as one text, as a server does: encoding it in 
 spans two pieces. Whether a token carries loss depends on its position in the text. For byte-level tokenizers, positions
 are computed from the ids, for a whole batch at once. Other tokenizers have to return offsets, which halves the speed.
 
-A token carries loss if all of its text belongs to an answer or its end token. A token that spans the start of an answer
-carries none, unless only white space comes before the answer: after "A: ", "four" begins with the token " four".
+A token carries loss if all of its text belongs to a completion (an assistant turn) or its end token. A token that spans
+the start of a completion carries none, unless only white space comes before the completion: after "A: ", "four" begins
+with the token " four".
 """
 
 import json
@@ -15,7 +16,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -23,14 +24,22 @@ from raylm.data.schema import RowProblem, as_row_problem
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import list_control_tokens
 
-_SIGNS = re.compile(r"\W")
+if TYPE_CHECKING:
+    from tokenizers import Tokenizer
+    from transformers import PreTrainedTokenizerBase
+
+_NON_WORD = re.compile(r"\W")
 
 
 @dataclass(frozen=True, slots=True)
 class TokenSequence:
-    """A tokenized sequence. input_ids: (n,) int32. loss_mask: (n,) bool, True where the token is a target of the
-    loss. images: addresses of its images, in order (data/formats/images.py). is_joined: whether an answer shares a
-    token with its prompt, which carries no loss."""
+    """A tokenized sequence.
+
+    input_ids: (n,) int32.
+    loss_mask: (n,) bool, True where the token is a target of the loss.
+    images: URIs of its images, in order (data/formats/images.py).
+    is_joined: whether a completion shares a token with its prompt. That token carries no loss.
+    """
 
     input_ids: np.ndarray
     loss_mask: np.ndarray
@@ -41,21 +50,24 @@ class TokenSequence:
 class Encoder:
     """Encodes rendered rows with a fast tokenizer."""
 
-    def __init__(self, tokenizer: Any) -> None:
+    def __init__(self, tokenizer: "PreTrainedTokenizerBase") -> None:
         """tokenizer: a transformers fast tokenizer. Its padding and truncation are not used."""
         self._tokenizer = tokenizer
         self._backend = tokenizer.backend_tokenizer
         self._backend.no_padding()
         self._backend.no_truncation()
-        self._token_bytes = _byte_lengths(tokenizer)
-        special = {number for number, token in tokenizer.added_tokens_decoder.items() if token.special}
+        self._token_bytes = _compute_byte_lengths(tokenizer)
+        special = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
         self._special_ids = np.array(sorted(special | set(tokenizer.all_special_ids)), np.int32)
 
     def is_text(self, ids: np.ndarray, text: str) -> bool:
         """Returns whether tokens begin with a text, apart from white space, punctuation and control tokens, which
-        servers may leave out."""
-        texts = (self._tokenizer.decode(ids, skip_special_tokens=skips) for skips in (True, False)) if text else [""]
-        return any(_SIGNS.sub("", one).startswith(_SIGNS.sub("", text)) for one in texts)
+        servers may omit."""
+        if not text:
+            return True
+        expected = _NON_WORD.sub("", text)
+        decodings = (self._tokenizer.decode(ids, skip_special_tokens=skip) for skip in (True, False))
+        return any(_NON_WORD.sub("", decoded).startswith(expected) for decoded in decodings)
 
     def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         """Returns the tokens of each row, or the problem of a row that cannot be encoded.
@@ -71,43 +83,51 @@ class Encoder:
         return [self.encode([row])[0] for row in rows]  # the tokenizer rejects the batch because of one text
 
     def _encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
-        typed = [any([segment.literal for segment in row]) for row in rows]
-        plain = [row for row, is_typed in zip(rows, typed, strict=True) if not is_typed]
-        encoded = iter(self._by_offsets(plain) if self._token_bytes is None else self._by_bytes(plain))
-        return [
-            self._with_literals(row) if is_typed else next(encoded) for row, is_typed in zip(rows, typed, strict=True)
-        ]
+        has_literals = [any([segment.literal for segment in row]) for row in rows]
+        plain_rows = [row for row, has_literal in zip(rows, has_literals, strict=True) if not has_literal]
+        if self._token_bytes is None:
+            encoded = iter(self._encode_with_offsets(plain_rows))
+        else:
+            encoded = iter(self._encode_with_byte_lengths(plain_rows))
+        results: list[TokenSequence | RowProblem] = []
+        for row, has_literal in zip(rows, has_literals, strict=True):
+            if has_literal:
+                results.append(self._encode_with_literals(row))
+            else:
+                results.append(next(encoded))
+        return results
 
-    def _by_bytes(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
+    def _encode_with_byte_lengths(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         assert self._token_bytes is not None
         texts = ["".join([segment.text for segment in row]) for row in rows]
         id_lists = [encoding.ids for encoding in self._backend.encode_batch_fast(texts, add_special_tokens=False)]
-        borders = np.cumsum([0, *map(len, id_lists)])
-        ids = np.fromiter(chain.from_iterable(id_lists), np.int32, int(borders[-1]))
+        boundaries = np.cumsum([0, *map(len, id_lists)])
+        ids = np.fromiter(chain.from_iterable(id_lists), np.int32, int(boundaries[-1]))
         offsets = np.concatenate([[0], np.cumsum(self._token_bytes[ids])])
-        if not np.array_equal(np.diff(offsets[borders]), [_num_bytes(text) for text in texts]):
-            return self._by_offsets(rows)  # a control token has removed the spaces next to it
+        if not np.array_equal(np.diff(offsets[boundaries]), [_count_bytes(text) for text in texts]):
+            return self._encode_with_offsets(rows)  # a control token has removed the spaces next to it
         segments = [segment for row in rows for segment in row]
-        mask, joined = self._loss_mask(ids, offsets[:-1], offsets[1:], segments, _num_bytes)
-        mask[borders[:-1][np.diff(borders) > 0]] = False
-        places = map(slice, borders, borders[1:])
-        return [TokenSequence(ids[place], mask[place], is_joined=bool(joined[place].any())) for place in places]
+        mask, joined = self._compute_loss_mask(ids, offsets[:-1], offsets[1:], segments, _count_bytes)
+        mask[boundaries[:-1][np.diff(boundaries) > 0]] = False
+        spans = map(slice, boundaries, boundaries[1:])
+        return [TokenSequence(ids[span], mask[span], is_joined=bool(joined[span].any())) for span in spans]
 
-    def _by_offsets(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
+    def _encode_with_offsets(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         texts = ["".join([segment.text for segment in row]) for row in rows]
         encodings = self._unprocessed.encode_batch(texts, add_special_tokens=False)
         return [
-            self._masked(encoding.ids, encoding.offsets, row) for encoding, row in zip(encodings, rows, strict=True)
+            self._build_sequence(encoding.ids, encoding.offsets, row)
+            for encoding, row in zip(encodings, rows, strict=True)
         ]
 
-    def _masked(self, ids: list[int], offsets: list[tuple[int, int]], row: Sequence[Segment]) -> TokenSequence:
-        numbers = np.array(ids, np.int32)
+    def _build_sequence(self, ids: list[int], offsets: list[tuple[int, int]], row: Sequence[Segment]) -> TokenSequence:
+        input_ids = np.array(ids, np.int32)
         spans = np.array(offsets, np.int64).reshape(-1, 2)
-        mask, joined = self._loss_mask(numbers, spans[:, 0], spans[:, 1], row, len)
+        mask, joined = self._compute_loss_mask(input_ids, spans[:, 0], spans[:, 1], row, len)
         mask[:1] = False
-        return TokenSequence(numbers, mask, is_joined=bool(joined.any()))
+        return TokenSequence(input_ids, mask, is_joined=bool(joined.any()))
 
-    def _loss_mask(
+    def _compute_loss_mask(
         self,
         ids: np.ndarray,
         starts: np.ndarray,
@@ -115,27 +135,32 @@ class Encoder:
         segments: Sequence[Segment],
         measure: Callable[[str], int],
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Returns which tokens carry loss, and which carry none because they join a prompt with an answer. starts,
-        ends: positions of the tokens in the text, in the units of `measure`.
+        """Returns which tokens carry loss, and which carry none because they join a prompt with a completion.
+
+        starts, ends: positions of the tokens in the text, in the units of `measure`.
 
         For a control token that includes the spaces next to it, its first character decides.
         """
         sizes = np.array([measure(segment.text) for segment in segments], np.int64)
-        answers = np.repeat(np.array([segment.loss for segment in segments], bool), sizes)
-        before = np.concatenate([[0], np.cumsum(answers, dtype=np.int64)])
-        shared = before[ends] - before[starts]
+        in_completion = np.repeat(np.array([segment.loss for segment in segments], bool), sizes)
+        cumulative = np.concatenate([[0], np.cumsum(in_completion, dtype=np.int64)])
+        overlap = cumulative[ends] - cumulative[starts]
         is_special = np.isin(ids, self._special_ids)
-        mask = (shared > 0) & ((shared == ends - starts) | (is_special & answers[np.minimum(starts, len(answers) - 1)]))
-        joined = (shared > 0) & ~mask & ~is_special
+        starts_in_completion = in_completion[np.minimum(starts, len(in_completion) - 1)]
+        mask = (overlap > 0) & ((overlap == ends - starts) | (is_special & starts_in_completion))
+        joined = (overlap > 0) & ~mask & ~is_special
         if joined.any():
             text = "".join([segment.text for segment in segments])
-            content = text.encode() if measure is _num_bytes else text
+            content = text.encode() if measure is _count_bytes else text
             for token in np.flatnonzero(joined).tolist():
-                prompt = content[starts[token] : starts[token] + answers[starts[token] : ends[token]].argmax()]
-                mask[token] = (prompt.decode(errors="replace") if isinstance(prompt, bytes) else prompt).isspace()
+                prompt_length = in_completion[starts[token] : ends[token]].argmax()
+                prompt = content[starts[token] : starts[token] + prompt_length]
+                if isinstance(prompt, bytes):
+                    prompt = prompt.decode(errors="replace")
+                mask[token] = prompt.isspace()
         return mask, joined & ~mask
 
-    def _with_literals(self, row: Sequence[Segment]) -> TokenSequence | RowProblem:
+    def _encode_with_literals(self, row: Sequence[Segment]) -> TokenSequence | RowProblem:
         """Encodes a row whose messages contain the name of a control token as text.
 
         The pieces between the real control tokens are encoded one by one, with control tokens disabled. The row is
@@ -143,15 +168,17 @@ class Encoder:
         text in place of the name.
         """
         harmless = [Segment("x" * len(segment.text), segment.loss) if segment.literal else segment for segment in row]
-        if not np.array_equal(self._in_pieces(harmless).input_ids, self._by_offsets([harmless])[0].input_ids):
+        if not np.array_equal(
+            self._encode_in_pieces(harmless).input_ids, self._encode_with_offsets([harmless])[0].input_ids
+        ):
             name = next(segment.text for segment in row if segment.literal)
             return RowProblem(
                 f"contains the control token {name}, and this tokenizer cannot keep it as text.",
                 "Remove it, or set data.allow_special_tokens=true.",
             )
-        return self._in_pieces(row)
+        return self._encode_in_pieces(row)
 
-    def _in_pieces(self, row: Sequence[Segment]) -> TokenSequence:
+    def _encode_in_pieces(self, row: Sequence[Segment]) -> TokenSequence:
         text = "".join(segment.text for segment in row)
         searched = "".join("x" * len(segment.text) if segment.literal else segment.text for segment in row)
         ids: list[int] = []
@@ -167,10 +194,10 @@ class Encoder:
                 ids.append(self._backend.token_to_id(match[match.lastindex or 0]))
                 offsets.append(match.span())
                 done = match.end()
-        return self._masked(ids, offsets, row)
+        return self._build_sequence(ids, offsets, row)
 
     @cached_property
-    def _unprocessed(self) -> Any:
+    def _unprocessed(self) -> "Tokenizer":
         """A copy of the tokenizer without its post-processor.
 
         Post-processors change no ids here, but those of GPT-NeoX and RoBERTa remove spaces from offsets. A token that
@@ -181,7 +208,7 @@ class Encoder:
         return copy
 
     @cached_property
-    def _text_only(self) -> Any:
+    def _text_only(self) -> "Tokenizer":
         """A copy of `_unprocessed` that does not recognize control tokens."""
         copy = deepcopy(self._unprocessed)
         copy.encode_special_tokens = True
@@ -189,44 +216,48 @@ class Encoder:
 
     @cached_property
     def _special_pattern(self) -> re.Pattern[str]:
-        options = {str(token): token for token in self._tokenizer.added_tokens_decoder.values()}
+        added_tokens = {str(token): token for token in self._tokenizer.added_tokens_decoder.values()}
         parts = []
         for name in list_control_tokens(self._tokenizer):
-            token = options.get(name)
+            token = added_tokens.get(name)
             before = r"\s*" if token is not None and token.lstrip else ""
             after = r"\s*" if token is not None and token.rstrip else ""
             parts.append(f"{before}({re.escape(name)}){after}")
         return re.compile("|".join(parts) or r"(?!)")
 
 
-def _num_bytes(text: str) -> int:
+def _count_bytes(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode("utf-8"))
 
 
-def _byte_lengths(tokenizer: Any) -> np.ndarray | None:
+def _compute_byte_lengths(tokenizer: "PreTrainedTokenizerBase") -> np.ndarray | None:
     """Returns the number of text bytes for each id, or None if it is not constant.
 
     It is constant for byte-level tokenizers without a normalizer: they write every byte of the text as one character.
     """
-    tree = json.loads(tokenizer.backend_tokenizer.to_str())
-    is_byte_level = (tree.get("decoder") or {}).get("type") == "ByteLevel" and _is_byte_level(tree.get("pre_tokenizer"))
-    if tree.get("normalizer") is not None or not is_byte_level:
+    serialized = json.loads(tokenizer.backend_tokenizer.to_str())
+    is_byte_level = (serialized.get("decoder") or {}).get("type") == "ByteLevel" and _is_byte_level(
+        serialized.get("pre_tokenizer")
+    )
+    if serialized.get("normalizer") is not None or not is_byte_level:
         return None
     vocabulary = tokenizer.backend_tokenizer.get_vocab(with_added_tokens=True)
     lengths = np.zeros(max(vocabulary.values()) + 1, np.int64)
-    for token, number in vocabulary.items():
-        lengths[number] = len(token)
-    for number, token in tokenizer.added_tokens_decoder.items():
-        lengths[number] = len(str(token).encode())
+    for token, token_id in vocabulary.items():
+        lengths[token_id] = len(token)
+    for token_id, token in tokenizer.added_tokens_decoder.items():
+        lengths[token_id] = len(str(token).encode())
     return lengths
 
 
-def _is_byte_level(step: Any) -> bool:
-    """Whether a pre-tokenizer is ByteLevel without an added space, alone or in a sequence of steps that remove
-    nothing."""
-    steps = step["pretokenizers"] if step and step["type"] == "Sequence" else [step or {"type": ""}]
+def _is_byte_level(pre_tokenizer: dict[str, Any] | None) -> bool:
+    """Returns whether a pre-tokenizer is ByteLevel without an added space, alone or in a sequence of steps that remove
+    nothing. pre_tokenizer: its entry in tokenizer.json."""
+    if not pre_tokenizer:
+        return False
+    steps = pre_tokenizer["pretokenizers"] if pre_tokenizer["type"] == "Sequence" else [pre_tokenizer]
     return (
-        all(one["type"] in ("ByteLevel", "Split", "Digits") and one.get("behavior") != "Removed" for one in steps)
-        and any(one["type"] == "ByteLevel" for one in steps)
-        and not any(one.get("add_prefix_space") for one in steps)
+        all(step["type"] in ("ByteLevel", "Split", "Digits") and step.get("behavior") != "Removed" for step in steps)
+        and any(step["type"] == "ByteLevel" for step in steps)
+        and not any(step.get("add_prefix_space") for step in steps)
     )

@@ -8,6 +8,7 @@ import gc
 import hashlib
 import json
 import logging
+import math
 import os
 import random
 import warnings
@@ -15,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, groupby, islice
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -34,13 +35,18 @@ from raylm.errors import ModelError, last_line
 from raylm.models.tokenizer import load_processor, load_tokenizer
 from raylm.utils.cluster import uses_local_ray
 
+if TYPE_CHECKING:
+    import ray.data
+    from transformers import PreTrainedTokenizerBase, ProcessorMixin
+
 logger = logging.getLogger(__name__)
 
-STAGE_VERSION = 16
+STAGE_VERSION = 17
 """Part of the cache keys. Increase it with every change after which rows have other tokens."""
 READ_ROWS = 1024
 READ_BYTES = 8 * 2**20
-READ_CPUS, TOKENIZE_CPUS = 0.25, 0.5
+READ_CPUS = 0.25
+TOKENIZE_CPUS = 0.5
 """CPUs of a task in the two stages. The values differ, because Ray Data would otherwise run both stages in one actor.
 Their sum is below 1, so that both run on a cluster with one CPU."""
 BLOCK_BYTES = 4 * 2**20
@@ -59,42 +65,43 @@ class TokenizerSource:
     revision: str | None = None
     trust_remote_code: bool = False
 
-    def load(self) -> Any:
+    def load(self) -> "PreTrainedTokenizerBase":
         """Returns the tokenizer."""
         return load_tokenizer(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
-    def load_processor(self) -> Any:
+    def load_processor(self) -> "ProcessorMixin | PreTrainedTokenizerBase":
         """Returns the processor of a vision-language model, or the tokenizer of another model."""
         return load_processor(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
 
 def build_row_tokenizer(
     files: Sequence[SourceFile],
-    section: DataConfig,
+    config: DataConfig,
     source: TokenizerSource,
-    tokenizer: Any = None,
+    tokenizer: "PreTrainedTokenizerBase | None" = None,
     *,
     text_only: bool = False,
 ) -> RowTokenizer:
-    """Returns the tokenizer of the rows of these files. tokenizer: the tokenizer of `source`, if it is already loaded.
+    """Returns the tokenizer of the rows of these files. Raises DataError and ModelError if a template is not supported.
+
+    tokenizer: the tokenizer of `source`, if it is already loaded.
     text_only: whether to reject rows with images.
-
-    Raises DataError and ModelError if a template is not supported.
     """
-    tokenizer = source.load() if tokenizer is None else tokenizer
-    processor = None if text_only else source.load_processor
-    return RowTokenizer(tokenizer, section, files, _templates(files, section, source, tokenizer), processor)
+    if tokenizer is None:
+        tokenizer = source.load()
+    processor_loader = None if text_only else source.load_processor
+    return RowTokenizer(tokenizer, config, files, _load_templates(files, config, source, tokenizer), processor_loader)
 
 
-def _templates(
-    files: Sequence[SourceFile], section: DataConfig, source: TokenizerSource, tokenizer: Any
+def _load_templates(
+    files: Sequence[SourceFile], config: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase"
 ) -> list[ChatTemplate | None]:
     """Returns the template of each file."""
-    names = [file.template or section.template for file in files]
+    names = [file.template or config.template for file in files]
     templates: dict[str, ChatTemplate | None] = {}
     for name in set(names):
         try:
-            templates[name] = load_chat_template(name, tokenizer, source.name, section.template_options)
+            templates[name] = load_chat_template(name, tokenizer, source.name, config.template_options)
         except ModelError:
             if name != AUTO:
                 raise
@@ -104,7 +111,7 @@ def _templates(
 
 def tokenize_files(
     sources: Sequence[SourceConfig],
-    section: DataConfig,
+    config: DataConfig,
     source: TokenizerSource,
     *,
     seed: int = 0,
@@ -112,21 +119,23 @@ def tokenize_files(
 ) -> tuple[TokenTable, DataReport]:
     """Reads, renders and tokenizes datasets with Ray Data, in file order, or reads the result from the cache.
 
-    Needs an initialized Ray. seed: selects the rows of `data.sample`. files: those of the datasets, if they are
-    already listed. Problems of rows are in the report. Raises DataError if a file is missing.
+    Needs an initialized Ray. Problems of rows are in the report. Raises DataError if a file is missing.
+
+    seed: selects the rows of `data.sample`.
+    files: the files of the datasets, if they are already listed.
     """
     import ray
 
     files = files or list_files(sources)
     count_unused_records(files)
     tokenizer = source.load()
-    cache = find_cache(files, section, source, tokenizer, seed, num_nodes=sum(node["Alive"] for node in ray.nodes()))
+    cache = find_cache(files, config, source, tokenizer, seed, num_nodes=sum(node["Alive"] for node in ray.nodes()))
     blocks = None
     if cache:
         cache.create()
         blocks = _read_cache(cache)
     is_cached = blocks is not None
-    refs, heads = blocks or _fetch_heads(_tokenize(files, section, source, tokenizer, seed))
+    refs, heads = blocks or _fetch_heads(_tokenize(files, config, source, tokenizer, seed))
     table, report = make_table(heads, files, sources)
     # Not if a file could not be read, because the next run may succeed, and not with images, because they may change.
     if cache and not is_cached and not report.num_images and not any(row.index < 0 for row in report.rejected):
@@ -136,23 +145,29 @@ def tokenize_files(
 
 def find_cache(
     files: Sequence[SourceFile],
-    section: DataConfig,
+    config: DataConfig,
     source: TokenizerSource,
-    tokenizer: Any,
+    tokenizer: "PreTrainedTokenizerBase",
     seed: int,
     *,
     num_nodes: int = 1,
 ) -> Cache | None:
     """Returns the cache entry for these files. None if the cache is disabled, or if changes of a file could not be
     detected."""
-    root = resolve_cache_root(section.cache, num_nodes=num_nodes)
-    versions = [fingerprint_rows(file) for file in files] if root else []
-    if root is None or not all(versions):
+    root = resolve_cache_root(config.cache, num_nodes=num_nodes)
+    if root is None:
         return None
-    templates = [template.jinja() if template else "" for template in _templates(files, section, source, tokenizer)]
+    versions = [fingerprint_rows(file) for file in files]
+    if not all(versions):
+        return None
+    templates = [
+        template.to_jinja() if template else "" for template in _load_templates(files, config, source, tokenizer)
+    ]
     options = {"max_seq_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "sample", "max_rows"}
-    options |= {"system"} if section.system else set()
-    options |= {"date"} if any("strftime_now" in template for template in templates) else set()
+    if config.system:
+        options.add("system")
+    if any("strftime_now" in template for template in templates):
+        options.add("date")
     parts = [
         STAGE_VERSION,
         [file.get_row_settings() for file in files],
@@ -160,13 +175,13 @@ def find_cache(
         templates,
         tokenizer.backend_tokenizer.to_str(),
         tokenizer.special_tokens_map,
-        section.model_dump(include=options),
-        seed if section.sample < 1 else 0,
+        config.model_dump(include=options),
+        seed if config.sample < 1 else 0,
     ]
     return Cache(root, hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:40])
 
 
-def _fetch_heads(refs: list[Any]) -> tuple[list[Any], list[pa.Table]]:
+def _fetch_heads(refs: list["ray.ObjectRef"]) -> tuple[list["ray.ObjectRef"], list[pa.Table]]:
     """Returns the references of blocks, and the blocks without their tokens."""
     import ray
 
@@ -175,8 +190,12 @@ def _fetch_heads(refs: list[Any]) -> tuple[list[Any], list[pa.Table]]:
 
 
 def _tokenize(
-    files: Sequence[SourceFile], section: DataConfig, source: TokenizerSource, tokenizer: Any, seed: int
-) -> list[Any]:
+    files: Sequence[SourceFile],
+    config: DataConfig,
+    source: TokenizerSource,
+    tokenizer: "PreTrainedTokenizerBase",
+    seed: int,
+) -> list["ray.ObjectRef"]:
     """Returns references of blocks of TOKENS_SCHEMA, in file order.
 
     One task per file reads rows, or one per dataset with `data.max_rows`, and actors tokenize them. The actors get the
@@ -185,40 +204,43 @@ def _tokenize(
     import ray.data
 
     sizes = [get_file_size(file.path) for file in files]
-    total = None if None in sizes else sum(size or 0 for size in sizes)
-    if total is not None and total <= SMALL_BYTES:
-        rows = build_row_tokenizer(files, section, source, tokenizer)
-        return [ray.put(rows.tokenize(raw)) for raw in read_files(range(len(files)), files, section, seed)]
-    cpus = int(ray.cluster_resources().get("CPU", 1))
-    actors = max(1, cpus if total is None else min(cpus, -(-total // BYTES_PER_ACTOR)))
-    groups = groupby(range(len(files)), lambda number: files[number].source if section.max_rows else number)
-    tasks = [{"files": list(numbers)} for _, numbers in groups]
+    total_bytes = None if None in sizes else sum(size or 0 for size in sizes)
+    if total_bytes is not None and total_bytes <= SMALL_BYTES:
+        rows = build_row_tokenizer(files, config, source, tokenizer)
+        return [ray.put(rows.tokenize(raw)) for raw in read_files(range(len(files)), files, config, seed)]
+    num_cpus = int(ray.cluster_resources().get("CPU", 1))
+    num_actors = max(1, num_cpus)
+    if total_bytes is not None:
+        num_actors = max(1, min(num_cpus, math.ceil(total_bytes / BYTES_PER_ACTOR)))
+    groups = groupby(range(len(files)), lambda file_index: files[file_index].source if config.max_rows else file_index)
+    tasks = [{"files": list(file_indices)} for _, file_indices in groups]
     raw = ray.data.from_items(tasks, override_num_blocks=len(tasks)).map_batches(
-        lambda batch: read_files(chain(*batch["files"].to_pylist()), files, section, seed),
+        lambda batch: read_files(chain(*batch["files"].to_pylist()), files, config, seed),
         batch_size=1,
         batch_format="pyarrow",
         num_cpus=READ_CPUS,
     )
     # Ray Data adds actors one by one, when the first is busy. If the number is known, all start at once.
-    pool = ray.data.ActorPoolStrategy(min_size=1 if total is None else actors, max_size=actors)
-    dataset = tokenize_stage(raw, files, section, source, tokenizer, pool, num_threads=max(1, cpus // actors))
+    pool = ray.data.ActorPoolStrategy(min_size=1 if total_bytes is None else num_actors, max_size=num_actors)
+    dataset = tokenize_stage(raw, files, config, source, tokenizer, pool, num_threads=max(1, num_cpus // num_actors))
     return list(dataset.materialize().to_arrow_refs())
 
 
 def tokenize_stage(
-    raw: Any,
+    raw: "ray.data.Dataset",
     files: Sequence[SourceFile],
-    section: DataConfig,
+    config: DataConfig,
     source: TokenizerSource,
-    tokenizer: Any,
-    pool: Any,
+    tokenizer: "PreTrainedTokenizerBase",
+    pool: "ray.data.ActorPoolStrategy",
     *,
     num_threads: int,
     num_cpus: float = TOKENIZE_CPUS,
-) -> Any:
+) -> "ray.data.Dataset":
     """Tokenizes a dataset of RAW_SCHEMA and returns a dataset of TOKENS_SCHEMA in the same order.
 
-    pool: compute strategy of the actors. num_threads, num_cpus: per actor.
+    pool: compute strategy of the actors.
+    num_threads, num_cpus: per actor.
     """
     import ray
 
@@ -231,7 +253,7 @@ def tokenize_stage(
         warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
         dataset = raw.map_batches(
             _TokenizeStage,
-            fn_constructor_args=(files, section, source, ray.put(loaded), num_threads),
+            fn_constructor_args=(files, config, source, ray.put(loaded), num_threads),
             batch_size=READ_ROWS,
             batch_format="pyarrow",
             num_cpus=num_cpus,
@@ -245,41 +267,41 @@ def tokenize_stage(
 
 
 def read_files(
-    numbers: Iterable[int], files: Sequence[SourceFile], section: DataConfig, seed: int
+    file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig, seed: int
 ) -> Iterator[pa.Table]:
     """Reads files as RAW_SCHEMA, in batches, up to `data.max_rows` of each dataset."""
     num_rows: Counter[int] = Counter()
-    for number in numbers:
-        source = files[number].source
-        left = section.max_rows and section.max_rows - num_rows[source]
-        rows = islice(select_rows(number, files[number], section, seed), left)
-        for table in iter_raw_tables((number, row) for row in rows):
+    for file_index in file_indices:
+        source = files[file_index].source
+        remaining = config.max_rows and config.max_rows - num_rows[source]
+        rows = islice(select_rows(file_index, files[file_index], config, seed), remaining)
+        for table in iter_raw_tables((file_index, row) for row in rows):
             num_rows[source] += table.num_rows
             yield table
 
 
 def iter_raw_tables(rows: Iterable[tuple[int, RawRow]]) -> Iterator[pa.Table]:
     """Yields rows as RAW_SCHEMA, in batches. rows: index of the file, and row."""
-    numbers: list[int] = []
+    file_indices: list[int] = []
     batch: list[RawRow] = []
     size = 0
-    for number, row in rows:
-        numbers.append(number)
+    for file_index, row in rows:
+        file_indices.append(file_index)
         batch.append(row)
         size += len(row.text or "")
         if len(batch) == READ_ROWS or size > READ_BYTES:
-            yield build_raw_table(numbers, batch)
-            numbers = []
+            yield build_raw_table(file_indices, batch)
+            file_indices = []
             batch = []
             size = 0
-    yield build_raw_table(numbers, batch)
+    yield build_raw_table(file_indices, batch)
 
 
-def select_rows(number: int, file: SourceFile, section: DataConfig, seed: int) -> Iterator[RawRow]:
-    """Yields the rows of a file that `data.sample` selects, by the seed and `number`, the index of the file."""
-    draw = random.Random(f"{seed} {number}").random
+def select_rows(file_index: int, file: SourceFile, config: DataConfig, seed: int) -> Iterator[RawRow]:
+    """Yields the rows of a file that `data.sample` selects, by the seed and the index of the file."""
+    draw = random.Random(f"{seed} {file_index}").random
     rows = read_rows(file.path, file.options)
-    return (row for row in rows if row.text is None or draw() < section.sample)
+    return (row for row in rows if row.text is None or draw() < config.sample)
 
 
 def build_raw_table(file: int | Sequence[int], rows: Sequence[RawRow]) -> pa.Table:
@@ -294,17 +316,18 @@ class _TokenizeStage:
     def __init__(
         self,
         files: Sequence[SourceFile],
-        section: DataConfig,
+        config: DataConfig,
         source: TokenizerSource,
-        tokenizer: Any,
+        tokenizer_ref: "ray.ObjectRef",
         num_threads: int,
     ) -> None:
-        """tokenizer: reference of the tokenizer, or of None if the actor has to load it. num_threads: threads of the
-        tokenizer. By default, every actor would use one per core of the node."""
+        """tokenizer_ref: reference of the tokenizer, or of None if the actor has to load it.
+        num_threads: threads of the tokenizer. By default, every actor would use one per core of the node.
+        """
         import ray
 
         os.environ["RAYON_NUM_THREADS"] = str(num_threads)
-        self._rows = build_row_tokenizer(files, section, source, ray.get(tokenizer))
+        self._rows = build_row_tokenizer(files, config, source, ray.get(tokenizer_ref))
         gc.freeze()
         gc.set_threshold(10**6)  # garbage collection would take a fifth of the time
 
@@ -312,7 +335,7 @@ class _TokenizeStage:
         return self._rows.tokenize(batch)
 
 
-def _write_cache(cache: Cache, refs: list[Any]) -> None:
+def _write_cache(cache: Cache, refs: list["ray.ObjectRef"]) -> None:
     """Writes the blocks to the cache. If the disk is full, the run continues without it."""
     import ray
 
@@ -324,7 +347,7 @@ def _write_cache(cache: Cache, refs: list[Any]) -> None:
         logger.warning("%s: cannot write the cache, so the next run tokenizes again: %s", cache.where, reason)
 
 
-def _read_cache(cache: Cache) -> tuple[list[Any], list[pa.Table]] | None:
+def _read_cache(cache: Cache) -> tuple[list["ray.ObjectRef"], list[pa.Table]] | None:
     """Returns the blocks of a complete entry in the form of `_fetch_heads`, or None."""
     import ray
 

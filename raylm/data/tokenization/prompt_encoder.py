@@ -7,14 +7,17 @@ use token ids as they are, so user text stays text.
 import logging
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.data.schema import RowProblem
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
 from raylm.data.tokenization.encoder import Encoder
-from raylm.data.tokenization.row_tokenizer import detect_added_bos
+from raylm.data.tokenization.row_renderer import detect_added_bos
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 logger = logging.getLogger(__name__)
 
@@ -23,30 +26,39 @@ class PromptEncoder:
     """Encodes prompts with a tokenizer and a chat template."""
 
     def __init__(
-        self, tokenizer: Any, name: str, template: str = AUTO, options: Mapping[str, Any] = MappingProxyType({})
+        self,
+        tokenizer: "PreTrainedTokenizerBase",
+        name: str,
+        template: str = AUTO,
+        options: Mapping[str, Any] = MappingProxyType({}),
     ) -> None:
-        """tokenizer: a transformers fast tokenizer. name: name of the model, for messages. template: as
-        `data.template`, or `none` for plain text only. options: as `data.chat_template_kwargs`. Raises DataError and
-        ModelError."""
+        """Raises DataError and ModelError if the template is not supported.
+
+        tokenizer: a fast tokenizer.
+        name: name of the model, for messages.
+        template: as `data.template`, or `none` for plain text only.
+        options: as `data.chat_template_kwargs`.
+        """
         self._template = None if template == PLAIN else load_chat_template(template, tokenizer, name, options)
         self._bos = detect_added_bos(tokenizer)
-        ends = self._template.end_tokens() if self._template else []
-        self.stop_token_ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in ends]
-        """Control tokens that end an answer with this template. Engines know only the model's own ones."""
+        end_tokens = self._template.get_end_tokens() if self._template else []
+        self.stop_token_ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in end_tokens]
+        """Control tokens that end an assistant turn with this template. Engines know only the model's own end
+        tokens."""
         if self._template and (unknown := options.keys() - self._template.variables - {"strftime_now"}):
             logger.warning("%s has no variable %s, so it is not used", self._template.name, " or ".join(unknown))
         self._encoder = Encoder(tokenizer)
-        self._literals = ControlTokenEscaper(list_control_tokens(tokenizer))
+        self._escaper = ControlTokenEscaper(list_control_tokens(tokenizer))
 
     def encode_conversation(self, conversation: Mapping[str, Any]) -> list[int]:
-        """Returns the token ids of the prompt for the next answer. Names of control tokens in messages stay text.
+        """Returns the token ids of the prompt for the next assistant turn. Control tokens in messages stay text.
 
         Raises RowProblem if the template rejects the conversation, or the tokenizer cannot keep the names as text.
         """
         if self._template is None:
             raise RowProblem("is a conversation, but template=none is for plain text.", "Set template.")
-        shown, replaced = self._literals.replace_tokens(dict(conversation))
-        return self._encode(self._template.prompt(shown), replaced)
+        escaped, replaced = self._escaper.replace_tokens(dict(conversation))
+        return self._encode(self._template.render_prompt(escaped), replaced)
 
     def is_rendered(self, text: str) -> bool:
         """Returns whether a text is a prompt to which the template was already applied."""
@@ -56,12 +68,12 @@ class PromptEncoder:
         """Returns the token ids of plain text to continue, with the start token that the tokenizer adds. Raises
         RowProblem.
 
-        A space at the end that belongs to the first token of an answer is omitted, as in training.
+        A space at the end that belongs to the first token of the completion is omitted, as in training.
         """
-        shown, replaced = self._literals.replace_tokens(text)
+        escaped, replaced = self._escaper.replace_tokens(text)
         if text.endswith(" ") and text.strip():
-            return self._encode(f"{self._bos}{shown}a", replaced)[:-1]  # the letter takes the place of the answer
-        return self._encode(self._bos + shown, replaced)
+            return self._encode(f"{self._bos}{escaped}a", replaced)[:-1]  # the letter stands in for the completion
+        return self._encode(self._bos + escaped, replaced)
 
     def _encode(self, text: str, replaced: list[str]) -> list[int]:
         segments = restore_tokens([Segment(text, False)], replaced)

@@ -72,7 +72,7 @@ class PromptReader:
     def _tokenize_row(self, raw: Mapping[str, Any]) -> dict[str, Any]:
         file = raw["file"]
         location = format_position(self._files[file].path, raw["index"], raw["line"])
-        columns = {**{name: raw[name] for name in ("file", "index", "line")}, "kind": PROMPTS, "place": location}
+        columns = {**{name: raw[name] for name in ("file", "index", "line")}, "kind": PROMPTS, "location": location}
         ids: list[int] = []
         reason = ""
         problem = raw["problem"]
@@ -143,7 +143,7 @@ def serialize_reward_arguments(
     arguments = {"prompt": prompt, "columns": columns}
     prompt_is_whole_input = not any(options.values()) and (is_chat or len(messages) == 1)
     if not prompt_is_whole_input:
-        arguments["asked"] = {"messages": messages, **options}
+        arguments["template_input"] = {"messages": messages, **options}
     return json.dumps(arguments, ensure_ascii=False)
 
 

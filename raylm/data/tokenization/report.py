@@ -63,9 +63,12 @@ class SourceReport:
 class DataReport:
     """Counts of all tokenized datasets.
 
-    sequences: more than `used` if rows are split. for_evaluation: used rows that `data.eval_ratio` holds out. omitted:
-    parts of used rows that are not trained, such as an unknown key of messages -> number of rows. kinds: used sequences
-    by kind (ROW_KINDS). unused_content: of each file whose detected format leaves content unused.
+    used: number of rows that are used.
+    sequences: more than `used` if rows are split.
+    for_evaluation: used rows that `data.eval_ratio` holds out.
+    omitted: parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
+    kinds: used sequences by kind (ROW_KINDS).
+    unused_content: the columns of each file that its detected format does not use.
     """
 
     used: int
@@ -99,34 +102,37 @@ class DataReport:
         self.check_unused_content()
         self.check_malformed(on_bad_row)
         bad_rows = [row for row in self.rejected if row.reason != BLANK]
-        first = f"The first: {bad_rows[0].where} {bad_rows[0].problem}" if bad_rows else ""
+        first_bad_row = f"The first: {bad_rows[0].where} {bad_rows[0].problem}" if bad_rows else ""
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
-            raise DataError(where, f"no row can be used{detail}.", first)
+            raise DataError(where, f"no row can be used{detail}.", first_bad_row)
         if problem := describe_bad_ratio(self.used, self.rejected_by_reason, max_bad_ratio):
-            raise DataError(where, problem, first)
+            raise DataError(where, problem, first_bad_row)
         if skipped := [row for row in bad_rows if row.reason.startswith(RECORDED)]:
             count_text = format_count(len(skipped), "recorded row")
             logger.warning("%s: %s skipped. The first: %s %s", where, count_text, skipped[0].where, skipped[0].problem)
         if self.omitted:
-            count = self.omitted.__getitem__
-            groups = groupby(sorted(self.omitted, key=count, reverse=True), count)
+            get_count = self.omitted.__getitem__
+            groups = groupby(sorted(self.omitted, key=get_count, reverse=True), get_count)
             parts = [f"{join_names([*names])} ({format_count(rows, 'row')})" for rows, names in groups]
             logger.warning("%s: not used for training: %s", where, join_names(parts))
 
     def check_malformed(self, on_bad_row: Literal["error", "quarantine"]) -> None:
-        """Raises DataError for the first file that cannot be read, and for the first malformed row if `on_bad_row` says
-        so."""
-        malformed = (row for row in self.rejected if row.reason == "malformed")
-        if fault := next((row for row in malformed if on_bad_row == "error" or row.index < 0), None):
-            remedy = "" if fault.index < 0 else "Fix the row, or set data.on_bad_row=quarantine."
-            raise DataError(fault.where, fault.problem, remedy)
+        """Raises DataError for the first file that cannot be read and, with on_bad_row=error, for the first malformed
+        row."""
+        for row in self.rejected:
+            if row.reason != "malformed":
+                continue
+            if row.index < 0:
+                raise DataError(row.where, row.problem, "")
+            if on_bad_row == "error":
+                raise DataError(row.where, row.problem, "Fix the row, or set data.on_bad_row=quarantine.")
 
     def check_unused_content(self, texts: Sequence[str] = ()) -> None:
         """Raises DataError if the detected format of a file leaves a column with content unused. texts: all rows as
         JSON, if they are not from a file."""
         if self.unused_content:
-            raise self.unused_content[0].error(texts)
+            raise self.unused_content[0].to_error(texts)
 
     def check_kind(self, where: str, objective: ObjectiveConfig) -> None:
         """Raises DataError if the objective cannot train on some of the used rows."""
@@ -140,7 +146,7 @@ class DataReport:
         return ", ".join(f"{reason} {count}" for reason, count in self.rejected_by_reason.items()) or "none"
 
     def describe(self) -> str:
-        """Returns all counts in one line, and each dataset's share of the tokens if there are several."""
+        """Returns all counts in one line, and each dataset's fraction of the tokens if there are several."""
         line = (
             f"{format_count(self.rows, 'row')}, {self.used:,} used, rejected: {self.describe_rejected()}; "
             f"{format_count(self.tokens, 'token')}"
@@ -149,12 +155,12 @@ class DataReport:
             line += f", {self.loss_tokens:,} carry loss"
         total = sum(source.tokens for source in self.sources)
         if len(self.sources) > 1 and total:
-            shares = ", ".join(f"{source.path} {source.tokens / total:.1%}" for source in self.sources)
-            line += f"; shares of an epoch's tokens: {shares}"
+            fractions = ", ".join(f"{source.path} {source.tokens / total:.1%}" for source in self.sources)
+            line += f"; fractions of an epoch's tokens: {fractions}"
         return line
 
-    def summarize(self) -> dict[str, object]:
-        """Returns the counts as plain values."""
+    def summarize(self) -> dict[str, Any]:
+        """Returns the counts as a JSON object."""
         names = ("rows", "used", "for_evaluation", "sequences", "tokens", "loss_tokens")
         return {
             **{name: getattr(self, name) for name in names},
@@ -194,49 +200,54 @@ def make_table(
 ) -> tuple[TokenTable, DataReport]:
     """Returns the usable sequences of the datasets, and the counts of all their rows.
 
-    heads: HEAD_SCHEMA of each block, in file order. prompts: set if the rows are used as prompts.
+    heads: HEAD_SCHEMA of each block, in file order.
+    prompts: set if the rows are used as prompts.
     """
     rows = pa.concat_tables([HEAD_SCHEMA.empty_table(), *(head.select(HEAD_SCHEMA.names) for head in heads)])
     sizes = np.array([head.num_rows for head in heads], np.int64)
     used = pc.equal(rows["reason"], "")
     is_used = np.asarray(used)
-    file_numbers, indices, lengths, loss_tokens, digests, prompt_digests = (
+    file_indices, indices, lengths, loss_tokens, digests, prompt_digests = (
         np.asarray(rows[name])[is_used] for name in ("file", "index", "length", "loss_tokens", "digest", "prompt")
     )
-    is_new = (np.diff(file_numbers, prepend=-1) != 0) | (np.diff(indices, prepend=-1) != 0)
+    is_new_row = (np.diff(file_indices, prepend=-1) != 0) | (np.diff(indices, prepend=-1) != 0)
     source_of_file = np.array([file.source for file in files], np.int32)
     table = TokenTable(
         lengths=lengths,
-        rows=np.cumsum(is_new) - 1,
+        rows=np.cumsum(is_new_row) - 1,
         digests=digests,
         prompts=prompt_digests,
         blocks=np.repeat(np.arange(len(heads), dtype=np.int32), sizes)[is_used],
         positions=(np.arange(len(is_used)) - np.repeat(np.cumsum(sizes) - sizes, sizes))[is_used],
-        weights=SourceWeights(source_of_file[file_numbers], np.array([source.weight for source in sources])),
+        weights=SourceWeights(source_of_file[file_indices], np.array([source.weight for source in sources])),
     )
     unused = rows.filter(pc.not_equal(rows["reason"], "")).to_pylist()
     num_unused = Counter(files[row["file"]].source for row in unused)
-    num_used = np.bincount(table.weights.sources[is_new], minlength=len(sources)).tolist()
+    num_used = np.bincount(table.weights.sources[is_new_row], minlength=len(sources)).tolist()
     num_tokens = np.bincount(table.weights.sources, table.lengths, len(sources)).tolist()
     report = DataReport(
-        used=int(is_new.sum()),
-        rejected=tuple(_reject(files[row["file"]], row) for row in unused),
+        used=int(is_new_row.sum()),
+        rejected=tuple(_build_rejected_row(files[row["file"]], row) for row in unused),
         tokens=int(table.lengths.sum()),
         loss_tokens=int(loss_tokens.sum()),
         sequences=len(table.lengths),
         sources=tuple(
-            SourceReport(format_path(source.path), used + num_unused[number], used, round(tokens * source.weight))
-            for number, (source, used, tokens) in enumerate(zip(sources, num_used, num_tokens, strict=True))
+            SourceReport(format_path(source.path), used + num_unused[source_index], used, round(tokens * source.weight))
+            for source_index, (source, used, tokens) in enumerate(zip(sources, num_used, num_tokens, strict=True))
         ),
-        omitted={one["values"]: one["counts"] for one in pc.value_counts(pc.list_flatten(rows["omitted"])).to_pylist()},
-        kinds={one["values"]: one["counts"] for one in pc.value_counts(rows["kind"].filter(used)).to_pylist()},
+        omitted=_count_values(pc.list_flatten(rows["omitted"])),
+        kinds=_count_values(rows["kind"].filter(used)),
         num_images=pc.sum(rows["num_images"]).as_py() or 0,
         unused_content=_find_unused_content(rows, files, prompts),
     )
     return table, report
 
 
-def _reject(file: SourceFile, head: Mapping[str, Any]) -> RejectedRow:
+def _count_values(column: pa.ChunkedArray) -> dict[str, int]:
+    return {entry["values"]: entry["counts"] for entry in pc.value_counts(column).to_pylist()}
+
+
+def _build_rejected_row(file: SourceFile, head: Mapping[str, Any]) -> RejectedRow:
     prefix = RECORDED if file.options.recorded and head["index"] >= 0 else ""
     return RejectedRow(file.path, head["index"], prefix + head["reason"], head["problem"], head["line"])
 
@@ -256,4 +267,4 @@ def _find_unused_content(
             content = row["content_columns"] or ()
             unused = [name for name in names if name in content or describe_column(name) in (row["omitted"] or ())]
             counters[row["file"]].add(row["index"], row["line"], unused, content)
-    return tuple(filter(None, (counter.result() for counter in counters.values())))
+    return tuple(filter(None, (counter.find_unused_content() for counter in counters.values())))

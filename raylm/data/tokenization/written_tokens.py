@@ -6,9 +6,12 @@ end token would learn to spell it instead of ending.
 
 import re
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.data.templates.special_tokens import list_control_tokens
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 _END_OF_TEXT = re.compile(r"end.?of.?(text|sentence|sequence)|\beos\b|</s>", re.IGNORECASE)
 _MARKUP = re.compile(
@@ -19,9 +22,9 @@ _MARKUP = re.compile(
 
 
 class WrittenTokens:
-    """Finds the tokens of a tokenizer in texts."""
+    """Finds the start and end tokens of a tokenizer, and the control tokens of other models, in texts."""
 
-    def __init__(self, tokenizer: Any) -> None:
+    def __init__(self, tokenizer: "PreTrainedTokenizerBase") -> None:
         controls = list_control_tokens(tokenizer)
         self._ends = [name for name in controls if name == tokenizer.eos_token or _END_OF_TEXT.search(name)]
         ends = "|".join(map(re.escape, self._ends)) or "(?!)"
@@ -44,5 +47,7 @@ class WrittenTokens:
 
     def find_foreign_markup(self, text: str) -> str:
         """Returns the first control token of other models in a text, or "" if there is none."""
-        names = (match[0].strip() for match in _MARKUP.finditer(text)) if "<" in text or "[" in text else ()
+        if "<" not in text and "[" not in text:
+            return ""
+        names = (match[0].strip() for match in _MARKUP.finditer(text))
         return next((name for name in names if name not in self._names), "")

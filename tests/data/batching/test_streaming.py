@@ -103,7 +103,7 @@ def without_actors(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def tokenized(data: WindowedData, tokenizer: Any, start: streaming.Position) -> Iterator[pa.Table]:
         rows = build_row_tokenizer(data.files, data.config, data.source, tokenizer)
-        yield from map(rows.tokenize, iter_raw_tables(streaming.mixed_rows(data, start)))
+        yield from map(rows.tokenize, iter_raw_tables(streaming.interleave_datasets(data, start)))
 
     monkeypatch.setattr(streaming, "_tokenize", tokenized)
 

@@ -79,7 +79,7 @@ def test_the_context_of_a_prompt_is_part_of_it(tokenizer: Any) -> None:
     assert one["input_ids"] == two["input_ids"] == three["input_ids"]
     assert "<|im_start|>system\ns<|im_end|>" in _sides(tokenizer, one)[0][0]
     (refused,) = _rows(tokenizer, {**repeated, "prompt": [{**system, "content": "t"}, user("who?")]})
-    assert "has a system text and a system message" in refused["problem"]
+    assert "has a system prompt and a system message" in refused["problem"]
 
 
 @pytest.mark.parametrize("system", [{}, {"system": "s"}], ids=["", "system message"])
@@ -130,7 +130,7 @@ def test_rows_that_train_differently_have_different_digests(tokenizer: Any) -> N
 
 
 UNUSED = {
-    "equal answers": ({**PAIR, "chosen": "no"}, "equal", "has equal chosen and rejected answers."),
+    "equal answers": ({**PAIR, "chosen": "no"}, "equal", "has equal chosen and rejected completions."),
     "equal conversations": ({"chosen": chat("a", "b"), "rejected": chat("a", "b")}, "equal", "has equal"),
     "an empty side": ({**PAIR, "rejected": " "}, "empty", "has a rejected answer without text."),
     "equal once shortened": (

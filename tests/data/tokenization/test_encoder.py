@@ -68,7 +68,7 @@ def test_counting_bytes_gives_what_offsets_give(tokenizer: Any, pieces: list[lis
     ]
     encoder = Encoder(tokenizer)
     assert encoder._token_bytes is not None
-    for row, fast, slow in zip(rows, encoder.encode(rows), encoder._by_offsets(rows), strict=True):
+    for row, fast, slow in zip(rows, encoder.encode(rows), encoder._encode_with_offsets(rows), strict=True):
         assert isinstance(fast, TokenSequence)
         assert fast.input_ids.tolist() == slow.input_ids.tolist()
         text = "".join(segment.text for segment in row)
@@ -198,7 +198,7 @@ def test_masks_of_real_tokenizers_on_all_demo_data(name: str, template: str) -> 
     refused = 0
     for row in _demo_rows():
         try:
-            segments += rows.render(row, 0).sequences
+            segments += rows.renderer.render(row, 0).sequences
         except RowProblem:  # tools and system texts that a template has no place for
             refused += 1
     assert len(segments) > 1000

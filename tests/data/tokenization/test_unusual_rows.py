@@ -118,7 +118,7 @@ NASTY: list[tuple[str, str, str]] = [
     (
         "two system texts",
         _chat({"role": "system", "content": "x"}, U, A, system="y"),
-        "a system text and a system message",
+        "a system prompt and a system message",
     ),
     ("only questions", _chat(U), "has no assistant message"),
     ("every turn silent", _chat(U, _bot("no", train=False)), "has no token that carries loss"),

@@ -1,0 +1,220 @@
+"""Renders parsed rows as segments of text, each with a flag that says whether it carries loss.
+
+This is the step before encoding (row_tokenizer.py). It applies the chat template, the system prompt of `data.system`
+and `data.loss_on`, and adds start and end tokens to plain text.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from raylm.config.data import DataConfig
+from raylm.data.formats.images import ImageTokenExpander
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.preference_pairs import RowConversations
+from raylm.data.schema import RowProblem
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.partial_turns import mark_partial_turn
+from raylm.data.templates.segments import Rendering, Segment
+from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
+from raylm.data.tokenization.written_tokens import WrittenTokens
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
+_FOREIGN_MARKUP = "control tokens of another model, such as <s> or [INST], which stay text: check data.template"
+
+
+@dataclass(frozen=True, slots=True)
+class RenderedRow:
+    """A dataset row with one rendering for each of its conversations, such as the chosen and the rejected one."""
+
+    conversations: RowConversations
+    renderings: list[Rendering]
+
+    @property
+    def sequences(self) -> list[list[Segment]]:
+        """The sequences of all renderings, in order."""
+        return [sequence for rendering in self.renderings for sequence in rendering.sequences]
+
+
+class RowRenderer:
+    """Renders conversations and texts with the chat template of their file."""
+
+    def __init__(
+        self,
+        tokenizer: "PreTrainedTokenizerBase",
+        config: DataConfig,
+        files: Sequence[SourceFile],
+        templates: Sequence[ChatTemplate | None],
+        images: ImageTokenExpander,
+    ) -> None:
+        """files: the argument `file` of the methods is an index of this list.
+        templates: template of each file; None if the model has none, so that only plain text can be used.
+        """
+        self._config = config
+        self._files = files
+        self._templates = templates
+        self._images = images
+        self._written = WrittenTokens(tokenizer)
+        self._bos = detect_added_bos(tokenizer)
+        self._eos = tokenizer.eos_token or ""
+        if config.allow_special_tokens:
+            self._escaper = ControlTokenEscaper(())
+            self._bos_to_strip = self._bos
+        else:
+            self._escaper = ControlTokenEscaper(list_control_tokens(tokenizer))
+            self._bos_to_strip = tokenizer.bos_token or ""
+
+    def render_row(self, conversations: RowConversations, file: int) -> RenderedRow:
+        """Renders all conversations of a dataset row, with the system prompt of `data.system`. Raises RowProblem."""
+        rows = tuple(self._add_system_prompt(row, file) for row in conversations.rows)
+        return RenderedRow(replace(conversations, rows=rows), [self.render(row, file) for row in rows])
+
+    def render(self, row: ParsedRow, file: int) -> Rendering:
+        """Returns the sequences that a conversation or text is trained as, with loss flags. Raises RowProblem.
+
+        There are several if the template rewrites earlier turns.
+        """
+        self._images.check_marks(row)
+        template = self._templates[file]
+        end_tokens = template.end_tokens() if template else []
+        if segments := self._split_rendered_prompt(row, file):
+            return self._render_chat_text(segments, end_tokens)
+        if row.kind in ("conversation", "image_text"):
+            rendering = self.render_conversation(row.value, file)
+            prompts = (message["content"] for message in row.value["messages"] if message["role"] == "user")
+            if row.has_text_prompt and any(map(self._written.find_foreign_markup, prompts)):
+                return Rendering(rendering.sequences, rendering.dropped or _FOREIGN_MARKUP)
+            return rendering
+        if row.kind == "tokens":
+            return Rendering([[]])
+        if row.kind not in ("text", "text2text"):
+            raise RowProblem(f"is a row of kind {row.kind}, which training cannot use yet.")
+        if row.kind == "text" and template is not None:
+            chat_segments = template.split_rendered(row.value)
+            if chat_segments:
+                return self._render_chat_text(chat_segments, end_tokens)
+        return self._render_plain_text(row, end_tokens)
+
+    def render_conversation(self, conversation: Mapping[str, Any], file: int) -> Rendering:
+        """Applies the chat template to a conversation, and sets the loss flags. Raises RowProblem."""
+        template = self._templates[file]
+        if template is None:
+            raise RowProblem(
+                "is a conversation, and the tokenizer has no chat template.", "Set data.template to a preset."
+            )
+        if not any(message["role"] == "assistant" for message in conversation["messages"]):
+            raise RowProblem("has no assistant message, so nothing to train on.")
+        end_tokens = template.end_tokens()
+        messages = [dict(message) for message in conversation["messages"]]
+        for message in messages:
+            if message["role"] == "assistant":
+                message["content"] = self._written.strip_ends(message["content"], end_tokens)
+        escaped, replaced = self._escaper.replace_tokens({**conversation, "messages": messages})
+        rendering = template.render(escaped)
+        sequences = rendering.sequences
+        if replaced:
+            sequences = [restore_tokens(sequence, replaced) for sequence in sequences]
+        sequences = [mark_partial_turn(sequence, conversation["messages"], end_tokens) for sequence in sequences]
+        sequences = _set_loss_flags(sequences, conversation["messages"], self._config.loss_on)
+        if any("images" in message for message in conversation["messages"]):
+            sequences = self._images.insert(sequences, conversation["messages"], self._files[file].path)
+        dropped = rendering.dropped
+        if not dropped and not end_tokens:
+            dropped = _NO_END
+        return Rendering(sequences, dropped)
+
+    def _add_system_prompt(self, row: ParsedRow, file: int) -> ParsedRow:
+        """Adds `data.system` to a conversation without a system prompt. Returns other rows unchanged."""
+        system = self._config.system
+        if not system or row.kind not in ("conversation", "image_text") or row.value["messages"][0]["role"] == "system":
+            return row
+        if self._split_rendered_prompt(row, file):
+            return row
+        messages = [{"role": "system", "content": system}, *row.value["messages"]]
+        return replace(row, value={**row.value, "messages": messages})
+
+    def _render_plain_text(self, row: ParsedRow, end_tokens: Sequence[str]) -> Rendering:
+        """Renders a row of kind `text` or `text2text` without a chat template."""
+        texts = ("", row.value) if row.kind == "text" else row.value
+        prompt, completion = (text.removeprefix(self._bos_to_strip) for text in texts)
+        completion = self._written.strip_ends(completion, end_tokens)
+        pieces = self._written.split_documents(completion) if row.kind == "text" else [completion]
+        escaped, replaced = self._escaper.replace_tokens([prompt, *pieces[::2]])
+        pieces[::2] = escaped[1:]
+        segments = [
+            Segment(self._bos + escaped[0], self._config.loss_on == "all"),
+            Segment("".join(pieces) + self._eos, True),
+        ]
+        dropped = ""
+        if not self._eos:
+            dropped = _NO_END
+        elif self._written.find_foreign_markup(prompt + completion):
+            dropped = _FOREIGN_MARKUP
+        return Rendering([restore_tokens(segments, replaced)], dropped)
+
+    def _split_rendered_prompt(self, row: ParsedRow, file: int) -> list[Segment]:
+        """Returns prompt and completion of a row whose prompt is a text that already has the chat template.
+
+        Returns no segments for other rows. Messages never count as rendered, because the users of a server can write
+        them.
+        """
+        template = self._templates[file]
+        if template is None:
+            return []
+        if row.kind == "text2text":
+            prompt, completion = row.value
+        elif row.kind == "conversation" and row.has_text_prompt and row.value.keys() == {"messages"}:
+            messages = row.value["messages"]
+            if len(messages) != 2 or any(message.keys() != {"role", "content"} for message in messages):
+                return []
+            prompt, completion = (message["content"] for message in messages)
+        else:
+            return []
+        if not template.is_rendered_prompt(prompt):
+            return []
+        end_tokens = template.end_tokens()
+        escaped, replaced = self._escaper.replace_tokens(self._written.strip_ends(completion, end_tokens))
+        end_token = next(iter(end_tokens), "")
+        return [Segment(prompt, False), *restore_tokens([Segment(escaped + end_token, True, turn=0)], replaced)]
+
+    def _render_chat_text(self, segments: list[Segment], end_tokens: Sequence[str]) -> Rendering:
+        """Renders a text that already has the chat template. Control tokens are recognized, the assistant turns carry
+        loss, and the last one gets an end token if it has none."""
+        sequence = list(segments)
+        last = segments[-1]
+        if last.turn >= 0 and end_tokens and not last.text.endswith(tuple(end_tokens)):
+            sequence.append(replace(last, text=end_tokens[0]))
+        if not segments[0].text.startswith(self._bos):
+            sequence.insert(0, Segment(self._bos, False))
+        messages = [{"role": "assistant"}] * (1 + max(segment.turn for segment in segments))
+        return Rendering(_set_loss_flags([sequence], messages, self._config.loss_on))
+
+
+def detect_added_bos(tokenizer: "PreTrainedTokenizerBase") -> str:
+    """Returns the start token (BOS) that the tokenizer adds to plain text, or an empty string."""
+    ids = tokenizer("a")["input_ids"]
+    adds_bos = bool(ids) and tokenizer.bos_token_id is not None and ids[0] == tokenizer.bos_token_id
+    return str(tokenizer.bos_token) if adds_bos else ""
+
+
+def _set_loss_flags(
+    sequences: list[list[Segment]], messages: Sequence[Mapping[str, Any]], loss_on: str
+) -> list[list[Segment]]:
+    """Applies `data.loss_on` and the key `train` of messages. Omits sequences that carry no loss afterwards."""
+    if loss_on == "all":  # the last sequence contains the whole conversation
+        return [[replace(segment, loss=True) for segment in sequences[-1]]]
+    masked_turns = {position for position, message in enumerate(messages) if message.get("train") is False}
+    if loss_on == "last_assistant":
+        last = max(position for position, message in enumerate(messages) if message["role"] == "assistant")
+        masked_turns |= set(range(len(messages))) - {last}
+    if not masked_turns:
+        return sequences
+    flagged = [
+        [replace(segment, loss=segment.loss and segment.turn not in masked_turns) for segment in sequence]
+        for sequence in sequences
+    ]
+    return [sequence for sequence in flagged if any(segment.loss for segment in sequence)] or flagged[-1:]
