@@ -8,12 +8,13 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 from raylm.version import __version__
 
 if TYPE_CHECKING:
+    from types import ModuleType
+
     from raylm.config.draft import DistillConfig
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig
     from raylm.config.generate import GenerateConfig
@@ -86,27 +87,23 @@ def __getattr__(name: str) -> Any:
     raise AttributeError(f"module 'raylm' has no attribute {name!r}")
 
 
-def _load(kind: str, config: Any, overrides: Overrides) -> Any:
-    """Returns a validated configuration. kind: its class in `raylm.config`, such as `train:TrainConfig`."""
-    from raylm.config.load import load_config
-
-    return load_config(resolve_name(f"raylm.config.{kind}"), config, overrides)
-
-
 def train(
     config: "str | Path | Mapping[str, Any] | TrainConfig",
     overrides: Overrides = (),
     *,
     callbacks: "Sequence[Callback]" = (),
 ) -> "TrainResult":
-    """Fine-tunes a model.
+    """Fine-tunes a model: SFT, preference optimization, RLHF or distillation, as `objective.name` selects.
 
     config: a YAML file, a mapping or a TrainConfig. overrides: settings by dotted key, such as
     `["training.max_steps=10"]`. callbacks: objects that run your code around training steps (docs/training.md); each
     worker gets a pickled copy. Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local
     Ray. Workers are always other processes. Raises RaylmError.
     """
-    loaded = _load("train:TrainConfig", config, overrides)
+    from raylm.config.load import load_config
+    from raylm.config.train import TrainConfig
+
+    loaded = load_config(TrainConfig, config, overrides)
     from raylm.training.run import run_training
 
     return run_training(loaded, callbacks)
@@ -141,7 +138,7 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> "Ggu
 
 
 def quantize(model: str | Path, output: str | Path, type: str = "int4", data: str | None = None) -> "QuantizeResult":
-    """Writes a model with weights of fewer bits for vLLM (docs/serving.md).
+    """Quantizes a model for vLLM (docs/serving.md).
 
     model: run directory, folder or hub id. type: fp8, int8 or int4. data: dataset for the calibration of int4. Default:
     the rollouts or the training data of the run. The loss is measured on the evaluation data of the run, or else on
@@ -153,7 +150,7 @@ def quantize(model: str | Path, output: str | Path, type: str = "int4", data: st
 
 
 def push_to_hub(model: str | Path, repository: str) -> str:
-    """Uploads a model to the Hugging Face hub and returns its address.
+    """Uploads a model to the Hugging Face hub and returns its URL.
 
     A new repository is private. In an existing one, a new commit replaces the weights.
 
@@ -202,7 +199,10 @@ def plan(
     all ranks. utilization: MFU to assume if there is no measured speed. memory_gib: memory of each rank. Raises
     RaylmError.
     """
-    loaded = _load("train:TrainConfig", config, overrides)
+    from raylm.config.load import load_config
+    from raylm.config.train import TrainConfig
+
+    loaded = load_config(TrainConfig, config, overrides)
     from raylm.runs.run_dir import check_run_dir
     from raylm.training.checks import check_before_start
     from raylm.training.resolve import resolve
@@ -229,7 +229,7 @@ def sweep(
     resume: str | Path | None = None,
     retry_failed: bool = False,
 ) -> "SweepResult":
-    """Searches for the best settings with Ray Tune: trains a model for each trial and keeps the best one.
+    """Searches for the best hyperparameters with Ray Tune: trains a model for each trial and keeps the best one.
 
     config: a YAML file, a mapping or a SweepConfig. resume: folder of a sweep to continue, instead of a configuration;
     overrides may change its budget. retry_failed: also continues failed trials. Raises RaylmError.
@@ -258,8 +258,7 @@ def sweep(
 def serve(
     model: "str | Path | Mapping[str, Any] | ServeConfig", overrides: Overrides = ()
 ) -> "AbstractContextManager[Endpoint]":
-    """Serves a model with an OpenAI-compatible API: `with raylm.serve(model) as endpoint:`. `endpoint.url` is the
-    address.
+    """Serves a model with an OpenAI-compatible API: `with raylm.serve(model) as endpoint:`. `endpoint.url` is its URL.
 
     model: a model folder or hub id, a YAML file with a ServeConfig, a mapping or a ServeConfig. The server stops at the
     end of the block. Raises RaylmError.
@@ -275,7 +274,8 @@ def serve(
 def deploy(model: "str | Path | Mapping[str, Any] | ServeConfig", overrides: Overrides = ()) -> "Deployment":
     """Deploys a model on a running cluster, where it stays. Replaces a deployed version without losing requests.
 
-    model: see `serve`. Returns when the new version answers. Raises RaylmError; the former version then keeps running.
+    model: see `serve`. Returns when the new version responds. Raises RaylmError; the previous version then keeps
+    running.
     """
     from raylm.config.serving import load_server
 
@@ -296,7 +296,7 @@ def delete_records(folder: str | Path, key: str) -> "DeletedRecords":
     return delete_from_files(Path(folder).expanduser(), key)
 
 
-def connect(address: str | None = None, num_cpus: int | None = None) -> "AbstractContextManager[Any]":
+def connect(address: str | None = None, num_cpus: int | None = None) -> "AbstractContextManager[ModuleType]":
     """Keeps Ray connected for several calls. Otherwise, each call opens and closes its own connection.
 
     Connects to `address`, RAY_ADDRESS or the cluster of this job, else starts a local Ray. num_cpus: logical CPUs of a
@@ -309,36 +309,43 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> "Abstrac
     return connect_to_ray(address, num_cpus=num_cpus or (os.cpu_count() or 1) + 1)
 
 
-def verify_server(address: str, model: str | Path, api_key: str | None = None) -> "Verification":
+def verify(url: str, model: str | Path, api_key: str | None = None) -> "Verification":
     """Says whether a server runs a trained model, with its tokenizer and chat template (docs/serving.md).
 
-    address: of a server of raylm or vLLM, also with `#NAME` for one of its models. model: run directory, or folder of
+    url: URL of a server of raylm or vLLM, also with `#NAME` for one of its models. model: run directory, or folder of
     an exported model or adapter. The `verdict` of the result is `yes`, `no` or `cannot tell`, and only
-    the first result is true. Raises RaylmError if the server does not answer, refuses the key or has no model NAME.
+    the first result is true. Raises RaylmError if the server does not respond, refuses the key or has no model NAME.
     """
-    from raylm.serving.verify import verify_server as verify_server
+    from raylm.serving.verify import verify_server
 
-    return verify_server(address, Path(model).expanduser(), api_key)
+    return verify_server(url, Path(model).expanduser(), api_key)
 
 
 def generate(config: "str | Path | Mapping[str, Any] | GenerateConfig", overrides: Overrides = ()) -> "GenerateResult":
-    """Generates answers to prompts or a dataset with vLLM and writes them to files (docs/generate.md).
+    """Batch inference: generates completions for prompts or a dataset with vLLM, and writes them to files
+    (docs/generate.md).
 
     config: a YAML file, a mapping or a GenerateConfig. The same call resumes a killed one. The output has an error for
-    each row that cannot be answered, and the result counts them. Raises RaylmError.
+    each row without a completion, and the result counts them. Raises RaylmError.
     """
-    resolved = _load("generate:GenerateConfig", config, overrides)
+    from raylm.config.generate import GenerateConfig
+    from raylm.config.load import load_config
+
+    resolved = load_config(GenerateConfig, config, overrides)
     from raylm.inference.generate import run_generation
 
     return run_generation(resolved)
 
 
 def score(config: "str | Path | Mapping[str, Any] | ScoreConfig", overrides: Overrides = ()) -> "ScoreResult":
-    """Scores the answers in a dataset with a reward model (docs/alignment.md).
+    """Scores the completions in a dataset with a reward model (docs/alignment.md).
 
     config: a YAML file, a mapping or a ScoreConfig. The same call resumes a killed one. Raises RaylmError.
     """
-    resolved = _load("score:ScoreConfig", config, overrides)
+    from raylm.config.load import load_config
+    from raylm.config.score import ScoreConfig
+
+    resolved = load_config(ScoreConfig, config, overrides)
     from raylm.inference.score import run_scoring
 
     return run_scoring(resolved)
@@ -352,7 +359,10 @@ def evaluate(
     config: a YAML file, a mapping or an EvaluateConfig. The same call resumes a killed one, and reuses results. Raises
     RaylmError.
     """
-    resolved = _load("evaluation:EvaluateConfig", config, overrides)
+    from raylm.config.evaluation import EvaluateConfig
+    from raylm.config.load import load_config
+
+    resolved = load_config(EvaluateConfig, config, overrides)
     from raylm.evaluation.run import run_evaluation
 
     return run_evaluation(resolved)
@@ -372,11 +382,14 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> "E
 
 
 def judge(config: "str | Path | Mapping[str, Any] | JudgeConfig", overrides: Overrides = ()) -> "JudgeResult":
-    """Lets a language model judge which of two models gives better answers (docs/evaluation.md).
+    """Lets a language model judge which of two models gives better completions (docs/evaluation.md).
 
     config: a YAML file, a mapping or a JudgeConfig. The same call resumes a killed one. Raises RaylmError.
     """
-    resolved = _load("evaluation:JudgeConfig", config, overrides)
+    from raylm.config.evaluation import JudgeConfig
+    from raylm.config.load import load_config
+
+    resolved = load_config(JudgeConfig, config, overrides)
     from raylm.evaluation.judge import run_judge
 
     return run_judge(resolved)
@@ -385,11 +398,14 @@ def judge(config: "str | Path | Mapping[str, Any] | JudgeConfig", overrides: Ove
 def distill_draft(
     config: "str | Path | Mapping[str, Any] | DistillConfig", overrides: Overrides = ()
 ) -> "DistillResult":
-    """Trains a draft model for speculative decoding on the answers of a model, and measures the speed-up.
+    """Trains a draft model for speculative decoding on the completions of a model, and measures the speed-up.
 
     config: a YAML file, a mapping or a DistillConfig. Raises RaylmError.
     """
-    resolved = _load("draft:DistillConfig", config, overrides)
+    from raylm.config.draft import DistillConfig
+    from raylm.config.load import load_config
+
+    resolved = load_config(DistillConfig, config, overrides)
     from raylm.weights.draft_training import run_distillation
 
     return run_distillation(resolved)
@@ -403,7 +419,10 @@ def extend_vocabulary(
 
     config: a YAML file, a mapping or a VocabularyConfig. Raises RaylmError.
     """
-    resolved = _load("vocabulary:VocabularyConfig", config, overrides)
+    from raylm.config.load import load_config
+    from raylm.config.vocabulary import VocabularyConfig
+
+    resolved = load_config(VocabularyConfig, config, overrides)
     from raylm.weights.vocabulary.extend import run_extension
 
     return run_extension(resolved)

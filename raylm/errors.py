@@ -48,7 +48,7 @@ class ConfigError(RaylmError):
 
 
 class UnscoredError(ConfigError):
-    """A round or an evaluation in which too many answers have no reward. All ranks raise it together."""
+    """A generation batch or an evaluation in which too many rollouts have no reward. All ranks raise it together."""
 
 
 class DataError(RaylmError):

@@ -4,37 +4,44 @@ import argparse
 import difflib
 import re
 from collections.abc import Callable
-from importlib import import_module
-from typing import Any
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, TypeAlias
 
 from raylm.errors import ConfigError
 
+if TYPE_CHECKING:
+    from raylm.config.base import BaseConfig
 
-def add_group(commands: Any, name: str, summary: str) -> Any:
+
+Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
+"""The result of `add_subparsers`, for which argparse has no public name."""
+
+
+def add_group(commands: Commands, name: str, summary: str) -> Commands:
     """Returns the object to which the commands `raylm NAME …` are added."""
     return commands.add_parser(name, help=summary).add_subparsers(required=True, metavar="COMMAND")
 
 
-def add_command(commands: Any, name: str, run: Callable[[Any], int | None], summary: str) -> argparse.ArgumentParser:
+def add_command(
+    commands: Commands, name: str, run: Callable[[argparse.Namespace], int | None], summary: str
+) -> argparse.ArgumentParser:
     """Adds a command. `run` gets the parsed options and returns an exit code, or None for 0."""
     description = f"{summary[0].upper()}{summary[1:]}."
-    command: argparse.ArgumentParser = commands.add_parser(name, help=summary, description=description)
+    command = commands.add_parser(name, help=summary, description=description)
     command.add_argument("--json", action="store_true", help="print the result as one JSON object on stdout")
     command.set_defaults(run=run)
     return command
 
 
-def add_overrides(command: argparse.ArgumentParser, config_class: str = "train.TrainConfig") -> None:
-    """Adds `key=value` settings after the other arguments. config_class: the class in `raylm.config` that
-    defines them."""
+def add_overrides(command: argparse.ArgumentParser, config_class: str = "raylm.config.train:TrainConfig") -> None:
+    """Adds `key=value` settings after the other arguments. config_class: the class that defines them."""
     command.add_argument("overrides", nargs="*", metavar="key=value", help="settings that override the configuration")
     command.set_defaults(config_class=config_class)
 
 
-def find_class(name: str) -> Any:
-    """Returns a configuration class, such as train.TrainConfig. Its file is imported only when it is needed."""
-    module, _, class_name = name.partition(".")
-    return getattr(import_module(f"raylm.config.{module}"), class_name)
+def find_class(name: str) -> "type[BaseConfig]":
+    """Returns a configuration class. name: `module:Class`, so that the module is imported only when it is needed."""
+    return resolve_name(name)
 
 
 def is_setting(item: str, config_class: str) -> bool:

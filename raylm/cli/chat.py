@@ -1,11 +1,11 @@
 """Chat in the terminal with any OpenAI-compatible server.
 
 /image adds an image to the next message, /reset starts a new conversation, /quit or the end of the input leaves, and
-ctrl-c stops the current answer.
+ctrl-c stops the current response.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.data.formats.images import as_data_url
 from raylm.data.schema import RowProblem
@@ -13,7 +13,10 @@ from raylm.errors import ServingError
 from raylm.serving.client import connect_to_server
 from raylm.utils.urls import hide_secrets
 
-HELP = "/image FILE adds an image, /reset starts over, /quit leaves, ctrl-c stops an answer."
+if TYPE_CHECKING:
+    from openai import OpenAI
+
+HELP = "/image FILE adds an image, /reset starts over, /quit leaves, ctrl-c stops a response."
 
 
 def chat_in_terminal(
@@ -28,24 +31,27 @@ def chat_in_terminal(
     read: Callable[[str], str] = input,
     write: Callable[[str], None] | None = None,
 ) -> None:
-    """Runs a chat until /quit. Answers are sampled as set in the model's generation_config.json.
+    """Runs a chat until /quit. Responses are sampled as set in the model's generation_config.json.
 
-    url: address of the server, with or without /v1. max_tokens: maximum length of an answer, by default the rest of the
-    context. model: name of a model or adapter, by default the first that the server lists. images: data: URLs of images
-    for the first message. once: the only question; the chat ends after its answer.
+    url: URL of the server, with or without /v1.
+    system: the system prompt.
+    max_tokens: maximum length of a response, by default the rest of the context.
+    model: name of a model or adapter, by default the first that the server lists.
+    images: data: URLs of images for the first message.
+    once: the only prompt; the chat ends after its response.
 
-    Raises ServingError if the server does not answer or does not serve the model.
+    Raises ServingError if the server does not respond or does not serve the model.
     """
     write = write or _write
     client, model = connect_to_server(url, api_key, model)
     beginning: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
     if once is not None:
-        for text in _stream_answer(client, model, [*beginning, _question(once, images)], max_tokens):
+        for text in _stream_response(client, model, [*beginning, _make_user_message(once, images)], max_tokens):
             write(text)
         write("\n")
         return
     history = list(beginning)
-    shown = list(images)
+    pending_images = list(images)
     write(f"{model} at {hide_secrets(url)}. {HELP}\n")
     while True:
         try:
@@ -60,30 +66,32 @@ def chat_in_terminal(
             write("Started over.\n")
         elif line.startswith("/image "):
             try:
-                shown.append(as_data_url(line.partition(" ")[2].strip()))
+                pending_images.append(as_data_url(line.partition(" ")[2].strip()))
                 write("Added to the next message.\n")
             except RowProblem as problem:
                 write(f"{problem}\n")
         elif line.startswith("/"):
             write(HELP + "\n")
         elif line:
-            history.append(_question(line, shown))
-            shown = []
-            _turn(_stream_answer(client, model, history, max_tokens), history, write)
+            history.append(_make_user_message(line, pending_images))
+            pending_images = []
+            _show_response(_stream_response(client, model, history, max_tokens), history, write)
 
 
-def _question(text: str, images: Sequence[str]) -> dict[str, Any]:
+def _make_user_message(text: str, images: Sequence[str]) -> dict[str, Any]:
     """Returns a message of the user. images: data: URLs."""
     parts = [{"type": "image_url", "image_url": {"url": url}} for url in images]
-    return {"role": "user", "content": [*parts, {"type": "text", "text": text}] if parts else text}
+    if not parts:
+        return {"role": "user", "content": text}
+    return {"role": "user", "content": [*parts, {"type": "text", "text": text}]}
 
 
-def _turn(parts: Iterator[str], history: list[dict[str, Any]], write: Callable[[str], None]) -> None:
-    answer = ""
+def _show_response(parts: Iterator[str], history: list[dict[str, Any]], write: Callable[[str], None]) -> None:
+    response = ""
     try:
         for text in parts:
             write(text)
-            answer += text
+            response += text
     except KeyboardInterrupt:
         write(" [stopped]")
     except ServingError as error:
@@ -91,11 +99,13 @@ def _turn(parts: Iterator[str], history: list[dict[str, Any]], write: Callable[[
         write(f"{error}\n")
         return
     write("\n")
-    history.append({"role": "assistant", "content": answer})
+    history.append({"role": "assistant", "content": response})
 
 
-def _stream_answer(client: Any, model: str, history: list[dict[str, Any]], max_tokens: int | None) -> Iterator[str]:
-    """Yields the parts of the answer to the last message, without the model's thinking. Raises ServingError."""
+def _stream_response(
+    client: "OpenAI", model: str, history: list[dict[str, Any]], max_tokens: int | None
+) -> Iterator[str]:
+    """Yields the parts of the response to the last message, without the model's thinking. Raises ServingError."""
     import openai
 
     limit = {"max_tokens": max_tokens} if max_tokens else {}

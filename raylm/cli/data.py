@@ -5,39 +5,38 @@ import json
 import shlex
 import sys
 import textwrap
+from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import raylm
-from raylm.cli.arguments import add_command, add_group, add_overrides
+from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
 from raylm.errors import ConfigError
 from raylm.utils.formatting import format_count, join_names
 
 if TYPE_CHECKING:
+    from raylm.config.train import TrainConfig
     from raylm.data.preview import PreviewRow
+    from raylm.data.tokenization.pipeline import TokenizerSource
 
 _CONFIG_HELP = "YAML configuration, or datasets (as data.train) with model.path=MODEL"
 
 
-def add(commands: Any) -> None:
+def add(commands: Commands) -> None:
     """Declares the `data` commands."""
     data = add_group(commands, "data", "inspect, convert and tokenize datasets")
     preview = add_command(data, "preview", _preview, "show rows as the model sees them, with the trained tokens marked")
     preview.add_argument("config", help=_CONFIG_HELP)
     preview.add_argument("--rows", type=int, default=3, help="number of rows (default 3)")
     add_overrides(preview)
-    stats = add_command(data, "stats", _stats, "count tokens, padding, long rows and duplicates")
+    stats = add_command(data, "stats", _show_stats, "count tokens, padding, long rows and duplicates")
     stats.add_argument("config", help=_CONFIG_HELP)
     add_overrides(stats)
-    convert_dataset = add_command(data, "convert", _convert, "write a dataset as JSON Lines")
-    convert_dataset.add_argument(
-        "source", help="file, folder, pattern, address, hf://ORG/NAME, or {path: …, columns: …}"
-    )
-    convert_dataset.add_argument("target", help="output file, such as rows.jsonl")
-    convert_dataset.add_argument(
-        "--format", default="auto", help="format of the rows (default: detected from their keys)"
-    )
-    convert_dataset.add_argument(
+    convert = add_command(data, "convert", _convert, "write a dataset as JSON Lines")
+    convert.add_argument("source", help="file, folder, pattern, URL, hf://ORG/NAME, or {path: …, columns: …}")
+    convert.add_argument("target", help="output file, such as rows.jsonl")
+    convert.add_argument("--format", default="auto", help="format of the rows (default: detected from their keys)")
+    convert.add_argument(
         "--columns", nargs="+", default=[], metavar="KEY=NAME", help="key of the format=key in the data"
     )
     prepare = add_command(data, "prepare", _prepare, "tokenize the datasets into the cache")
@@ -46,10 +45,10 @@ def add(commands: Any) -> None:
     delete = add_command(data, "delete", _delete, "delete the chats that a server has recorded for an API key")
     delete.add_argument("folder", help="the folder `record` of the server, which can keep running")
     delete.add_argument("--key", required=True, metavar="NAME", help="name of the API key")
-    add_command(data, "templates", _templates, "list conversation templates and dataset formats")
+    add_command(data, "templates", _list_templates, "list conversation templates and dataset formats")
 
 
-def _load(options: Any, command: str) -> Any:
+def _load_config(options: Namespace, command: str) -> "TrainConfig":
     """Returns the configuration. Any other argument than a YAML file is a dataset, and becomes data.train; so do
     further ones, such as the files of a pattern that the shell has expanded."""
     from raylm.config.load import load_config
@@ -70,13 +69,13 @@ def _load(options: Any, command: str) -> Any:
     return make_inputs_absolute(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides]))
 
 
-def _preview(options: Any) -> None:
+def _preview(options: Namespace) -> None:
     from raylm.data.preview import preview_rows
     from raylm.data.sources.resolve import list_files
     from raylm.data.sources.rows import read_first_rows
 
-    config = _load(options, "preview")
-    rows = list(preview_rows(config.data, _tokenizer_source(config), count=options.rows))
+    config = _load_config(options, "preview")
+    rows = list(preview_rows(config.data, _locate_tokenizer(config), count=options.rows))
     if options.json:
         print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
     else:
@@ -90,26 +89,26 @@ def _preview(options: Any) -> None:
 def _print_rows(rows: "list[PreviewRow]") -> None:
     from raylm.data.preview import mark_trained
 
-    former = ""
+    previous_problem = ""
     for row in rows:
         print(f"{row.where}  {len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} carry loss")
-        problem = "the same problem" if row.problem == former else row.problem
+        problem = "the same problem" if row.problem == previous_problem else row.problem
         marked = mark_trained([text for _, text, _ in row.tokens], [loss for _, _, loss in row.tokens])
         print(f"rejected: {problem}" if row.problem else marked)
-        former = row.problem
+        previous_problem = row.problem
         if row.omitted:
             print(f"not used for training: {join_names(row.omitted)}")
 
 
-def _stats(options: Any) -> None:
+def _show_stats(options: Namespace) -> None:
     from raylm.data.stats import compute_data_stats, format_data_stats
 
-    config = _load(options, "stats")
-    stats = compute_data_stats(config.data, _tokenizer_source(config), checks_columns=not config.objective.is_online)
+    config = _load_config(options, "stats")
+    stats = compute_data_stats(config.data, _locate_tokenizer(config), checks_columns=not config.objective.is_online)
     print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
 
 
-def _convert(options: Any) -> None:
+def _convert(options: Namespace) -> None:
     from raylm.config.data import DataConfig
     from raylm.config.load import load_config
     from raylm.data.convert import convert_dataset
@@ -119,48 +118,51 @@ def _convert(options: Any) -> None:
         raise ConfigError("--columns", "needs pairs such as question=q answer=a.")
     if not options.source.startswith("{"):
         source = {"path": options.source, "format": options.format, "columns": columns}
-        section = load_config(DataConfig, {"train": [source]})
+        data_config = load_config(DataConfig, {"train": [source]})
     elif columns or options.format != "auto":
         raise ConfigError(options.source, "is a mapping, which excludes --format and --columns.", "Write them in it.")
     else:
-        section = load_config(DataConfig, {}, [f"train={options.source}"])
-    rows = convert_dataset(section, Path(options.target))
-    print(json.dumps({"rows": rows, "target": options.target}) if options.json else f"{rows} rows: {options.target}")
+        data_config = load_config(DataConfig, {}, [f"train={options.source}"])
+    num_rows = convert_dataset(data_config, Path(options.target))
+    print(
+        json.dumps({"rows": num_rows, "target": options.target})
+        if options.json
+        else f"{num_rows} rows: {options.target}"
+    )
 
 
-def _prepare(options: Any) -> None:
+def _prepare(options: Namespace) -> None:
     import os
 
     from raylm.data.tokenization.pipeline import tokenize_files
     from raylm.utils.cluster import connect_to_ray
 
-    config = _load(options, "prepare")
-    source = _tokenizer_source(config)
+    config = _load_config(options, "prepare")
+    source = _locate_tokenizer(config)
     summaries: dict[str, Any] = {}
     with connect_to_ray(config.cluster.address, num_cpus=os.cpu_count() or 1):
         for name, sources in (("data.train", config.data.train), ("data.eval", config.data.eval)):
             if sources:
                 _, report = tokenize_files(sources, config.data, source, seed=config.run.seed)
-                section = config.data
-                report.check(name, on_bad_row=section.on_bad_row, max_bad_ratio=section.max_bad_ratio)
+                report.check(name, on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)
                 summaries[name] = report.summarize()
                 print(f"{name}: {report.describe()}", file=sys.stderr)
     if options.json:
         print(json.dumps(summaries))
 
 
-def _delete(options: Any) -> None:
+def _delete(options: Namespace) -> None:
     deleted = raylm.delete_records(options.folder, options.key)
     if options.json:
         print(json.dumps(dataclasses.asdict(deleted)))
         return
-    print(
-        f"deleted {format_count(deleted.num_requests, 'request')} and {format_count(deleted.num_feedback, 'line')} of feedback"
-    )
+    requests = format_count(deleted.num_requests, "request")
+    lines = format_count(deleted.num_feedback, "line")
+    print(f"deleted {requests} and {lines} of feedback")
     print("Token caches and run directories can contain copies (docs/feedback.md).")
 
 
-def _templates(options: Any) -> None:
+def _list_templates(options: Namespace) -> None:
     from raylm.data.formats.parse import FORMATS
     from raylm.data.templates.presets import PRESETS
 
@@ -173,10 +175,10 @@ def _templates(options: Any) -> None:
     print(*(f"  {name:24}{form.summary}" for name, form in FORMATS.items()), sep="\n")
 
 
-def _tokenizer_source(config: Any) -> Any:
+def _locate_tokenizer(config: "TrainConfig") -> "TokenizerSource":
     from raylm.data.tokenization.pipeline import TokenizerSource
     from raylm.models.folder import resolve_model_folder
 
-    section = config.model
-    folder = resolve_model_folder(section.path, section.revision)
-    return TokenizerSource(folder, section.path, section.revision, section.trust_remote_code)
+    model = config.model
+    folder = resolve_model_folder(model.path, model.revision)
+    return TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)

@@ -2,23 +2,23 @@
 
 import dataclasses
 import json
-from typing import Any
+from argparse import Namespace
 
 import raylm
-from raylm.cli.arguments import add_command, add_overrides
+from raylm.cli.arguments import Commands, add_command, add_overrides
 
 
-def add_distillation(commands: Any) -> None:
+def add_distillation(commands: Commands) -> None:
     """Declares distill-draft."""
     distill = add_command(commands, "distill-draft", _distill, "train a draft model for speculative decoding")
     distill.add_argument("model", help="target model: hub id, folder, or GGUF file")
     distill.add_argument("--data", action="append", required=True, metavar="FILE", help="dataset with prompts")
     distill.add_argument("--output", required=True, help="folder for the draft")
     distill.add_argument("--num-layers", type=int, metavar="N", help="number of blocks to copy (default: an eighth)")
-    add_overrides(distill, "draft.DistillConfig")
+    add_overrides(distill, "raylm.config.draft:DistillConfig")
 
 
-def _distill(options: Any) -> None:
+def _distill(options: Namespace) -> None:
     names = ("model", "data", "output", "num_layers")
     arguments = {name: getattr(options, name) for name in names if getattr(options, name) is not None}
     result = raylm.distill_draft(arguments, options.overrides)
@@ -31,5 +31,5 @@ def _distill(options: Any) -> None:
     length = result.acceptance["mean_accepted_length"] or 1.0
     print(f"accepted        {rate:.1%} of the proposed tokens, {length:.2f} tokens per step")
     print(f"speed-up        {result.speed_up:.2f} times, with one request at a time")
-    print(f"same answers    {result.same_completions:.0%}")
+    print(f"same output     {result.same_completions:.0%}")
     print(f"serve both      {result.serve}")

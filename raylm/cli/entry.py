@@ -1,7 +1,7 @@
 """Entry point of the `raylm` command.
 
 Exit codes: 0 success; 1 a bug (with traceback); 2 an error that the user can fix, in one line; 3 finished, but some
-rows could not be answered or scored, a planned run does not fit into memory, a repeated step differs, or a server has
+rows have no completion or score, a planned run does not fit into memory, a repeated step differs, or a server has
 another model; 4 `raylm verify` or `--fail-if` cannot tell. With --json, stdout contains one JSON object, and everything
 else goes to stderr.
 """
@@ -14,7 +14,6 @@ import select
 import signal
 import sys
 from collections.abc import Sequence
-from typing import Any
 
 import raylm
 from raylm.cli import data, draft, evaluation, inference, runs, serving, training, weights
@@ -87,7 +86,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 
     argparse does not assign positional arguments after an option. They are added to the prompts or settings before it.
     """
-    parser = _parser()
+    parser = _build_parser()
     options, extra = parser.parse_known_args(arguments)
     positional = next((name for name in ("prompts", "overrides") if name in options), None)
     unknown = [item for item in extra if item.startswith("-") or ("=" not in item and positional != "prompts")]
@@ -121,13 +120,13 @@ class _Parser(argparse.ArgumentParser):
             self.epilog = f"settings: {names}. `raylm config explain KEY` describes each."
         return super().format_help()
 
-    def _check_value(self, action: argparse.Action, value: Any) -> None:
+    def _check_value(self, action: argparse.Action, value: str) -> None:
         if action.choices is not None and value not in action.choices:
             remedy = _REMOVED.get(value) or suggest_name(str(value), action.choices)
             raise argparse.ArgumentError(action, f"unknown value {value!r}. {remedy}")
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = _Parser(prog="raylm", description="Fine-tune, evaluate and serve large language models on Ray.")
     parser.add_argument("--version", action="version", version=f"raylm {raylm.__version__}")
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")

@@ -4,10 +4,11 @@ import contextlib
 import dataclasses
 import json
 import sys
-from typing import TYPE_CHECKING, Any
+from argparse import Namespace
+from typing import TYPE_CHECKING
 
 import raylm
-from raylm.cli.arguments import add_command, add_overrides
+from raylm.cli.arguments import Commands, add_command, add_overrides
 from raylm.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -16,24 +17,24 @@ if TYPE_CHECKING:
 _FAIL_IF_HELP = "exit code 3 if the new model is worse, and 4 if the comparison cannot tell"
 
 
-def add(commands: Any) -> None:
+def add(commands: Commands) -> None:
     """Declares evaluate and judge."""
     evaluate = add_command(
         commands, "evaluate", _evaluate, "evaluate a model on tasks or datasets, and compare it with another one"
     )
     evaluate.add_argument("model", nargs="?", help="run directory, hub id, folder or GGUF file")
-    evaluate.add_argument("--against", metavar="MODEL", help="model to compare with, such as the one before training")
+    evaluate.add_argument("--against", metavar="MODEL", help="model to compare with, such as the base model")
     evaluate.add_argument("--compare", nargs=2, metavar=("OLD", "NEW"), help="compare two folders with results")
     evaluate.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
-    add_overrides(evaluate, "evaluation.EvaluateConfig")
-    judge = add_command(commands, "judge", _judge, "let a language model judge the answers of two models")
-    judge.add_argument("old", help="answers of the old model, written by raylm generate")
-    judge.add_argument("new", help="answers of the new model to the same data")
+    add_overrides(evaluate, "raylm.config.evaluation:EvaluateConfig")
+    judge = add_command(commands, "judge", _judge, "let a language model judge the completions of two models")
+    judge.add_argument("old", help="completions of the old model, written by raylm generate")
+    judge.add_argument("new", help="completions of the new model for the same data")
     judge.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
-    add_overrides(judge, "evaluation.JudgeConfig")
+    add_overrides(judge, "raylm.config.evaluation:JudgeConfig")
 
 
-def _evaluate(options: Any) -> int:
+def _evaluate(options: Namespace) -> int:
     with contextlib.redirect_stdout(sys.stderr):
         if options.fail_if and not (options.compare or options.against):
             raise ConfigError("--fail-if worse", "has no model to compare with.", "Add --against MODEL.")
@@ -49,10 +50,10 @@ def _evaluate(options: Any) -> int:
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)
     if options.fail_if:
         return _report_check(result.check, options)
-    return 3 if any(one.skipped for one in result.results) else 0
+    return 3 if any(task.skipped for task in result.results) else 0
 
 
-def _judge(options: Any) -> int:
+def _judge(options: Namespace) -> int:
     result = raylm.judge({"old": options.old, "new": options.new}, options.overrides)
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)
     if options.fail_if:
@@ -60,7 +61,7 @@ def _judge(options: Any) -> int:
     return 3 if result.failed else 0
 
 
-def _report_check(check: "Check", options: Any) -> int:
+def _report_check(check: "Check", options: Namespace) -> int:
     """Prints the result of `--fail-if`, which the JSON already has. Returns the exit code."""
     if not options.json:
         print(f"--fail-if {options.fail_if}: {check}")

@@ -3,17 +3,18 @@
 import argparse
 import dataclasses
 import json
+from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
 import raylm
-from raylm.cli.arguments import add_command, add_overrides
+from raylm.cli.arguments import Commands, add_command, add_overrides
 from raylm.errors import ConfigError, suggest_name
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.formatting import format_percent
 
 
-def add(commands: Any) -> None:
+def add(commands: Commands) -> None:
     """Declares export, explain, replay, runs and report."""
     export = add_command(
         commands, "export", _export, "export the model of a checkpoint to RUN/export, to a GGUF file or to the hub"
@@ -21,7 +22,7 @@ def add(commands: Any) -> None:
     export.add_argument("model", metavar="RUN_OR_MODEL", help="run directory; with --gguf or --push also a folder")
     export.add_argument(
         "--step",
-        type=_step,
+        type=_parse_step,
         metavar="N|best|last",
         help="best: lowest evaluation loss (default: export.which of the run)",
     )
@@ -47,39 +48,41 @@ def add(commands: Any) -> None:
     replay.add_argument("run_dir", metavar="RUN", help="run directory")
     replay.add_argument("--step", type=int, required=True)
     add_overrides(replay)
-    runs = add_command(commands, "runs", _runs, "list the runs in a folder, with their results and models")
+    runs = add_command(commands, "runs", _list_runs, "list the runs in a folder, with their results and models")
     runs.add_argument("folder", nargs="?", default="runs", help="folder with runs (default: runs)")
     runs.add_argument(
         "--sort", default="date", metavar="KEY", help="sort by a key of --json such as eval_loss, smallest first"
     )
     runs.add_argument("--of", metavar="MODEL", help="print the run that has made the model or adapter in this folder")
     runs.add_argument("--settings", action="store_true", help="also list the settings in which the runs differ")
-    report = add_command(commands, "report", _report, "write report.html of a run, also while it is in progress")
+    report = add_command(commands, "report", _write_report, "write report.html of a run, also while it is in progress")
     report.add_argument("run_dir", metavar="RUN", help="run directory")
 
 
-def _step(text: str) -> int | str:
+def _parse_step(text: str) -> int | str:
     if text not in ("best", "last") and not text.isdecimal():
         raise argparse.ArgumentTypeError(f"{text!r} is not a number, best or last.")
     return text if text in ("best", "last") else int(text)
 
 
-def _export(options: Any) -> None:
+def _export(options: Namespace) -> None:
     publishes = options.gguf or options.push or options.quantize
     result: dict[str, Any] = {}
     if not publishes or options.step or options.dtype:
         result = dataclasses.asdict(raylm.export(options.model, options.step, dtype=options.dtype))
     if options.gguf:
         file, *settings = options.gguf
-        result["gguf"] = dataclasses.asdict(raylm.export_gguf(options.model, file, **_gguf_settings(file, settings)))
+        result["gguf"] = dataclasses.asdict(
+            raylm.export_gguf(options.model, file, **_parse_gguf_settings(file, settings))
+        )
     if options.quantize:
         folder, *settings = options.quantize
         if "=" in folder or not all(setting.startswith(("type=", "data=")) for setting in settings):
             where = f"--quantize {' '.join(options.quantize)}"
             remedy = "Write --quantize FOLDER type=int4 data=FILE."
             raise ConfigError(where, "has no folder, or an unknown setting.", remedy)
-        given = dict(setting.split("=", 1) for setting in settings)
-        result["quantized"] = dataclasses.asdict(raylm.quantize(options.model, folder, **given))
+        arguments = dict(setting.split("=", 1) for setting in settings)
+        result["quantized"] = dataclasses.asdict(raylm.quantize(options.model, folder, **arguments))
     if options.push:
         result["repository"] = raylm.push_to_hub(options.model, options.push)
     if options.json:
@@ -89,30 +92,30 @@ def _export(options: Any) -> None:
         print(f"exported step   {result['step']}")
         print(f"model           {result['export_dir'] or result['adapter_dir']}")
         print(f"data type       {result['dtype'] or 'fp32'}")
-        _print_share(result["kept_ratio"])
+        _print_kept_change(result["kept_ratio"])
     if file := result.get("gguf"):
         print(f"GGUF file       {file['file']} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
-        _print_share(file["kept_ratio"])
-    if found := result.get("quantized"):
-        print(f"quantized       {found['folder']} ({found['num_bytes'] / 1e6:.0f} MB, {found['type']})")
-        if found["loss_before"] is None:
-            print(f"loss            not measured: {found['loss_note']}")
+        _print_kept_change(file["kept_ratio"])
+    if quantized := result.get("quantized"):
+        print(f"quantized       {quantized['folder']} ({quantized['num_bytes'] / 1e6:.0f} MB, {quantized['type']})")
+        if quantized["loss_before"] is None:
+            print(f"loss            not measured: {quantized['loss_note']}")
         else:
-            losses = f"{found['loss_before']:.4g} before, {found['loss_after']:.4g} after"
-            print(f"loss            {losses} ({found['loss_note']})")
-        _print_share(found["kept_ratio"])
+            losses = f"{quantized['loss_before']:.4g} before, {quantized['loss_after']:.4g} after"
+            print(f"loss            {losses} ({quantized['loss_note']})")
+        _print_kept_change(quantized["kept_ratio"])
     if options.push:
         print(f"repository      {result['repository']}")
     if not publishes and result["export_dir"]:
         print(f"try it          raylm chat {result['export_dir']}")
 
 
-def _print_share(share: float | None) -> None:
+def _print_kept_change(share: float | None) -> None:
     if share is not None:
         print(f"keeps           {format_percent(share)} of the training's change")
 
 
-def _gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
+def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
     if file.startswith("type="):
         raise ConfigError("--gguf", "has no file.", f"Write --gguf FILE {file}.")
     if any(not setting.startswith("type=") for setting in settings):
@@ -120,43 +123,48 @@ def _gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
     return {"type": settings[-1].removeprefix("type=")} if settings else {}
 
 
-def _explain(options: Any) -> None:
-    found = raylm.explain(options.run_dir, step=options.step, row=options.row, count=options.rows)
+def _explain(options: Namespace) -> None:
+    rows = raylm.explain(options.run_dir, step=options.step, row=options.row, count=options.rows)
     if options.json:
-        print(json.dumps([dataclasses.asdict(row) for row in found], ensure_ascii=False))
+        print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
         return
-    former = ""
-    for one in found:
-        parts = [one.row, f"step {one.step}"]
-        parts += [] if one.loss is None else [f"loss {one.loss:.4g}"]
-        parts += [] if one.reward is None else [f"reward {one.reward:.4g}"]
-        parts += [f"{one.copies} equal rows"] if one.copies > 1 else []
+    previous_text = ""
+    for row in rows:
+        parts = [row.row, f"step {row.step}"]
+        if row.loss is not None:
+            parts.append(f"loss {row.loss:.4g}")
+        if row.reward is not None:
+            parts.append(f"reward {row.reward:.4g}")
+        if row.copies > 1:
+            parts.append(f"{row.copies} equal rows")
         print("  ".join(parts))
-        if one.text != former:
-            print(f"{one.text.strip()}\n")
-        former = one.text
+        if row.text != previous_text:
+            print(f"{row.text.strip()}\n")
+        previous_text = row.text
 
 
-def _replay(options: Any) -> int:
+def _replay(options: Namespace) -> int:
     from raylm.utils.formatting import align_columns
 
     with set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.replay import replay
 
-        found = replay(Path(options.run_dir).expanduser(), options.step, options.overrides, may_use_driver=True)
+        result = replay(Path(options.run_dir).expanduser(), options.step, options.overrides, may_use_driver=True)
     if options.json:
-        print(json.dumps(dataclasses.asdict(found)))
+        print(json.dumps(dataclasses.asdict(result)))
     else:
-        rows = [[key, f"{value:.9g}", f"{found.now.get(key):.9g}"] for key, value in found.before.items()]
-        print(*align_columns([[f"step {found.step}", "then", "now"], *rows]), sep="\n")
-        same = "the same, bit for bit" if not found.difference else f"the largest difference is {found.difference:.2g}"
-        print(same if found.is_same else f"not the same: {same}")
-        if found.difference:
-            print(*(found.changes or ["nothing that raylm records has changed"]), sep="\n")
-    return 0 if found.is_same else 3
+        rows = [[key, f"{value:.9g}", f"{result.now.get(key):.9g}"] for key, value in result.before.items()]
+        print(*align_columns([[f"step {result.step}", "then", "now"], *rows]), sep="\n")
+        same = (
+            "the same, bit for bit" if not result.difference else f"the largest difference is {result.difference:.2g}"
+        )
+        print(same if result.is_same else f"not the same: {same}")
+        if result.difference:
+            print(*(result.changes or ["nothing that raylm records has changed"]), sep="\n")
+    return 0 if result.is_same else 3
 
 
-def _runs(options: Any) -> None:
+def _list_runs(options: Namespace) -> None:
     from raylm.runs.reports.listing import (
         SORT_KEYS,
         compare_runs,
@@ -182,10 +190,11 @@ def _runs(options: Any) -> None:
     if options.settings:
         names = [summary.run for summary in summaries]
         lines = format_differences(names, differences)
-        print(*(["", "Settings that differ:", *lines] if lines else ["", "All settings are the same."]), sep="\n")
+        print()
+        print("Settings that differ:" if lines else "All settings are the same.", *lines, sep="\n")
 
 
-def _report(options: Any) -> None:
+def _write_report(options: Namespace) -> None:
     from raylm.runs.reports.run_report import write_run_report
 
     page = str(write_run_report(Path(options.run_dir).expanduser()))

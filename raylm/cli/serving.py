@@ -3,16 +3,17 @@
 import dataclasses
 import json
 import sys
+from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
 import raylm
-from raylm.cli.arguments import add_command, add_overrides, is_setting
+from raylm.cli.arguments import Commands, add_command, add_overrides, is_setting
 from raylm.errors import ConfigError, ModelError
 from raylm.utils.formatting import join_names
 
 
-def add(commands: Any) -> None:
+def add(commands: Commands) -> None:
     """Declares serve, deploy, verify and chat."""
     serve = add_command(commands, "serve", _serve, "serve a model with an OpenAI-compatible API")
     serve.add_argument("model", help="hub id, folder, run directory, GGUF file, or YAML configuration")
@@ -20,7 +21,7 @@ def add(commands: Any) -> None:
     serve.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
     )
-    add_overrides(serve, "serving.ServeConfig")
+    add_overrides(serve, "raylm.config.serving:ServeConfig")
     deploy = add_command(commands, "deploy", _deploy, "serve a model on a running cluster, or upgrade the deployed one")
     deploy.add_argument("model", nargs="?", help="hub id, folder, run directory, GGUF file, or YAML configuration")
     others = deploy.add_mutually_exclusive_group()
@@ -30,7 +31,7 @@ def add(commands: Any) -> None:
     others.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
     )
-    add_overrides(deploy, "serving.ServeConfig")
+    add_overrides(deploy, "raylm.config.serving:ServeConfig")
     verify = add_command(
         commands,
         "verify",
@@ -47,23 +48,23 @@ def add(commands: Any) -> None:
         "target", metavar="MODEL_OR_URL", help="hub id, folder, run directory, GGUF file, or http://… of a server"
     )
     chat.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use (with a URL: its name on the server)")
-    chat.add_argument("--system", help="system message")
+    chat.add_argument("--system", help="system prompt")
     chat.add_argument("--image", action="append", metavar="FILE", help="image for the first message (repeatable)")
-    chat.add_argument("--max-tokens", type=int, metavar="N", help="maximum length of an answer")
+    chat.add_argument("--max-tokens", type=int, metavar="N", help="maximum length of a response")
     chat.add_argument("--api-key-file", help="file with the API key of the server")
     chat.add_argument(
-        "prompts", nargs="*", help="a question to answer only this one, and settings", metavar="QUESTION|key=value"
+        "prompts", nargs="*", help="a single prompt instead of a chat, and settings", metavar="PROMPT|key=value"
     )
-    chat.set_defaults(config_class="serving.ServeConfig")
+    chat.set_defaults(config_class="raylm.config.serving:ServeConfig")
 
 
-def _serve(options: Any) -> None:
-    settings = _with_adapter(options)
+def _serve(options: Namespace) -> None:
+    settings = _list_overrides(options)
     if options.dry_run:
         from raylm.config.serving import load_server
         from raylm.serving.server import plan_endpoint
 
-        _print(plan_endpoint(load_server(options.model, settings)).summary(), options)
+        _print_result(plan_endpoint(load_server(options.model, settings)).summary(), options)
         return
     with raylm.serve(options.model, settings) as server:
         if options.json:
@@ -79,12 +80,14 @@ def _serve(options: Any) -> None:
             print("stopping", file=sys.stderr)
 
 
-def _with_adapter(options: Any) -> list[str]:
+def _list_overrides(options: Namespace) -> list[str]:
     """Returns the settings, including --adapter."""
-    return [*([f"adapter={json.dumps(options.adapter)}"] if options.adapter else []), *options.overrides]
+    if options.adapter:
+        return [f"adapter={json.dumps(options.adapter)}", *options.overrides]
+    return list(options.overrides)
 
 
-def _deploy(options: Any) -> None:
+def _deploy(options: Namespace) -> None:
     from raylm.config.serving import load_server
     from raylm.serving.deploy import delete_deployment, describe_deployment, plan_deployment, roll_back
 
@@ -97,9 +100,9 @@ def _deploy(options: Any) -> None:
         address = addresses[-1].partition("=")[2] if addresses else None
         if options.delete:
             delete_deployment(address)
-            _print({"deleted": True}, options)
+            _print_result({"deleted": True}, options)
         else:
-            _print(
+            _print_result(
                 dataclasses.asdict(roll_back(address, settings) if options.rollback else describe_deployment(address)),
                 options,
             )
@@ -107,22 +110,23 @@ def _deploy(options: Any) -> None:
     if not arguments or "=" in arguments[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status, --rollback or --delete.")
     if options.dry_run:
-        _print(plan_deployment(load_server(arguments[0], arguments[1:])).summary(), options)
+        _print_result(plan_deployment(load_server(arguments[0], arguments[1:])).summary(), options)
     else:
-        _print(dataclasses.asdict(raylm.deploy(arguments[0], arguments[1:])), options)
+        _print_result(dataclasses.asdict(raylm.deploy(arguments[0], arguments[1:])), options)
 
 
-def _print(result: dict[str, Any], options: Any) -> None:
+def _print_result(result: dict[str, Any], options: Namespace) -> None:
     """Prints a result as YAML, or as JSON with --json."""
     import yaml
 
-    text = (
-        json.dumps(result) if options.json else yaml.safe_dump(result, sort_keys=False, allow_unicode=True, width=1000)
-    )
+    if options.json:
+        text = json.dumps(result)
+    else:
+        text = yaml.safe_dump(result, sort_keys=False, allow_unicode=True, width=1000)
     print(text.rstrip(), flush=True)
 
 
-def _verify(options: Any) -> int:
+def _verify(options: Namespace) -> int:
     from raylm.serving.middleware.auth import read_api_key
 
     result = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
@@ -131,20 +135,20 @@ def _verify(options: Any) -> int:
     return {"yes": 0, "no": 3, "cannot tell": 4}[result.verdict]
 
 
-def _chat(options: Any) -> None:
+def _chat(options: Namespace) -> None:
     from raylm.cli.chat import chat_in_terminal
     from raylm.serving.middleware.auth import read_api_key
 
-    settings = [item for item in options.prompts if is_setting(item, "serving.ServeConfig")]
-    question, *others = [item for item in options.prompts if item not in settings] or [None]
+    settings = [item for item in options.prompts if is_setting(item, "raylm.config.serving:ServeConfig")]
+    prompt, *others = [item for item in options.prompts if item not in settings] or [None]
     if others:
-        raise ConfigError(others[0], "is not a setting (key=value).", "Write the question in quotes.")
+        raise ConfigError(others[0], "is not a setting (key=value).", "Write the prompt in quotes.")
     chat_options = {
         "api_key": read_api_key(options.api_key_file),
         "system": options.system,
         "max_tokens": options.max_tokens,
         "images": _read_images(options.image or []),  # before a model loads
-        "once": question,
+        "once": prompt,
     }
     if options.target.startswith(("http://", "https://")):
         if settings:
@@ -154,8 +158,8 @@ def _chat(options: Any) -> None:
     from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf
 
     if needs_llama_cpp(options.target):
-        with serve_gguf(Path(options.target).expanduser()) as address:
-            chat_in_terminal(address, **chat_options)
+        with serve_gguf(Path(options.target).expanduser()) as url:
+            chat_in_terminal(url, **chat_options)
         return
     from raylm.config.serving import load_server
     from raylm.engines.tool_parsers import lacks_chat_template
@@ -163,7 +167,7 @@ def _chat(options: Any) -> None:
     from raylm.serving.plan import split_models
 
     options.overrides = settings
-    config = load_server(options.target, _with_adapter(options))
+    config = load_server(options.target, _list_overrides(options))
     args = split_models(config)[0]
     if lacks_chat_template(resolve_model_folder(args.model), args.engine):  # before the model loads
         raise ModelError(args.model, "has no chat template.", "Set engine.chat_template to a Jinja file.")

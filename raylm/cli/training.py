@@ -7,12 +7,12 @@ import shlex
 import signal
 import sys
 import threading
+from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import raylm
-from raylm.cli.arguments import add_command, add_group, add_overrides
+from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
 from raylm.config.load import dump_yaml, load_config, read_yaml
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -22,9 +22,11 @@ from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.urls import hide_secrets
 
 
-def add(commands: Any) -> None:
+def add(commands: Commands) -> None:
     """Declares train, plan and sweep."""
-    train = add_command(commands, "train", _train, "fine-tune a model")
+    train = add_command(
+        commands, "train", _train, "fine-tune a model: SFT, preference optimization, RLHF or distillation"
+    )
     train.add_argument("config", help="YAML configuration")
     add_overrides(train)
     plan = add_command(
@@ -37,17 +39,17 @@ def add(commands: Any) -> None:
     plan.add_argument("--utilization", type=float, default=0.4, metavar="X", help="MFU to assume (default 0.4)")
     plan.add_argument("--memory-gib", type=float, metavar="X", help="memory per rank (default: that of this machine)")
     add_overrides(plan)
-    sweep = add_command(commands, "sweep", _sweep, "search for the best settings of a training")
+    sweep = add_command(commands, "sweep", _sweep, "search for the best hyperparameters with Ray Tune")
     sweep.add_argument("config", nargs="?", help="YAML configuration of the sweep")
     sweep.add_argument("--resume", metavar="DIR", help="resume the sweep in this folder")
     sweep.add_argument("--retry-failed", action="store_true", help="with --resume: also retry failed trials")
     sweep.add_argument(
         "--dry-run", action="store_true", help="check the sweep and print what would run, without starting it"
     )
-    add_overrides(sweep, "sweep.SweepConfig")
+    add_overrides(sweep, "raylm.config.sweep:SweepConfig")
 
 
-def add_config(commands: Any) -> None:
+def add_config(commands: Commands) -> None:
     """Declares config show and config explain."""
     config = add_group(commands, "config", "inspect configurations")
     show = add_command(config, "show", _show, "print the resolved configuration")
@@ -58,7 +60,7 @@ def add_config(commands: Any) -> None:
 
 
 @contextlib.contextmanager
-def _clean_exit() -> Iterator[None]:
+def _exit_cleanly() -> Iterator[None]:
     """Turns SIGTERM into SystemExit, so that started processes are cleaned up, unless the command handles SIGTERM
     itself.
 
@@ -75,9 +77,9 @@ def _clean_exit() -> Iterator[None]:
             signal.signal(signal.SIGTERM, previous or signal.SIG_DFL)
 
 
-def _train(options: Any) -> None:
+def _train(options: Namespace) -> None:
     config = load_config(TrainConfig, options.config, options.overrides)
-    with _clean_exit(), set_default_variables(WORKER_ENVIRONMENT):
+    with _exit_cleanly(), set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.run import run_training
 
         result = run_training(config, may_use_driver=True)
@@ -89,10 +91,10 @@ def _train(options: Any) -> None:
     rejected = result.data["rejected"]
     if result.stopped:
         print(f"stopped         after step {result.steps}: {result.stopped}. Continue with training.resume=auto.")
-    shown = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
+    labels = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
     if "train/reward" in metrics:  # the loss of a policy gradient says nothing
-        shown = {"reward": "train/reward", "evaluation": "eval/reward"}
-    for label, key in shown.items():
+        labels = {"reward": "train/reward", "evaluation": "eval/reward"}
+    for label, key in labels.items():
         if key in metrics:
             print(f"{label:<16}{metrics[key]:.4g}")
     if rejected:
@@ -109,15 +111,18 @@ def _train(options: Any) -> None:
         is_scorer = has_score_head(read_json(Path(result.export_dir) / "config.json").get("architectures"))
         system = read_yaml(run_dir / CONFIG_FILE)["data"].get("system")
         shown_dir = run_dir.relative_to(Path.cwd()) if run_dir.is_relative_to(Path.cwd()) else run_dir
-        use = ["raylm", "chat", str(shown_dir), *(["--system", system] if system else [])]
         if is_scorer:
-            use = ["raylm", "score", str(shown_dir), "data=FILE", "output=scores.jsonl"]
-        print(f"try it          {shlex.join(use)}")
+            command = ["raylm", "score", str(shown_dir), "data=FILE", "output=scores.jsonl"]
+        elif system:
+            command = ["raylm", "chat", str(shown_dir), "--system", system]
+        else:
+            command = ["raylm", "chat", str(shown_dir)]
+        print(f"try it          {shlex.join(command)}")
     elif result.adapter_dir:
         print(f"adapter         {result.adapter_dir}")
 
 
-def _plan(options: Any) -> int:
+def _plan(options: Namespace) -> int:
     plan = raylm.plan(
         options.config,
         options.overrides,
@@ -142,18 +147,19 @@ def sweep_overrides(overrides: Sequence[str]) -> list[str]:
     return [f"set.{item}" if item.partition(".")[0] in sections else item for item in overrides]
 
 
-def _sweep(options: Any) -> int:
+def _sweep(options: Namespace) -> int:
     source = options.config
     overrides = list(options.overrides)
     if source and "=" in source and not Path(source).is_file():  # --resume needs no configuration
-        source, overrides = None, [source, *overrides]
+        overrides.insert(0, source)
+        source = None
     overrides = sweep_overrides(overrides)
     if options.dry_run and options.resume:
         raise ConfigError("--dry-run", "excludes --resume.", "Remove one of them.")
     if options.dry_run:
-        _outline(source, overrides, as_json=options.json)
+        _print_outline(source, overrides, as_json=options.json)
         return 0
-    with _clean_exit():
+    with _exit_cleanly():
         result = raylm.sweep(source, overrides, resume=options.resume, retry_failed=options.retry_failed)
     all_failed = result.best is None and "failed" in result.states
     if all_failed:
@@ -175,7 +181,7 @@ def _sweep(options: Any) -> int:
     return 2 if all_failed else 0
 
 
-def _outline(source: Any, overrides: list[str], *, as_json: bool) -> None:
+def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -> None:
     from raylm.config.sweep import SweepConfig
 
     if source is None:
@@ -196,16 +202,15 @@ def _outline(source: Any, overrides: list[str], *, as_json: bool) -> None:
         print("…")
 
 
-def _show(options: Any) -> None:
-
+def _show(options: Namespace) -> None:
     config = load_config(TrainConfig, options.config, options.overrides)
-    print(
-        json.dumps(hide_secrets(config.model_dump(mode="json"))) if options.json else dump_yaml(config),
-        end="\n" if options.json else "",
-    )
+    if options.json:
+        print(json.dumps(hide_secrets(config.model_dump(mode="json"))))
+    else:
+        print(dump_yaml(config), end="")
 
 
-def _explain(options: Any) -> None:
+def _explain(options: Namespace) -> None:
     from raylm.config.reference import explain
 
     text = explain(options.key)

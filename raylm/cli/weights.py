@@ -2,14 +2,14 @@
 
 import dataclasses
 import json
-from typing import Any
+from argparse import Namespace
 
 import raylm
-from raylm.cli.arguments import add_command, add_group
+from raylm.cli.arguments import Commands, add_command, add_group
 from raylm.utils.formatting import format_percent
 
 
-def add_vocabulary(commands: Any) -> None:
+def add_vocabulary(commands: Commands) -> None:
     """Declares vocab extend."""
     vocabulary = add_group(commands, "vocab", "extend vocabularies")
     extend = add_command(vocabulary, "extend", _extend, "add tokens to a tokenizer and its model")
@@ -22,13 +22,13 @@ def add_vocabulary(commands: Any) -> None:
     extend.add_argument("--special", nargs="+", metavar="TOKEN", help="control tokens, such as '<|act|>'")
 
 
-def add_optimizers(commands: Any) -> None:
+def add_optimizers(commands: Commands) -> None:
     """Declares optim list."""
     optimizers = add_group(commands, "optim", "inspect optimizers")
-    add_command(optimizers, "list", _optimizers, "list the optimizers, their state and supported strategies")
+    add_command(optimizers, "list", _list_optimizers, "list the optimizers, their state and supported strategies")
 
 
-def add_adapters(commands: Any) -> None:
+def add_adapters(commands: Commands) -> None:
     """Declares adapter merge."""
     adapter = add_group(commands, "adapter", "work with LoRA adapters")
     merge = add_command(adapter, "merge", _merge, "merge an adapter into its base model")
@@ -38,7 +38,7 @@ def add_adapters(commands: Any) -> None:
     merge.add_argument("--dtype", default="auto", metavar="auto|bf16|fp16|fp32", help="data type, as export.dtype")
 
 
-def _extend(options: Any) -> None:
+def _extend(options: Namespace) -> None:
     from raylm.config.data import SourceConfig
     from raylm.weights.vocabulary.corpus import iterate_texts
 
@@ -55,13 +55,13 @@ def _extend(options: Any) -> None:
     print(f"rows            {result.rows} (before: {result.rows_before})")
 
 
-def _optimizers(options: Any) -> None:
+def _list_optimizers(options: Namespace) -> None:
     from raylm.optim.listing import format_optimizer_table, list_optimizers
 
     print(json.dumps(list_optimizers()) if options.json else "\n".join(format_optimizer_table()))
 
 
-def _merge(options: Any) -> None:
+def _merge(options: Namespace) -> None:
     result = raylm.merge_adapter(options.adapter, options.output, base=options.base, dtype=options.dtype)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))

@@ -8,14 +8,21 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Any, NoReturn
+from types import ModuleType, TracebackType
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
 from raylm.utils.formatting import format_count
 from raylm.utils.ray_internals import hide_authentication_log, init_local_ray, keep_sigterm_handler
 from raylm.utils.sockets import shorten_for_socket
 
+if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.actor import ActorHandle
+
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _OWN_RAY = "RAYLM_OWN_RAY"
 _USAGE = "RAY_USAGE_STATS_ENABLED"
@@ -29,7 +36,7 @@ LOCAL_ENVIRONMENT = {
 }
 WORKER_ENVIRONMENT = {
     "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
-    "PYTORCH_ALLOC_CONF": "expandable_segments:True",  # packed rows differ in length, which fragments GPU memory
+    "PYTORCH_ALLOC_CONF": "expandable_segments:True",  # packed sequences differ in length, which fragments GPU memory
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of transformers
 }
 """Variables of a process that trains. They take effect only if they are set before PyTorch is imported."""
@@ -51,12 +58,12 @@ _GRACE_S = 10
 @contextmanager
 def connect_to_ray(
     address: str | None, *, num_cpus: int, environment: Mapping[str, str] | None = None
-) -> Iterator[Any]:
+) -> Iterator[ModuleType]:
     """Yields the connected `ray` module.
 
     Uses the open connection if there is one, else the cluster at `address`, RAY_ADDRESS or that of this job. Without a
     cluster, starts a local Ray with `num_cpus` logical CPUs, which stops at the end of the last block that uses it.
-    environment: variables for a local Ray. Raises ClusterError if the cluster does not answer.
+    environment: variables for a local Ray. Raises ClusterError if the cluster does not respond.
     """
     for name, value in _IMPORT_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
@@ -69,7 +76,7 @@ def connect_to_ray(
 
 
 class _Connection:
-    """A connection that several blocks use, such as two open sessions. The last one that ends closes it."""
+    """A connection that several blocks use, such as those of two `raylm.Session`. The last one that ends closes it."""
 
     def __init__(self, context: AbstractContextManager[None]) -> None:
         self._context = context
@@ -79,11 +86,13 @@ class _Connection:
     def __enter__(self) -> None:
         self._num_users += 1
 
-    def __exit__(self, *error: Any) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self._num_users -= 1
         if not self._num_users:
             _CONNECTIONS.remove(self)
-            self._context.__exit__(*error)
+            self._context.__exit__(kind, error, trace)
 
 
 _CONNECTIONS: list[_Connection] = []
@@ -91,7 +100,9 @@ _CONNECTIONS: list[_Connection] = []
 
 
 @contextmanager
-def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[str, str] | None) -> Iterator[None]:
+def _connect(
+    ray: ModuleType, address: str | None, num_cpus: int, environment: Mapping[str, str] | None
+) -> Iterator[None]:
     _quiet_ray()
     remote = address or os.environ.get("RAY_ADDRESS")
     if remote:
@@ -100,7 +111,7 @@ def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[
             with keep_sigterm_handler():
                 ray.init(address=remote, log_to_driver=False, logging_level=logging.WARNING)
         except (ConnectionError, RuntimeError, ValueError, ray.exceptions.AuthenticationError) as error:
-            raise _connection_error(remote, error) from None
+            raise _make_connection_error(remote, error) from None
         logger.info("connected to the Ray cluster at %s", remote)
     else:
         with set_default_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
@@ -126,12 +137,12 @@ def _connect(ray: Any, address: str | None, num_cpus: int, environment: Mapping[
         ray.shutdown()
 
 
-def _exit_after_ray(ray: Any, gcs_address: str, is_over: threading.Event) -> None:
+def _exit_after_ray(ray: ModuleType, gcs_address: str, is_over: threading.Event) -> None:
     """Ends this process a few seconds after its local Ray has died. Otherwise, each call to Ray would wait for a minute
     and then abort. Ray dies if systemd sends SIGTERM to all processes of a unit."""
     gone_s = 0
     while gone_s < _GRACE_S:
-        if is_over.wait(1) or not ray.is_initialized():  # the caller may call ray.shutdown() within the session
+        if is_over.wait(1) or not ray.is_initialized():  # the caller may call ray.shutdown() within the block
             return
         gone_s += has_died(gcs_address)
     _terminate()
@@ -175,14 +186,14 @@ def check_address(address: str | None) -> None:
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=10).close()
     except OSError as error:
-        raise _connection_error(address, error) from None
+        raise _make_connection_error(address, error) from None
     if not any(process.info["name"] == "raylet" for process in psutil.process_iter(["name"])):
         raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", job)
 
 
-def call_on_nodes(nodes: Iterable[str], function: Callable[..., Any], *arguments: Any) -> dict[str, Any]:
+def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: Any) -> dict[str, T]:
     """Calls a function on each of the nodes with the given ids. Returns the results by node id, without those of nodes
-    that were lost or do not answer within a minute."""
+    that were lost or do not respond within a minute."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -198,16 +209,16 @@ def call_on_nodes(nodes: Iterable[str], function: Callable[..., Any], *arguments
     return results
 
 
-def start_actor(node: str, kind: type, *arguments: Any) -> Any:
+def start_actor(node: str, kind: type, *arguments: Any) -> "ActorHandle":
     """Starts an actor on the node with this id. It reserves no CPU, and ends with this process."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    there = NodeAffinitySchedulingStrategy(node, soft=False)
-    return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=there).remote(*arguments)
+    on_node = NodeAffinitySchedulingStrategy(node, soft=False)
+    return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=on_node).remote(*arguments)
 
 
-def get_results(references: Iterable[Any]) -> list[Any]:
+def get_results(references: "Iterable[ObjectRef]") -> list[Any]:
     """Returns the results of Ray tasks. Raises their own errors, without Ray's wrapper."""
     import ray
 
@@ -225,7 +236,7 @@ def list_other_nodes() -> list[dict[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"] and node["NodeID"] != here]
 
 
-def _connection_error(address: str, error: BaseException) -> ClusterError:
+def _make_connection_error(address: str, error: BaseException) -> ClusterError:
     """Returns the error for a failed connection. Only the cause of Ray's error shows that a token was rejected."""
     cause: BaseException | None = error
     while cause is not None:
@@ -252,7 +263,7 @@ def uses_local_ray() -> bool:
     return os.environ.get(_OWN_RAY) == "1"
 
 
-def _start_local(ray: Any, num_cpus: int) -> None:
+def _start_local(ray: ModuleType, num_cpus: int) -> None:
     """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
     temp_dir = os.path.join(shorten_for_socket(user_folder, _LONGEST_SOCKET), "ray")

@@ -20,9 +20,9 @@ def find_code_files(name: str) -> list[Path]:
     location = name.rpartition(":")[0] or name
     if location.endswith(_SCRIPTS):
         first = Path(location)
-        folders = [first.parent, *_search_folders()]
+        folders = [first.parent, *_list_search_folders()]
     else:
-        folders = _search_folders()
+        folders = _list_search_folders()
         is_module = all(part.isidentifier() for part in location.split("."))
         stems = [folder.joinpath(*location.split(".")) for folder in folders] if is_module else []
         candidates = (file for stem in stems for file in (stem / "__init__.py", stem.with_suffix(".py")))
@@ -31,7 +31,7 @@ def find_code_files(name: str) -> list[Path]:
         return []
     files = [first.resolve()]
     for file in files:  # the list grows
-        files += [imported for imported in dict.fromkeys(_imported_files(file, folders)) if imported not in files]
+        files += [imported for imported in dict.fromkeys(_find_imported_files(file, folders)) if imported not in files]
     return files
 
 
@@ -42,12 +42,12 @@ def is_user_file(path: str) -> bool:
     return not is_package and not any(Path(path).is_relative_to(folder) for folder in installed)
 
 
-def _search_folders() -> list[Path]:
+def _list_search_folders() -> list[Path]:
     """Returns the folders from which Python imports modules of the user."""
     return [Path(folder) for folder in dict.fromkeys([".", *sys.path]) if is_user_file(str(Path(folder).resolve()))]
 
 
-def _imported_files(file: Path, folders: list[Path]) -> Iterator[Path]:
+def _find_imported_files(file: Path, folders: list[Path]) -> Iterator[Path]:
     """Yields the files of the user that a Python file imports. folders: in which absolute imports are searched."""
     try:
         tree = ast.parse(file.read_bytes())
@@ -61,11 +61,11 @@ def _imported_files(file: Path, folders: list[Path]) -> Iterator[Path]:
         searched = file.parents[level - 1 : level] if level else folders
         for alias in node.names:
             module = f"{package}.{alias.name}" if package else alias.name
-            candidates = (_module_files(folder, module) for folder in searched)
+            candidates = (_find_module_files(folder, module) for folder in searched)
             yield from (path for path in next(filter(None, candidates), []) if is_user_file(str(path)))
 
 
-def _module_files(folder: Path, module: str) -> list[Path]:
+def _find_module_files(folder: Path, module: str) -> list[Path]:
     """Returns the files in a folder that run when a module is imported: those of its packages, and its own.
     The last parts of `module` may be names in a module."""
     files = []

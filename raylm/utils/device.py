@@ -1,4 +1,4 @@
-"""Precision, speed of matrix products, and memory of the processor."""
+"""Precision, speed of matrix products, and memory of the device."""
 
 import ctypes
 import functools
@@ -27,7 +27,7 @@ def check_gpu() -> None:
 
 
 def resolve_precision(name: str, device: torch.device, *, loss_scaling: bool = True) -> str:
-    """Resolves `training.precision=auto`: bf16 if the processor supports it natively, else fp16 on GPUs, else fp32.
+    """Resolves `training.precision=auto`: bf16 if the device supports it natively, else fp16 on GPUs, else fp32.
 
     loss_scaling: False if the strategy does not support it, which excludes fp16. Raises ConfigError for fp16 on a CPU.
     """
@@ -61,19 +61,19 @@ def measure_peak_flops(precision: str, device: torch.device) -> float:
     dtype = DTYPES[precision]
     best = 0.0
     for size in (512, 1024) if device.type == "cpu" else (8192,):
-        one, other = (torch.randn(size, size, device=device).to(dtype) for _ in range(2))
+        left, right = (torch.randn(size, size, device=device).to(dtype) for _ in range(2))
         begun = time.perf_counter()
         repeats = 0
         while repeats < 3 or time.perf_counter() - begun < _PEAK_S:
-            _wait(device)
+            _synchronize(device)
             started = time.perf_counter()
-            torch.mm(one, other)
-            _wait(device)
+            torch.mm(left, right)
+            _synchronize(device)
             seconds = time.perf_counter() - started
             best = max(best, 2 * size**3 / seconds)
             repeats += 1
             if seconds > _PEAK_S and repeats == 2:  # the first one includes initialization
-                return best  # this processor emulates the data type: larger products would take a minute
+                return best  # this device emulates the data type: larger products would take a minute
     return best
 
 
@@ -83,7 +83,7 @@ def keep_freed_memory() -> None:
     A step on a CPU allocates the same activations and gradients each time. Page faults would take about a tenth of its
     time. No effect if the C library has no mallopt.
     """
-    # malloc.h
+    # Parameters of mallopt, from malloc.h.
     arena_max = -8
     mmap_max = -4
     trim_threshold = -1
@@ -107,7 +107,7 @@ def measure_memory(device: torch.device) -> dict[str, float]:
     return metrics
 
 
-def _wait(device: torch.device) -> None:
+def _synchronize(device: torch.device) -> None:
     if device.type == "cuda":
         torch.cuda.synchronize(device)
 

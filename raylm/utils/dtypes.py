@@ -1,4 +1,4 @@
-"""Data types: names in settings, and native support by the processor."""
+"""Data types: names in settings, and native support by the device."""
 
 import torch
 
@@ -6,7 +6,7 @@ DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 
 def has_native_bf16(device: torch.device) -> bool:
-    """Returns whether the processor multiplies bfloat16 natively: GPUs since 2020, and CPUs with AMX or AVX512-BF16.
+    """Returns whether the device multiplies bfloat16 natively: GPUs since 2020, and CPUs with AMX or AVX512-BF16.
 
     Other CPUs convert every element, so bf16 products are several times slower than fp32 products.
     """

@@ -1,6 +1,6 @@
-"""Access to files at addresses: object storage through Arrow's file systems, the web through fsspec.
+"""Access to files at URLs: object storage through Arrow's file systems, the web through fsspec.
 
-Credentials come from the environment, never from an address, because addresses appear in logs and run directories. Keys
+Credentials come from the environment, never from a URL, because URLs appear in logs and run directories. Keys
 are not percent-decoded. Options of the file system follow `?` (`endpoint_override`, `scheme` and `region` for s3).
 """
 
@@ -8,11 +8,16 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import parse_qsl, urlsplit
 
 from raylm.errors import DataError, first_line
 from raylm.utils.urls import has_hidden_part, hide_secrets
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
+    from pyarrow import NativeFile
+    from pyarrow.fs import FileSystem
 
 ARROW_SCHEMES = ("s3", "gs", "gcs", "abfs", "abfss", "hdfs")
 WEB_SCHEMES = ("http", "https")
@@ -20,32 +25,32 @@ BUFFER_BYTES = 8 * 2**20
 """Size of a read buffer. Object storage receives one request per buffer."""
 _ATTEMPTS = 3
 _CONNECT_S = 5
-_ANSWER_S = 10
+_RESPONSE_S = 10
 _WEB_SILENCE_S = 60
 _GOOGLE_RETRIES_S = 30
 _S3_OPTIONS = ("endpoint_override", "region", "scheme")
 
 
 def get_scheme(path: str) -> str:
-    """Returns the scheme of an address, such as `s3`, `https` or `hf`; empty for a local path."""
+    """Returns the scheme of a URL, such as `s3`, `https` or `hf`; empty for a local path."""
     scheme, separator, _ = path.partition("://")
     return scheme.lower() if separator else ""
 
 
 def format_path(path: str) -> str:
-    """Returns a path or address for messages, without options, signatures and passwords."""
+    """Returns a path or URL for messages, without options, signatures and passwords."""
     return str(hide_secrets(path)).partition("?")[0] if get_scheme(path) else path
 
 
 def check_url(path: str) -> None:
-    """Raises DataError if an address contains a password, or was written by raylm without its query."""
+    """Raises DataError if a URL contains a password, or was written by raylm without its query."""
     if has_hidden_part(path):
         raise DataError(
             format_path(path),
-            "has no query, because raylm removes queries (possible signatures) from the addresses that it writes.",
-            "Set the full address again, for example data.train='https://host/file.jsonl?signature=…'.",
+            "has no query, because raylm removes queries (possible signatures) from the URLs that it writes.",
+            "Set the full URL again, for example data.train='https://host/file.jsonl?signature=…'.",
         )
-    if ":" in _parts(path)[0].rpartition("@")[0]:
+    if ":" in _split_url(path)[0].rpartition("@")[0]:
         raise DataError(
             format_path(path),
             "contains a password, which would appear in logs and run directories.",
@@ -54,45 +59,49 @@ def check_url(path: str) -> None:
 
 
 def get_object_key(path: str) -> str:
-    """Returns the part of an address after the bucket or host, without options. Local paths are returned unchanged."""
-    return _parts(path)[1] if get_scheme(path) else path
+    """Returns the part of a URL after the bucket or host, without options. Local paths are returned unchanged."""
+    return _split_url(path)[1] if get_scheme(path) else path
 
 
-def _parts(path: str) -> tuple[str, str, str]:
+def _split_url(path: str) -> tuple[str, str, str]:
     """Returns bucket or host, key, and options."""
-    rest, _, options = path.partition("://")[2].partition("?")
-    bucket, _, key = rest.partition("/")
+    location, _, options = path.partition("://")[2].partition("?")
+    bucket, _, key = location.partition("/")
     return bucket, key, options
 
 
 def with_key(path: str, key: str) -> str:
-    """Returns the address of another key in the same bucket, with the same options."""
-    bucket, _, options = _parts(path)
+    """Returns the URL of another key in the same bucket, with the same options."""
+    bucket, _, options = _split_url(path)
     return f"{get_scheme(path)}://{bucket}/{key}" + (f"?{options}" if options else "")
 
 
-def resolve_filesystem(path: str) -> tuple[Any, str]:
-    """Returns the Arrow file system of a local path or an address, and the path in it. Raises DataError."""
+def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
+    """Returns the Arrow file system of a local path or a URL, and the path in it. Raises DataError."""
     from pyarrow import fs
 
     if not get_scheme(path):
         return fs.LocalFileSystem(), path
     check_url(path)
-    bucket, key, options = _parts(path)
+    bucket, key, options = _split_url(path)
     if get_scheme(path) in ("gs", "gcs") and "retry_limit_seconds" not in options:  # Arrow's default is 15 minutes
         options = f"{options}&retry_limit_seconds={_GOOGLE_RETRIES_S}".lstrip("&")
-    address = f"{get_scheme(path)}://{bucket}" + (f"?{options}" if options else "")
+    url = f"{get_scheme(path)}://{bucket}" + (f"?{options}" if options else "")
     try:
-        system, root = (_s3(bucket, options), bucket) if get_scheme(path) == "s3" else fs.FileSystem.from_uri(address)
+        if get_scheme(path) == "s3":
+            system = _open_s3(bucket, options)
+            root = bucket
+        else:
+            system, root = fs.FileSystem.from_uri(url)
     except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
-        problem = describe_io_error(error).replace(address, format_path(address))
-        raise DataError(format_path(path), f"cannot be reached: {problem}.", "Check the address.") from None
+        problem = describe_io_error(error).replace(url, format_path(url))
+        raise DataError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
     return system, f"{root.rstrip('/')}/{key}".rstrip("/")
 
 
-def _s3(bucket: str, options: str) -> Any:
+def _open_s3(bucket: str, options: str) -> "FileSystem":
     """Returns an S3 file system with short timeouts. `from_uri` would wait 100 seconds for an endpoint that does not
-    answer."""
+    respond."""
     from pyarrow import fs
 
     settings = dict(parse_qsl(options))
@@ -107,24 +116,24 @@ def _s3(bucket: str, options: str) -> Any:
     return fs.S3FileSystem(
         **settings,
         connect_timeout=_CONNECT_S,
-        request_timeout=_ANSWER_S,
+        request_timeout=_RESPONSE_S,
         retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=_ATTEMPTS),
     )
 
 
-def open_object(path: str) -> Any:
+def open_object(path: str) -> "BinaryIO | NativeFile":
     """Opens a local file, an object or a web file for reading, unbuffered. Raises OSError and DataError."""
     if not get_scheme(path):
         return open(path, "rb", buffering=0)
     check_url(path)
     with as_os_error():
         if get_scheme(path) in WEB_SCHEMES:
-            return _web(path).open(path, "rb", block_size=0)
+            return _open_web(path).open(path, "rb", block_size=0)
         system, inner = resolve_filesystem(path)
         return system.open_input_stream(inner, compression=None)
 
 
-def open_random_access(path: str) -> Any:
+def open_random_access(path: str) -> "BinaryIO | NativeFile":
     """Opens a file that can be read in any order, as Parquet needs it. Raises OSError and DataError.
 
     Web files are first copied to the temporary folder, because not every server supports partial requests.
@@ -148,7 +157,7 @@ def read_version(path: str) -> str:
     """
     with as_os_error():
         if get_scheme(path) in WEB_SCHEMES:
-            info = _web(path).info(path)
+            info = _open_web(path).info(path)
             marks = [str(info[name]) for name in ("ETag", "Last-Modified", "Content-MD5", "Digest") if info.get(name)]
             return ":".join([str(info.get("size")), *marks]) if marks else ""
         system, inner = resolve_filesystem(path)
@@ -159,7 +168,7 @@ def read_version(path: str) -> str:
         return f"{info.size}:{info.mtime_ns}:{etag}"
 
 
-def _web(path: str) -> Any:
+def _open_web(path: str) -> "AbstractFileSystem":
     import fsspec
     from aiohttp import ClientTimeout
 
@@ -192,7 +201,7 @@ def as_os_error() -> Iterator[None]:
 def describe_io_error(error: BaseException) -> str:
     """Returns why a file cannot be read, in one line without a full stop.
 
-    Messages of aiohttp and fsspec that contain the address are not used, because it may have a signature.
+    Messages of aiohttp and fsspec that contain the URL are not used, because it may have a signature.
     """
     from aiohttp import ClientError, ClientPayloadError, ClientResponseError
 
@@ -210,12 +219,12 @@ def describe_io_error(error: BaseException) -> str:
     return (text or first_line(error)).rstrip(".")
 
 
-def join_url(address: str, name: str) -> str:
-    """Returns the address of a file in a folder. Options after `?` in the address of the folder are kept."""
-    path, question, options = address.partition("?")
-    return f"{path.rstrip('/')}/{name}{question}{options}"
+def join_url(url: str, name: str) -> str:
+    """Returns the URL of a file in a folder. Options after `?` in the URL of the folder are kept."""
+    path, separator, options = url.partition("?")
+    return f"{path.rstrip('/')}/{name}{separator}{options}"
 
 
-def get_basename(address: str) -> str:
-    """Returns the last part of an address."""
-    return address.partition("?")[0].rstrip("/").rpartition("/")[2]
+def get_basename(url: str) -> str:
+    """Returns the last part of a URL."""
+    return url.partition("?")[0].rstrip("/").rpartition("/")[2]

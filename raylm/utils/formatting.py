@@ -1,7 +1,6 @@
 """Formats lists, counts, settings, times and tables for messages."""
 
 from collections.abc import Sequence
-from typing import Any
 
 _MAX_NAMES = 20
 
@@ -15,25 +14,33 @@ def join_names(names: Sequence[str]) -> str:
 def format_count(number: float, noun: str) -> str:
     """Returns a number with a noun: `1 trial`, `2 trials`, `1,156 tokens`, `0.5 GPUs`."""
     amount = f"{number:,}" if isinstance(number, int) else f"{number:g}"
-    return f"{amount} {noun}{'' if number == 1 else 's' if noun[-1:] != 'h' else 'es'}"
+    if number == 1:
+        return f"{amount} {noun}"
+    ending = "es" if noun.endswith("h") else "s"
+    return f"{amount} {noun}{ending}"
 
 
-def format_value(value: Any) -> str:
+def format_value(value: object) -> str:
     """Formats a setting for tables and messages, numbers with four digits."""
     if isinstance(value, float):
         return f"{value:.4g}"
     return "null" if value is None else str(value).replace("True", "true").replace("False", "false")
 
 
-def format_percent(share: float) -> str:
-    """Formats a share of a training's change: `94 %`, or `89.9 %` just below the limit of 90 %."""
-    return f"{int(1000 * share) / 10} %" if 0.895 <= share < 0.9 else f"{100 * share:.0f} %"
+def format_percent(fraction: float) -> str:
+    """Formats a fraction of a training's change: `94 %`, or `89.9 %` just below the limit of 90 %."""
+    if 0.895 <= fraction < 0.9:
+        return f"{int(1000 * fraction) / 10} %"
+    return f"{100 * fraction:.0f} %"
 
 
 def format_duration(seconds: float) -> str:
     """Returns a duration as `0:08`, `1:34` or `2:03:04`."""
-    minutes, rest = divmod(max(0, int(seconds)), 60)
-    return f"{minutes // 60}:{minutes % 60:02}:{rest:02}" if minutes >= 60 else f"{minutes}:{rest:02}"
+    minutes, whole_seconds = divmod(max(0, int(seconds)), 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return f"{hours}:{minutes:02}:{whole_seconds:02}"
+    return f"{minutes}:{whole_seconds:02}"
 
 
 def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from raylm.errors import ConfigError, first_line
@@ -78,13 +79,13 @@ def pickle_for_workers(value: object, where: str, *, remedy: str) -> Pickled:
 def describe_error(error: BaseException) -> str:
     """Returns what an error in the code of a user says, and its last line in this code."""
     frames = traceback.extract_tb(error.__traceback__)
-    frame = ([one for one in frames if is_user_file(one.filename)] or frames)[-1]
+    frame = ([frame for frame in frames if is_user_file(frame.filename)] or frames)[-1]
     text = " ".join(str(error).split())
     return f"raised {type(error).__name__}: {text:.300} ({frame.filename}, line {frame.lineno})"
 
 
 @cache
-def _import_file(path: str, changed_ns: int) -> Any:
+def _import_file(path: str, changed_ns: int) -> ModuleType:
     """Imports a file so that it can import the files next to it, and its objects can be pickled. changed_ns: time of
     the last change, because a changed file is imported again."""
     from ray import cloudpickle
@@ -94,11 +95,14 @@ def _import_file(path: str, changed_ns: int) -> Any:
         with suppress(OSError):
             os.unlink(importlib.util.cache_from_source(str(source)))
     sys.path.append(str(file.parent))  # at the end, so that no file replaces an installed package
-    found = importlib.util.find_spec(file.stem) if file.stem.isidentifier() else None
-    is_free = found is not None and found.origin == str(file)  # no other module has the name
+    existing = importlib.util.find_spec(file.stem) if file.stem.isidentifier() else None
+    is_free = existing is not None and existing.origin == str(file)  # no other module has the name
     name = file.stem if is_free else str(file).replace(".", "_")  # pickle needs a name without dots
-    spec: Any = importlib.util.spec_from_file_location(name, file)
-    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec = importlib.util.spec_from_file_location(name, file)
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[name] = module
     spec.loader.exec_module(module)
     cloudpickle.register_pickle_by_value(module)  # because Ray's workers have another sys.path
     return module

@@ -1,8 +1,8 @@
-"""Removes secrets from addresses before they are written to files, reports and trackers.
+"""Removes secrets from URLs before they are written to files, reports and trackers.
 
 The part after `?` can be the signature of a presigned URL, and the part before `@` a password. Both are replaced by
-`REMOVED`. A configuration that is read from such a file then fails with a request for the full address. Sweeps reject
-addresses with secrets, because their trials read settings from files.
+`REMOVED`. A configuration that is read from such a file then fails with a request for the full URL. Sweeps reject
+URLs with secrets, because their trials read settings from files.
 """
 
 import re
@@ -15,7 +15,7 @@ from typing import Any
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Names of hosts that only this machine can reach."""
 _HIDDEN = "REMOVED"
-_ADDRESS = re.compile(
+_URL = re.compile(
     r"(?P<scheme>[a-z][a-z0-9+.-]*)://((?P<user>[^/?#]*)@)?(?P<location>[^?]*)(?P<query>[?].*)?",
     re.IGNORECASE | re.DOTALL,
 )
@@ -32,7 +32,7 @@ _KNOWN_KEY = re.compile(r"\b(sk-|hf_|ghp_|xox[bp]-)[\w-]{8,}")
 
 
 def hide_secrets(value: Any) -> Any:
-    """Removes queries and passwords from all addresses in a JSON value, and secrets from the command of an agent. Other
+    """Removes queries and passwords from all URLs in a JSON value, and secrets from the command of an agent. Other
     strings do not change."""
     if isinstance(value, Mapping):
         return {
@@ -41,7 +41,7 @@ def hide_secrets(value: Any) -> Any:
         }
     if isinstance(value, list | tuple):
         return type(value)(hide_secrets(inner) for inner in value)
-    match = _ADDRESS.fullmatch(value) if isinstance(value, str) else None
+    match = _URL.fullmatch(value) if isinstance(value, str) else None
     if match is None:
         return value
     on_web = match["scheme"].lower() in ("http", "https")
@@ -55,7 +55,9 @@ def hide_secrets(value: Any) -> Any:
         user = _HIDDEN
     if query and (on_web or not _HARMLESS.fullmatch(query)):
         query = f"?{_HIDDEN}"
-    return f"{match['scheme']}://{f'{user}@' if user else ''}{location}{query}"
+    if user:
+        location = f"{user}@{location}"
+    return f"{match['scheme']}://{location}{query}"
 
 
 def hide_folders(value: Any) -> Any:
@@ -80,7 +82,7 @@ def hide_folders(value: Any) -> Any:
 
 def hide_arguments(command: str) -> str:
     """Removes secrets from a command line: values of options and variables with names such as `--token` or `API_KEY`,
-    keys of well-known services, and secrets in addresses."""
+    keys of well-known services, and secrets in URLs."""
     try:
         words = shlex.split(command)
     except ValueError:  # an open quote
@@ -101,9 +103,9 @@ def hide_arguments(command: str) -> str:
 def _hide_in_word(word: str) -> str:
     if ".py:" in word:  # a function, whose file can have any name
         return word
-    address = _ADDRESS.search(word)
-    if address and not _SECRET_VALUE.search(word[: address.start() + 1]):
-        return word[: address.start()] + hide_secrets(address[0])
+    url = _URL.search(word)
+    if url and not _SECRET_VALUE.search(word[: url.start() + 1]):
+        return word[: url.start()] + hide_secrets(url[0])
     return _KNOWN_KEY.sub(_HIDDEN, _SECRET_VALUE.sub(rf"\g<1>{_HIDDEN}", word))
 
 
@@ -112,6 +114,6 @@ def has_hidden_argument(command: str) -> bool:
     return re.search(rf"\b{_HIDDEN}\b", command) is not None
 
 
-def has_hidden_part(address: str) -> bool:
-    """Returns whether `hide_secrets` has removed a part of an address."""
-    return address.endswith(f"?{_HIDDEN}") or f"://{_HIDDEN}@" in address
+def has_hidden_part(url: str) -> bool:
+    """Returns whether `hide_secrets` has removed a part of a URL."""
+    return url.endswith(f"?{_HIDDEN}") or f"://{_HIDDEN}@" in url

@@ -139,8 +139,8 @@ def test_questions_about_images(row: dict[str, Any], text: str) -> None:
     ("row", "options", "reason"),
     [
         ({"messages": []}, {}, "has no messages"),
-        ({"messages": [turn("assistant", "d")]}, {}, "nothing to answer"),
-        ({"messages": [turn("system", "d")]}, {}, "nothing to answer"),
+        ({"messages": [turn("assistant", "d")]}, {}, "no prompt to respond to"),
+        ({"messages": [turn("system", "d")]}, {}, "no prompt to respond to"),
         ({"other": "c"}, {}, "that match no format"),
         ({"text": "c"}, {"columns": {"text": "body"}}, "has no column 'body'"),
         ({"images": ["a.png"], "text": "c"}, {}, "has images, which online training does not support"),
@@ -275,9 +275,9 @@ def test_a_cluster_with_too_few_gpus_is_not_taken_for_one_without(available: int
 def test_what_is_nearly_a_setting_is_no_prompt() -> None:
     for item in ("temprature=0.7", "max-tokens=5", "enginee.max_num_seqs=3"):
         with pytest.raises(ConfigError, match=r"Did you mean (temperature|max_tokens|engine)"):
-            is_setting(item, "generate.GenerateConfig")
+            is_setting(item, "raylm.config.generate:GenerateConfig")
     items = {"temperature=1": True, "engine.a=1": True, "x=3": False, "Is a=b?": False, "modeling": False}
-    assert {item: is_setting(item, "generate.GenerateConfig") for item in items} == items
+    assert {item: is_setting(item, "raylm.config.generate:GenerateConfig") for item in items} == items
 
 
 def test_seeds_depend_on_the_row_alone_and_leave_room_for_n() -> None:

@@ -39,7 +39,7 @@ class Loop:
     def check(self, params: Any) -> None:
         pass
 
-    def ask(self, prompt_token_ids: list[int], params: Any, images: Any) -> "Future[Any]":
+    def submit(self, prompt_token_ids: list[int], params: Any, images: Any) -> "Future[Any]":
         from vllm.logprobs import Logprob
         from vllm.outputs import CompletionOutput, RequestOutput
 

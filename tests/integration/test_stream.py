@@ -14,7 +14,7 @@ from raylm.data.tokenization.table import gather_sequences
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import PreparedData, plan_order, prepare_data, reference_caches
 from raylm.training.job import WorkerJob
-from raylm.training.launch.ray_train import TrainData, _worker_data
+from raylm.training.launch.ray_train import TrainData, _build_worker_data
 from raylm.training.resolve import resolve
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model
@@ -56,7 +56,7 @@ def test_global_batches_do_not_depend_on_the_number_of_workers(
     rows_of_all = TrainData(ray.put((data.store, plan)), ray.put((None, None)))
     for world_size in (1, 3):
         shares = [
-            list(_worker_data(job, rows_of_all, None, rank=rank, world_size=world_size).train())
+            list(_build_worker_data(job, rows_of_all, None, rank=rank, world_size=world_size).train())
             for rank in range(world_size)
         ]
         for number, (step, epoch, sequences) in enumerate(expected):

@@ -60,7 +60,7 @@ def test_the_cluster_of_ray_start_is_found_by_its_record(tmp_path: Path, monkeyp
         return nullcontext()
 
     addresses: list[str] = []
-    monkeypatch.setattr("raylm.serving.deploy.ray_session", connect)
+    monkeypatch.setattr("raylm.serving.deploy.connect_to_ray", connect)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     (tmp_path / "ray").mkdir()
     write_ray_address("10.0.0.1:6379", str(tmp_path / "ray"))  # what `ray start` calls

@@ -20,11 +20,11 @@ import time
 from ray import serve
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.utils.cluster import ray_session
+from raylm.utils.cluster import connect_to_ray
 from raylm.serving.status import is_ready
 from raylm.serving.server import Endpoint, _deleted_at_the_end
 from raylm.serving.processes import clean_up_processes
-from raylm.serving.proxy import http_proxy
+from raylm.serving.proxy import run_proxy
 
 @serve.deployment(ray_actor_options={"num_cpus": 0})
 class Idle:
@@ -32,7 +32,7 @@ class Idle:
         return "well"
 
 config = load_config(ServeConfig, {"model": "m", "port": int(sys.argv[1]), "proxy": "haproxy"})
-with clean_up_processes(has_own_ray=True) as descendants, ray_session(None, num_cpus=2), http_proxy(config) as proxy:
+with clean_up_processes(has_own_ray=True) as descendants, connect_to_ray(None, num_cpus=2), run_proxy(config) as proxy:
     descendants.folder = proxy.scratch
     with _deleted_at_the_end(descendants):
         serve.run(Idle.bind(), name="raylm")
@@ -65,10 +65,10 @@ WITHOUT_SERVE = """
 import subprocess
 import sys
 import time
-from raylm.utils.cluster import ray_session
+from raylm.utils.cluster import connect_to_ray
 from raylm.serving.processes import clean_up_processes
 
-with clean_up_processes(has_own_ray=True) as descendants, ray_session(None, num_cpus=1) as ray:
+with clean_up_processes(has_own_ray=True) as descendants, connect_to_ray(None, num_cpus=1) as ray:
     descendants.folder = sys.argv[1]
     print(subprocess.Popen(["sleep", "999"], start_new_session=True).pid, flush=True)
     try:

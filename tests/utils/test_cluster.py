@@ -9,27 +9,27 @@ import pytest
 from ray._private.utils import check_version_info
 
 from raylm.errors import ClusterError
-from raylm.utils.cluster import _connection_error, check_address
+from raylm.utils.cluster import _make_connection_error, check_address
 
 PROGRAM = """
 import os
 import signal
 import time
 import psutil
-from raylm.utils import cluster as ray_session
+from raylm.utils import cluster
 
-ray_session._GRACE_S = 1
+cluster._GRACE_S = 1
 signal.signal(signal.SIGTERM, lambda *_: None)
-with ray_session.connect_to_ray(None, num_cpus=1) as ray:
+with cluster.connect_to_ray(None, num_cpus=1) as ray:
     os.killpg(0, signal.SIGTERM)
     time.sleep(2)
-    print("Ray has ended" if ray_session.has_died(ray.get_runtime_context().gcs_address) else "Ray runs", flush=True)
+    print("Ray has ended" if cluster.has_died(ray.get_runtime_context().gcs_address) else "Ray runs", flush=True)
     ray.shutdown()
     time.sleep(3)
 print("continues", flush=True)
-first = ray_session.connect_to_ray(None, num_cpus=1)
+first = cluster.connect_to_ray(None, num_cpus=1)
 first.__enter__()
-with ray_session.connect_to_ray(None, num_cpus=1):
+with cluster.connect_to_ray(None, num_cpus=1):
     first.__exit__(None, None, None)  # as the older one of two sessions: Ray stays for the other
     next(child for child in psutil.Process().children(recursive=True) if "gcs_server" in child.name()).kill()
     time.sleep(30)
@@ -75,5 +75,5 @@ def test_a_cluster_with_another_version_of_ray_is_described() -> None:
     cluster = {"ray_version": "2.1.0", "python_version": "3.9.1"}
     with pytest.raises(RuntimeError) as raised:
         check_version_info(cluster, "10.0.0.2")
-    said = str(_connection_error("10.0.0.1:6379", raised.value))
+    said = str(_make_connection_error("10.0.0.1:6379", raised.value))
     assert "The cluster was started with: Ray: 2.1.0 Python: 3.9.1 This process on 10.0.0.2 was started with: " in said

@@ -58,7 +58,7 @@ def test_a_configuration_read_back_asks_for_the_full_address(tmp_path: Path) -> 
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
     assert "s3cret" not in (tmp_path / "config.yaml").read_text()
     again = load_config(TrainConfig, tmp_path / "config.yaml")
-    with pytest.raises(DataError, match=r"a\.jsonl: has no query, .* Set the full address again"):
+    with pytest.raises(DataError, match=r"a\.jsonl: has no query, .* Set the full URL again"):
         list_files(again.data.train)
 
 

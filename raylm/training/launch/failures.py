@@ -33,9 +33,10 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     if isinstance(error, RaylmError):
         return error
     events = read_events(job.run.path)
-    memory = explain_memory(error, job.config, phase=events[-1]["phase"] if events else "starting", where=where)
-    if memory is not None:
-        return memory
+    phase = events[-1]["phase"] if events else "starting"
+    memory_error = explain_memory(error, job.config, phase=phase, where=where)
+    if memory_error is not None:
+        return memory_error
     if any(sign in str(error) for sign in _FULL_DISK):
         return RunDirError(where, f"{error}.", "Free space, then continue with training.resume=auto.")
     missing = re.search(r"No module named '.+?'", str(error))  # Ray wraps this error if raylm itself is missing

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, NamedTuple
 
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
@@ -22,10 +22,29 @@ from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.cluster import start_actor
 from raylm.utils.files import write_atomically
 
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+
 _INTERVAL_S = 1.0
 _REQUESTS = (PAUSE_FILE, STOP_FILE)
 _FILES_OF_DRIVER = (ATTEMPTS_FILE, CONFIG_FILE, *_REQUESTS)
 _CHUNK_BYTES = 64 * 2**20
+
+
+class FileChange(NamedTuple):
+    """New content of a file. name: its path in the run directory. appends: whether `data` follows the old content."""
+
+    name: str
+    appends: bool
+    data: bytes
+
+
+class FileState(NamedTuple):
+    """The version of a file that was sent."""
+
+    inode: int
+    size: int
+    changed_ns: int
 
 
 class Receiver:
@@ -34,9 +53,8 @@ class Receiver:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def write(self, changes: list[tuple[str, bool, bytes]]) -> dict[str, bytes]:
-        """Writes the changes, each with a path in the run directory, whether the data are appended, and the data.
-        Returns the requests of the user by file name."""
+    def write(self, changes: list[FileChange]) -> dict[str, bytes]:
+        """Applies the changes. Returns the user's requests to pause or stop, by file name."""
         for name, appends, data in changes:
             file = self._path / name
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -53,7 +71,7 @@ class Receiver:
         return file.read_bytes() if file.is_file() else b""
 
 
-def start_receiver(run: RunDir) -> Any:
+def start_receiver(run: RunDir) -> "ActorHandle":
     """Starts a Receiver on this node."""
     import ray
 
@@ -61,14 +79,14 @@ def start_receiver(run: RunDir) -> Any:
 
 
 @contextmanager
-def send_small_files(run: RunDir, driver: Any) -> Iterator[None]:
+def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[None]:
     """Keeps the small files of this node's run directory on the driver up to date until the block ends."""
     import ray
 
     run.path.mkdir(parents=True, exist_ok=True)
     (run.path / METRICS_FILE).write_bytes(ray.get(driver.read.remote(METRICS_FILE)))
     (run.path / EVENTS_FILE).write_bytes(b"")
-    sent = {name: _state(run.path / name) for name in (METRICS_FILE, EVENTS_FILE)}
+    sent = {name: _read_state(run.path / name) for name in (METRICS_FILE, EVENTS_FILE)}
     stop = threading.Event()
 
     def exchange() -> None:
@@ -83,7 +101,7 @@ def send_small_files(run: RunDir, driver: Any) -> Iterator[None]:
         while not stop.wait(_INTERVAL_S):
             exchange()
 
-    thread = threading.Thread(target=repeat, name="raylm-relay", daemon=True)
+    thread = threading.Thread(target=repeat, name="raylm-file-sync", daemon=True)
     thread.start()
     try:
         yield
@@ -97,30 +115,31 @@ def send_small_files(run: RunDir, driver: Any) -> Iterator[None]:
     exchange()
 
 
-def _state(path: Path) -> tuple[int, int, int]:
+def _read_state(path: Path) -> FileState:
     status = path.stat()
-    return status.st_ino, status.st_size, status.st_mtime_ns
+    return FileState(status.st_ino, status.st_size, status.st_mtime_ns)
 
 
-def list_changes(root: Path, sent: dict[str, tuple[int, int, int]]) -> Iterator[tuple[str, bool, bytes]]:
+def list_changes(root: Path, sent: dict[str, FileState]) -> Iterator[FileChange]:
     """Yields the files that have changed since the last call, as `Receiver.write` needs them. Updates `sent`."""
     for path in [*root.iterdir(), *root.glob("hosts/*"), *root.glob("ranks/*"), *root.glob("rows/*/*")]:
         if not path.is_file() or path.name.startswith(".") or path.name in _FILES_OF_DRIVER:
             continue
         name = str(path.relative_to(root))
-        now = _state(path)
-        former = sent.get(str(path.relative_to(root)))
-        if now == former:
+        current = _read_state(path)
+        previous = sent.get(name)
+        if current == previous:
             continue
-        appends = former is not None and now[0] == former[0] and now[1] > former[1]
+        appends = previous is not None and current.inode == previous.inode and current.size > previous.size
+        offset = previous.size if previous and appends else 0
         with path.open("rb") as file:
-            file.seek(former[1] if appends and former else 0)
+            file.seek(offset)
             data = file.read()
-        sent[name] = (now[0], (former[1] if appends and former else 0) + len(data), now[2])
-        yield name, appends, data
+        sent[name] = current._replace(size=offset + len(data))
+        yield FileChange(name, appends, data)
 
 
-def send_files_to(receiver: Any, run: RunDir) -> Callable[[Path], None]:
+def send_files_to(receiver: "ActorHandle", run: RunDir) -> Callable[[Path], None]:
     """Returns a function that moves a file, which is not empty, to the run directory of another node."""
     import ray
 
@@ -128,7 +147,7 @@ def send_files_to(receiver: Any, run: RunDir) -> Callable[[Path], None]:
         name = str(path.relative_to(run.path))
         with path.open("rb") as file:
             for number, chunk in enumerate(iter(partial(file.read, _CHUNK_BYTES), b"")):
-                ray.get(receiver.write.remote([(name, number > 0, chunk)]))
+                ray.get(receiver.write.remote([FileChange(name, number > 0, chunk)]))
         path.unlink()
 
     return send

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 NODE_GROUP = "ray.io/node-group"
 """Label that KubeRay and `ray up` give to nodes. Clusters with this label may have an autoscaler."""
-_WORKER_SHARE = 0.55
+_WORKER_GPU_FRACTION = 0.55
 """GPUs of a worker that shares its GPU with an engine."""
 _CONNECT_S = 20
 _PORTS: list[socket.socket] = []
@@ -48,7 +48,9 @@ class Resources:
     @property
     def per_worker(self) -> dict[str, float]:
         """Resources of a worker, by Ray's names."""
-        return {"CPU": self.cpus_per_worker, **({"GPU": self.gpus_per_worker} if self.use_gpu else {})}
+        if self.use_gpu:
+            return {"CPU": self.cpus_per_worker, "GPU": self.gpus_per_worker}
+        return {"CPU": self.cpus_per_worker}
 
 
 def find_resources(config: TrainConfig, run: RunDir) -> Resources:
@@ -78,12 +80,14 @@ def find_resources(config: TrainConfig, run: RunDir) -> Resources:
     }
     check_nodes(config, hosts)
     # Nodes that join later are checked by their workers.
-    if not run.uri and (names := find_missing([str(run.attempt_marker)], hosts, os.W_OK)):
-        raise make_unshared_error(run, names[str(run.attempt_marker)])
+    if not run.uri:
+        unshared = find_missing([str(run.attempt_marker)], hosts, os.W_OK)
+        if unshared:
+            raise make_unshared_error(run, unshared[str(run.attempt_marker)])
     if missing := find_missing(list_worker_inputs(config), hosts):
-        file, found = next(iter(missing.items()))
+        file, hostnames = next(iter(missing.items()))
         remedy = "Copy it to a folder that all nodes share."
-        raise ClusterError(file, f"does not exist on {join_names(found)}, or cannot be read there.", remedy)
+        raise ClusterError(file, f"does not exist on {join_names(hostnames)}, or cannot be read there.", remedy)
     return resources
 
 
@@ -91,29 +95,37 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     """Raises ClusterError if nodes have other versions than this process, or cannot use the object storage of a run."""
     mirror = config.checkpoint.mirror or ""
     sources = (*config.data.train, *config.data.eval)
-    addresses = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
+    urls = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
     variables = [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]
 
-    def versions() -> set[str]:  # a nested function, because Ray sends its code, also to nodes without raylm
+    def list_versions() -> set[str]:  # a nested function, because Ray sends its code, also to nodes without raylm
         packages = ((package.name, package.version.partition("+")[0]) for package in metadata.distributions())
         return {f"{name} {version}" for name, version in packages if name in ("raylm", "torch", "ray")}
 
-    def storage_problem() -> str:
+    def describe_storage_problem() -> str:
         try:
             if get_scheme(mirror):
                 check_writable(mirror)
-            for address in addresses:
-                expand_path(address, tuple(READERS), "data.train")
+            for url in urls:
+                expand_path(url, tuple(READERS), "data.train")
         except RaylmError as error:
             missing = join_names([name for name in variables if name not in os.environ]) or "none"
             return f"{error.where}: {error.problem} Variables that only the driver has: {missing}."
         return ""
 
-    here = versions()
-    nodes = call_on_nodes(hosts, versions).items()
-    if others := [f"{hosts[node]} has {join_names(sorted(found))}" for node, found in nodes if found - here]:
-        raise ClusterError("; ".join(others), f"the driver has {join_names(sorted(here))}.", "Use the same versions.")
-    for node, problem in call_on_nodes(hosts if get_scheme(mirror) or addresses else (), storage_problem).items():
+    driver_versions = list_versions()
+    nodes = call_on_nodes(hosts, list_versions).items()
+    mismatches = [
+        f"{hosts[node]} has {join_names(sorted(node_versions))}"
+        for node, node_versions in nodes
+        if node_versions - driver_versions
+    ]
+    if mismatches:
+        problem = f"the driver has {join_names(sorted(driver_versions))}."
+        raise ClusterError("; ".join(mismatches), problem, "Use the same versions.")
+    if not get_scheme(mirror) and not urls:
+        return
+    for node, problem in call_on_nodes(hosts, describe_storage_problem).items():
         if problem:
             raise ClusterError(hosts[node], problem, "Set the credentials where Ray is started on each node.")
 
@@ -123,7 +135,7 @@ def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.
     mode: os.W_OK if they must be able to write them."""
     missing = call_on_nodes(hosts, lambda: [file for file in files if not os.access(file, mode)])
     names = {file: sorted(hosts[node] for node, absent in missing.items() if file in absent) for file in files}
-    return {file: found for file, found in names.items() if found}
+    return {file: hostnames for file, hostnames in names.items() if hostnames}
 
 
 def list_worker_inputs(config: TrainConfig) -> list[str]:
@@ -133,11 +145,11 @@ def list_worker_inputs(config: TrainConfig) -> list[str]:
     sources = [source.path for source in (*config.data.train, *config.data.eval)]
     sources = [path for path in sources if not os.path.isfile(path) or os.path.getsize(path) > SMALL_BYTES]
     rewards = [source.path for source in config.rollout.rewards] if config.rollout else []
-    rounds = config.rollout.replay if config.rollout else None
+    recorded_rollouts = config.rollout.replay if config.rollout else None
     models = [config.model.path, config.lora_or_default.adapter, config.objective.teacher, *rewards]
-    names = [*models, config.training.resume, rounds, *sources, *map(str, list_code_files(config))]
+    names = [*models, config.training.resume, recorded_rollouts, *sources, *map(str, list_code_files(config))]
     paths = [os.path.abspath(os.path.expanduser(name)) for name in names if name]
-    return [path for path in paths if os.path.exists(path)]  # others are addresses, hub ids or patterns
+    return [path for path in paths if os.path.exists(path)]  # others are URLs, hub ids or patterns
 
 
 def plan_resources(config: TrainConfig, nodes: Sequence[Mapping[str, float]], *, can_grow: bool = False) -> Resources:
@@ -147,38 +159,45 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Mapping[str, float]], *,
     resources are no error, because the run waits for them. Raises ClusterError if the nodes have no space for the
     minimum number of workers.
     """
-    section = config.cluster
-    minimum = section.min_workers
-    maximum = section.max_workers
-    cpus, gpus = (int(sum(node.get(name, 0) for node in nodes)) for name in ("CPU", "GPU"))
-    use_gpu = gpus >= minimum if section.use_gpu == "auto" else section.use_gpu
+    cluster = config.cluster
+    minimum = cluster.min_workers
+    maximum = cluster.max_workers
+    cpus = int(sum(node.get("CPU", 0) for node in nodes))
+    gpus = int(sum(node.get("GPU", 0) for node in nodes))
+    workers = format_count(minimum, "worker")
+    use_gpu = gpus >= minimum if cluster.use_gpu == "auto" else cluster.use_gpu
     if use_gpu and gpus < minimum and not can_grow:
         raise ClusterError(
             "cluster.num_workers",
-            f"{format_count(minimum, 'worker')} with a GPU each: {format_count(minimum, 'GPU')} needed, the cluster has {gpus}.",
+            f"{workers} with a GPU each: {format_count(minimum, 'GPU')} needed, the cluster has {gpus}.",
             "Reduce the number of workers, or set cluster.use_gpu=false.",
         )
-    worker_gpus, engine_share = _share_gpus(config, gpus, maximum) if use_gpu and config.rollout else (1.0, 1.0)
-    per_worker = section.cpus_per_worker or (1 if use_gpu else _equal_share(nodes, maximum))
-    num_workers = (minimum, maximum) if section.is_elastic else maximum
-    resources = Resources(num_workers, per_worker, use_gpu, gpus_per_worker=worker_gpus, engine_gpu_share=engine_share)
+    worker_gpus = 1.0
+    engine_fraction = 1.0
+    if use_gpu and config.rollout:
+        worker_gpus, engine_fraction = _divide_gpus(config, gpus, maximum)
+    per_worker = cluster.cpus_per_worker or (1 if use_gpu else _divide_cpus(nodes, maximum))
+    num_workers = (minimum, maximum) if cluster.is_elastic else maximum
+    resources = Resources(
+        num_workers, per_worker, use_gpu, gpus_per_worker=worker_gpus, engine_gpu_share=engine_fraction
+    )
     needed = minimum * per_worker + 1
     slots = sum(count_worker_slots(node, per_worker, worker_gpus if use_gpu else 0) for node in nodes)
     if not can_grow and (needed > cpus or slots < minimum):
         raise ClusterError(
             "cluster.num_workers",
-            f"{format_count(minimum, 'worker')} of {format_count(per_worker, 'CPU')} and one CPU for the data need {needed} "
+            f"{workers} of {format_count(per_worker, 'CPU')} and one CPU for the data need {needed} "
             f"CPUs, the cluster has {_describe_cpus(nodes)}.",
             "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
         )
     return resources
 
 
-def _share_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, float]:
-    """Returns the GPUs of a worker, and the share of a GPU for each engine that answers during the training.
+def _divide_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, float]:
+    """Returns the GPUs of a worker, and the fraction of a GPU for each engine that generates rollouts.
 
-    Whole ones if there are enough. Otherwise each worker shares its GPU with an engine. A worker then has more than
-    half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Raises ClusterError.
+    Both are 1 if there are enough GPUs. Otherwise each worker shares its GPU with an engine. A worker then has more
+    than half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Raises ClusterError.
     """
     assert config.rollout is not None
     ranks = gpus_of_engine(config.rollout.engine)
@@ -189,12 +208,13 @@ def _share_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, fl
     if gpus == workers == engines == ranks == 1 and rewards < 1:
         return (1 - rewards) / 2, (1 - rewards) / 2
     if ranks == 1 and engines <= workers and gpus >= workers + math.ceil(rewards):
-        return _WORKER_SHARE, round(1 - _WORKER_SHARE, 2)
+        return _WORKER_GPU_FRACTION, round(1 - _WORKER_GPU_FRACTION, 2)
     needed = [
         format_count(workers, "worker"),
         f"{format_count(engines, 'engine')} with {format_count(ranks, 'GPU')} each",
     ]
-    needed += [f"reward models with {rewards:g}"] if rewards else []
+    if rewards:
+        needed.append(f"reward models with {rewards:g}")
     raise ClusterError(
         "cluster.num_workers",
         f"{join_names(needed)} do not fit on {format_count(gpus, 'GPU')}.",
@@ -207,11 +227,14 @@ def count_worker_slots(node: Mapping[str, float], cpus: int, gpus: float) -> int
     by_cpus = int(node.get("CPU", 0)) // cpus
     if not gpus:
         return by_cpus
-    by_gpus = int(node.get("GPU", 0) / gpus + 1e-9) if gpus >= 1 else int(node.get("GPU", 0)) * int(1 / gpus + 1e-9)
+    if gpus >= 1:
+        by_gpus = int(node.get("GPU", 0) / gpus + 1e-9)
+    else:  # a fraction must fit on a single GPU
+        by_gpus = int(node.get("GPU", 0)) * int(1 / gpus + 1e-9)
     return min(by_cpus, by_gpus)
 
 
-def _equal_share(nodes: Sequence[Mapping[str, float]], workers: int) -> int:
+def _divide_cpus(nodes: Sequence[Mapping[str, float]], workers: int) -> int:
     """Returns the largest number of CPUs per worker with which all workers fit on the nodes."""
     sizes = [int(node.get("CPU", 0)) for node in nodes]
     fits = (
@@ -223,9 +246,11 @@ def _equal_share(nodes: Sequence[Mapping[str, float]], workers: int) -> int:
 
 
 def _describe_cpus(nodes: Sequence[Mapping[str, float]]) -> str:
-    """Describes the CPUs of a cluster, such as `8` or `8 on 2 nodes with 4 and 4`."""
+    """Describes the CPUs of a cluster, such as `8` or `8 on nodes with 4, 4`."""
     sizes = sorted((int(node.get("CPU", 0)) for node in nodes), reverse=True)
-    return str(sum(sizes)) + (f" on nodes with {join_names(list(map(str, sizes)))}" if len(sizes) > 1 else "")
+    if len(sizes) <= 1:
+        return str(sum(sizes))
+    return f"{sum(sizes)} on nodes with {join_names(list(map(str, sizes)))}"
 
 
 def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
@@ -233,7 +258,7 @@ def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
     return ClusterError(
         "run.dir",
         f"{run.path} is not the same folder on {join_names(hosts)}, or is read-only there.",
-        "Set run.dir or run.storage_path to a folder that all nodes share, or run.storage_path to an address such as "
+        "Set run.dir or run.storage_path to a folder that all nodes share, or run.storage_path to a URL such as "
         "s3://bucket/runs.",
     )
 
@@ -258,7 +283,7 @@ def choose_interface() -> None:
 
     address = ray.util.get_node_ip_address()
     for name, addresses in psutil.net_if_addrs().items():
-        if any(one.address.partition("%")[0] == address for one in addresses):
+        if any(interface_address.address.partition("%")[0] == address for interface_address in addresses):
             os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
             os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={name}")  # without `=`, eth1 would include eth10
 

@@ -8,7 +8,7 @@ from raylm.errors import TrainingError
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
 _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")
 """Messages of torch, C++, the operating system and Ray. Ray ends workers before the memory of a node is full."""
-_OF_IDENTITY = ("data.", "training.method")
+_FIXED_SETTINGS = ("data.", "training.method")
 """Prefixes of the settings below that a resumed run cannot change."""
 
 
@@ -21,10 +21,10 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
     host = _HOST.search(text)
     if host or isinstance(error, MemoryError):
         kind = "host"
-        amounts = _host_amounts(host[0] if host else "")
+        amounts = _describe_host_memory(host[0] if host else "")
     elif _GPU.search(text):
         kind = "GPU"
-        amounts = _gpu_amounts(text)
+        amounts = _describe_gpu_memory(text)
     else:
         return None
     if phase == "exporting":
@@ -38,10 +38,13 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
 
 def _describe_settings(settings: list[str]) -> str:
     """Names the settings with which the run can continue first, then those that change its steps."""
-    of_new_run = [setting for setting in settings if setting.startswith(_OF_IDENTITY)]
-    of_same_run = [setting for setting in settings if setting not in of_new_run]
-    parts = [f"{', '.join(of_same_run)} (continue with training.resume=auto)"] if of_same_run else []
-    parts += [f"in a new run, {', '.join(of_new_run)}"] if of_new_run else []
+    for_new_run = [setting for setting in settings if setting.startswith(_FIXED_SETTINGS)]
+    for_same_run = [setting for setting in settings if setting not in for_new_run]
+    parts = []
+    if for_same_run:
+        parts.append(f"{', '.join(for_same_run)} (continue with training.resume=auto)")
+    if for_new_run:
+        parts.append(f"in a new run, {', '.join(for_new_run)}")
     return f"Settings that need less: {'; '.join(parts)}."
 
 
@@ -50,18 +53,18 @@ def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> li
     training = config.training
     fsdp = config.fsdp_or_default
     zero = config.deepspeed_or_default
-    computing = phase in ("training", "evaluating")
-    holding = phase != "loading the model"
-    on_fsdp = holding and config.strategy == "fsdp"
+    is_computing = phase in ("training", "evaluating")
+    has_model = phase != "loading the model"
+    on_fsdp = has_model and config.strategy == "fsdp"
     uses_zero = training.strategy == "deepspeed"
-    on_zero = holding and uses_zero and zero.config is None  # a JSON file has its own settings
+    on_zero = has_model and uses_zero and zero.config is None  # a JSON file has its own settings
     could_be_lora = training.method == "full" and not training.freeze
     could_be_qlora = (could_be_lora or training.method == "lora") and not training.compile
     candidates = {
-        "training.micro_batch_size=1": computing and training.micro_batch_size > 1,
+        "training.micro_batch_size=1": is_computing and training.micro_batch_size > 1,
         "training.gradient_checkpointing=true": phase == "training" and int(training.gradient_checkpointing) != 1,
-        f"data.max_seq_len below {config.data.max_seq_len}": computing,
-        "training.strategy=fsdp": holding and config.strategy == "ddp" and not uses_zero,
+        f"data.max_seq_len below {config.data.max_seq_len}": is_computing,
+        "training.strategy=fsdp": has_model and config.strategy == "ddp" and not uses_zero,
         "fsdp.reshard_after_forward=true": on_fsdp and not fsdp.reshard_after_forward,
         "fsdp.cpu_offload=true": on_fsdp and on_gpu and not fsdp.cpu_offload,
         "fsdp.cpu_offload=false": on_fsdp and not on_gpu and fsdp.cpu_offload,
@@ -70,14 +73,14 @@ def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> li
         "deepspeed.offload_param=true": on_zero and on_gpu and zero.stage == 3 and not zero.offload_param,
         "deepspeed.offload_optimizer=false": on_zero and not on_gpu and zero.offload_optimizer,
         "deepspeed.offload_param=false": on_zero and not on_gpu and zero.offload_param,
-        "checkpoint.asynchronous=false": holding and not on_gpu and config.checkpoint.asynchronous,
-        "training.method=lora": holding and could_be_lora,
+        "checkpoint.asynchronous=false": has_model and not on_gpu and config.checkpoint.asynchronous,
+        "training.method=lora": has_model and could_be_lora,
         "training.method=qlora": could_be_qlora and config.strategy != "deepspeed",
     }
     return [setting for setting, helps in candidates.items() if helps]
 
 
-def _gpu_amounts(text: str) -> str:
+def _describe_gpu_memory(text: str) -> str:
     """Extracts the amounts from the message of torch's CUDA allocator. Other libraries do not report them."""
     needed = re.search(r"Tried to allocate ([\d.]+ \w+)", text)
     free = re.search(r"total capacity of ([\d.]+ \w+) of which ([\d.]+ \w+) is free", text)
@@ -86,7 +89,7 @@ def _gpu_amounts(text: str) -> str:
     return text.splitlines()[0].rstrip(".")
 
 
-def _host_amounts(line: str) -> str:
+def _describe_host_memory(line: str) -> str:
     """Returns the amounts from the message of torch's CPU allocator and from the node of this process."""
     import psutil
 

@@ -43,10 +43,16 @@ from raylm.utils.ray_internals import (
 )
 
 if TYPE_CHECKING:
+    import numpy as np
+    from ray import ObjectRef
+    from ray.actor import ActorHandle
     from ray.train import UserCallback
     from ray.train.torch import TorchConfig, TorchTrainer
 
+    from raylm.data.batching.batch import PackedBatch
     from raylm.data.batching.reader import BatchIndices
+    from raylm.rollouts.collector import RolloutCollector
+    from raylm.rollouts.engine import EnginePool
 
 _FETCH_TIMEOUT_S = 3600.0
 _IDLE_S = 20.0
@@ -58,18 +64,32 @@ _SHORT_WAIT_S = 10.0
 class TrainData:
     """The data of all workers.
 
-    rows: reference to the training rows and their order, a BatchOrder or WindowedData. evaluation: reference to
-    `PreparedData.evaluation` and `PreparedData.prompts`.
+    rows: reference to the token table and its order, a BatchOrder or WindowedData. None in a `raylm.Session`.
+    evaluation: reference to `PreparedData.evaluation` and `PreparedData.prompts`.
+    driver: actor that receives the files of nodes without a shared folder (file_sync.py).
+    session: the actor that forwards the calls of `raylm.Session` (training/worker/session.py), and the configuration of
+    its engines.
     """
 
-    rows: Any
-    evaluation: Any
+    rows: "ObjectRef | None"
+    evaluation: "ObjectRef"
     resources: Resources = field(default_factory=lambda: Resources(1, 1, False))
-    driver: Any = None
-    """Actor that receives the files of nodes without a shared folder (training/launch/file_sync.py)."""
-    session: "tuple[Any, TrainConfig] | None" = None
-    """The actor that brings the calls of `raylm.Session` (training/worker/session.py), and the configuration of its
-    engines."""
+    driver: "ActorHandle | None" = None
+    session: "tuple[ActorHandle, TrainConfig] | None" = None
+
+
+@dataclass(frozen=True, slots=True)
+class _WorkerStart:
+    """What a worker gets from rank 0.
+
+    checkpoint: the checkpoint to start from.
+    window_reader: the actor that reads `data.window_tokens`.
+    send: see `WorkerData.send`.
+    """
+
+    checkpoint: Path | None
+    window_reader: "ActorHandle | None"
+    send: Callable[[Path], None] | None = None
 
 
 def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver: bool = False) -> WorkerResult:
@@ -110,14 +130,14 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
         ),
     )
     try:
-        outcome = trainer.fit().return_value  # of rank 0; None if a worker has failed
-        if outcome is None:
+        result = trainer.fit().return_value  # of rank 0; None if a worker has failed
+        if result is None:
             raise TrainingError(
                 str(job.run.path),
                 "Ray Train ended the workers before they finished.",
                 "Continue with training.resume=auto.",
             )
-        return outcome
+        return result
     except Exception as error:
         cause = _find_cause(error, job)
         message = str(cause) if isinstance(cause, RaylmError) else f"{type(cause).__name__}: {cause}"
@@ -131,7 +151,7 @@ def _stop_on_lasting_errors(job: WorkerJob) -> "UserCallback":
     from ray.train import UserCallback
 
     class StopOnLastingErrors(UserCallback):
-        def after_exception(self, run_context: Any, worker_exceptions: dict[int, Exception]) -> None:
+        def after_exception(self, run_context: object, worker_exceptions: dict[int, Exception]) -> None:
             """Ray Train does not restart workers after an error that a callback raises (ControllerError)."""
             errors = [explain_error(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
             error = find_lasting_error(errors)
@@ -253,7 +273,8 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
     context = ray.train.get_context()
     rank = context.get_world_rank()
     world_size = context.get_world_size()
-    if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
+    group = ray.util.get_current_placement_group() if rank == 0 and uses_local_ray() else None
+    if group:
         job.run.placement_group.write_text(group.id.hex())  # for `free_placement_group`
     with (
         _explain_errors(job, f"rank {rank} on {socket.gethostname()}"),
@@ -270,13 +291,14 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         else:
             device = torch.device("cpu")
             keep_freed_memory()
-        share = max(1, count_cpus() // context.get_local_world_size())
-        torch.set_num_threads(data.resources.threads or share)
-        start_from, windows, send = _agree_on_start(job, data, rank=rank, world_size=world_size)
-        job = replace(job, start_from=start_from)
+        cpus_per_rank = max(1, count_cpus() // context.get_local_world_size())
+        torch.set_num_threads(data.resources.threads or cpus_per_rank)
+        start = _agree_on_start(job, data, rank=rank, world_size=world_size)
+        job = replace(job, start_from=start.checkpoint)
+        worker_data = _build_worker_data(job, data, start.window_reader, rank=rank, world_size=world_size)
         return run_worker(
             job,
-            replace(_worker_data(job, data, windows, rank=rank, world_size=world_size), send=send),
+            replace(worker_data, send=start.send),
             device,
             rank=rank,
             world_size=world_size,
@@ -284,8 +306,10 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         )
 
 
-def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, world_size: int) -> WorkerData:
-    """Returns a rank's share of the data. windows: see `_start`."""
+def _build_worker_data(
+    job: WorkerJob, data: TrainData, window_reader: "ActorHandle | None", *, rank: int, world_size: int
+) -> WorkerData:
+    """Returns the functions that read the data of one rank."""
     import ray
 
     if data.session:
@@ -294,75 +318,83 @@ def _worker_data(job: WorkerJob, data: TrainData, windows: Any, *, rank: int, wo
     from raylm.data.batching.reader import iter_missing_batches, iter_planned_batches
 
     config = job.config
-    (evaluation, prompts) = ray.get(data.evaluation)
+    evaluation, prompts = ray.get(data.evaluation)
 
-    def make_rounds() -> Any:
+    def start_collector() -> "RolloutCollector":
         """Starts the engines. Called when the model is on its device, because vLLM measures the free memory."""
         from raylm.rollouts.collector import RolloutCollector
-        from raylm.rollouts.engine import start_engines
 
         assert config.rollout is not None
-        table, plan = ray.get(data.rows)
+        table, order = ray.get(data.rows)
         needs_engines = prompts is not None or not config.rollout.replay
-        use_gpu = data.resources.use_gpu
-        share = data.resources.engine_gpu_share
-        engines = start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=job.run.path) if needs_engines else ()
-        return RolloutCollector(config, job.run.rollouts, table, plan, engines, prompts, attempt=job.attempt_number)
+        engines = _start_engines(config, data.resources, job.run.path) if needs_engines else []
+        return RolloutCollector(config, job.run.rollouts, table, order, engines, prompts, attempt=job.attempt_number)
 
-    rollouts = make_rounds if config.rollout and rank == 0 else None
+    rollouts = start_collector if config.rollout and rank == 0 else None
     if config.objective.is_online:
         return WorkerData(rollouts=rollouts)
     reader = BatchReader(config.model)
-    size = config.training.micro_batch_size
+    micro_batch_size = config.training.micro_batch_size
     start_step = job.count_planned_steps(job.start_from)
 
-    def read(batches: "Iterable[BatchIndices]") -> Iterator[Any]:
+    def read(batches: "Iterable[BatchIndices]") -> "Iterator[PackedBatch]":
         return reader.read(itertools.islice(batches, rank, None, world_size))
 
-    def train() -> Iterator[Any]:
-        if windows:
+    def train() -> "Iterator[PackedBatch]":
+        if window_reader:
             from raylm.data.batching.streaming import iter_windowed_batches
 
-            return read(iter_windowed_batches(windows, size, num_steps=job.num_planned_steps, start_step=start_step))
-        table, plan = ray.get(data.rows)
-        return read(iter_planned_batches(table, plan, size, start_step=start_step))
+            return read(
+                iter_windowed_batches(
+                    window_reader, micro_batch_size, num_steps=job.num_planned_steps, start_step=start_step
+                )
+            )
+        table, order = ray.get(data.rows)
+        return read(iter_planned_batches(table, order, micro_batch_size, start_step=start_step))
 
-    def evaluate() -> Iterator[Any]:
-        table, plan = evaluation
-        return read(iter_planned_batches(table, plan, size))
+    def evaluate() -> "Iterator[PackedBatch]":
+        table, order = evaluation
+        return read(iter_planned_batches(table, order, micro_batch_size))
 
-    def reference(known: Any) -> Iterator[Any]:
-        table, plan = ray.get(data.rows)
-        yield from read(iter_missing_batches(table, plan, known, row_tokens=config.row_tokens))
+    def reference(known_digests: "np.ndarray") -> "Iterator[PackedBatch]":
+        table, order = ray.get(data.rows)
+        yield from read(iter_missing_batches(table, order, known_digests, row_tokens=config.row_tokens))
         if evaluation:
-            yield from (batch for batch in evaluate() if not set(batch.digests.tolist()) <= set(known.tolist()))
+            yield from (batch for batch in evaluate() if not set(batch.digests.tolist()) <= set(known_digests.tolist()))
 
     return WorkerData(train, evaluate if evaluation else None, reference, rollouts)
 
 
-def _connect_session(data: TrainData, channel: Any, config: TrainConfig, *, rank: int, run_dir: Path) -> SessionCalls:
+def _connect_session(
+    data: TrainData, channel: "ActorHandle", config: TrainConfig, *, rank: int, run_dir: Path
+) -> SessionCalls:
     """Returns the connection of a worker to a session. config: with section `rollout`."""
     import ray
 
-    def receive(beat: Callable[[str], None]) -> Any:
+    def receive(heartbeat: Callable[[str], None]) -> Any:
         pending = channel.receive.remote(rank)
         while not ray.wait([pending], timeout=_IDLE_S)[0]:
-            beat("waits for a call")  # a session may pause for hours
+            heartbeat("waits for a call")  # a session may pause for hours
         return ray.get(pending)
 
-    def start() -> Any:
-        from raylm.rollouts.engine import EnginePool, start_engines
+    def reply(result: Any) -> None:
+        ray.get(channel.reply.remote(rank, result))
 
-        use_gpu = data.resources.use_gpu
-        share = data.resources.engine_gpu_share
-        return EnginePool(start_engines(config, use_gpu=use_gpu, gpu_share=share, run_dir=run_dir))
+    def start_pool() -> "EnginePool":
+        from raylm.rollouts.engine import EnginePool
 
-    return SessionCalls(
-        receive, lambda result: ray.get(channel.reply.remote(rank, result)), start if not rank else None
-    )
+        return EnginePool(_start_engines(config, data.resources, run_dir))
+
+    return SessionCalls(receive, reply, start_pool if rank == 0 else None)
 
 
-def _share_files(job: WorkerJob, driver: Any) -> AbstractContextManager[None]:
+def _start_engines(config: TrainConfig, resources: Resources, run_dir: Path) -> "list[ActorHandle]":
+    from raylm.rollouts.engine import start_engines
+
+    return start_engines(config, use_gpu=resources.use_gpu, gpu_share=resources.engine_gpu_share, run_dir=run_dir)
+
+
+def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[None]:
     """Checks that this node sees the run directory. With results in object storage, sends its own files to the driver
     instead. Raises ClusterError."""
     import ray.train
@@ -371,13 +403,14 @@ def _share_files(job: WorkerJob, driver: Any) -> AbstractContextManager[None]:
         return contextlib.nullcontext()
     if driver is None:
         raise make_unshared_error(job.run, [socket.gethostname()])
-    is_first = ray.train.get_context().get_local_rank() == 0
-    return send_small_files(job.run, driver) if is_first else contextlib.nullcontext()
+    if ray.train.get_context().get_local_rank() > 0:
+        return contextlib.nullcontext()
+    return send_small_files(job.run, driver)
 
 
 @contextlib.contextmanager
 def _explain_errors(job: WorkerJob, where: str) -> Iterator[None]:
-    """Adds the cause and the place to an error, and raises it.
+    """Adds the cause and the rank to an error, and raises it.
 
     Ray Train then ends all workers immediately, even if they wait for this one in a collective.
     """
@@ -390,10 +423,8 @@ def _explain_errors(job: WorkerJob, where: str) -> Iterator[None]:
         raise explained from None
 
 
-def _agree_on_start(
-    job: WorkerJob, data: TrainData, *, rank: int, world_size: int
-) -> tuple[Path | None, Any, Callable[[Path], None] | None]:
-    """Returns the checkpoint to start from, the actor that reads `data.window_tokens`, and `WorkerData.send`.
+def _agree_on_start(job: WorkerJob, data: TrainData, *, rank: int, world_size: int) -> _WorkerStart:
+    """Returns where this worker starts.
 
     Rank 0 selects the checkpoint for all ranks, because cached directory listings can differ between nodes.
     """
@@ -402,7 +433,7 @@ def _agree_on_start(
 
     selected = None
     send = None
-    windows = None
+    window_reader = None
     if rank == 0:
         start_from = find_start_checkpoint(job)
         if job.run.uri:
@@ -411,19 +442,19 @@ def _agree_on_start(
             from raylm.data.batching.streaming import WindowReader
 
             _, windowed = ray.get(data.rows)
-            windows = start_actor(windowed.node, WindowReader, windowed)
-            windows.prepare.remote(job.count_planned_steps(start_from))
+            window_reader = start_actor(windowed.node, WindowReader, windowed)
+            window_reader.prepare.remote(job.count_planned_steps(start_from))
         if world_size == 1:
-            return start_from, windows, None
+            return _WorkerStart(start_from, window_reader)
         receiver = start_receiver(job.run) if job.run.uri else None
         # A reference, because Ray Train broadcasts only up to 1 kB.
-        selected = start_from, ray.put((windows, receiver, ray.get_runtime_context().get_node_id()))
-    start_from, others = broadcast_from_rank_zero(selected)
-    windows, receiver, first_node = ray.get(others)
+        selected = start_from, ray.put((window_reader, receiver, ray.get_runtime_context().get_node_id()))
+    start_from, reference = broadcast_from_rank_zero(selected)
+    window_reader, receiver, first_node = ray.get(reference)
     if receiver and ray.get_runtime_context().get_node_id() != first_node:
         update_checkpoints(job, start_from)
         send = send_files_to(receiver, job.run)
-    return start_from, windows, send
+    return _WorkerStart(start_from, window_reader, send)
 
 
 def _find_cause(error: Exception, job: WorkerJob) -> Exception:

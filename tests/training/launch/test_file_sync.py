@@ -10,7 +10,7 @@ from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import EventsWriter, MetricsWriter, read_events, read_metrics
 from raylm.runs.run_dir import RunDir
-from raylm.training.launch.file_sync import Receiver, list_changes
+from raylm.training.launch.file_sync import FileChange, FileState, Receiver, list_changes
 from raylm.training.launch.ray_train import update_checkpoints
 
 
@@ -21,7 +21,7 @@ def test_the_driver_gets_only_what_is_new(tmp_path: Path) -> None:
     there.mkdir()
     driver = Receiver(there)
     (here / "events.jsonl").touch()
-    sent: dict[str, tuple[int, int, int]] = {}
+    sent: dict[str, FileState] = {}
     driver.write(list(list_changes(here, sent)))
     metrics = MetricsWriter(here, start_step=0)
     metrics.write(1, {"train/loss": 3.0})
@@ -51,7 +51,7 @@ def test_ranks_without_a_shared_folder_write_one_checkpoint(tmp_path: Path) -> N
     receiver = Receiver(first.path)
 
     def send(path: Path) -> None:
-        receiver.write([(str(path.relative_to(second.path)), False, path.read_bytes())])
+        receiver.write([FileChange(str(path.relative_to(second.path)), False, path.read_bytes())])
         path.unlink()
 
     writers = [
@@ -74,7 +74,7 @@ def _save(root: Path, step: int, value: int, address: Path | None = None) -> Non
 
 def test_a_node_never_uses_its_checkpoints_of_an_older_run(tmp_path: Path) -> None:
     address = tmp_path / "storage"
-    run = RunDir(tmp_path / "run", address="unused")
+    run = RunDir(tmp_path / "run", uri="unused")
     _save(tmp_path / "other", 2, 5, address)
     _save(run.checkpoints, 2, 7)
     _save(run.checkpoints, 9, 7)
