@@ -59,7 +59,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.models.folder import resolve_model_folder
-    from raylm.rollouts.collector import ROUND_SCHEMA, RolloutCollector
+    from raylm.rollouts.collector import ROLLOUT_SCHEMA, RolloutCollector
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.callbacks import Callback
@@ -85,7 +85,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
         size = len(row["completion_ids"])
         row |= {"sample": place % SAMPLES, "log_probs": [0.0] * size, "weights_steps": [0] * size}
         row |= {"is_truncated": False, "reward": 0.0}
-    feather.write_feather(pa.Table.from_pylist(rows, ROUND_SCHEMA), folder / "rollouts/batch-000000.feather")
+    feather.write_feather(pa.Table.from_pylist(rows, ROLLOUT_SCHEMA), folder / "rollouts/batch-000000.feather")
     run = RunDir(folder / "run")
     run.path.mkdir()
     settings = {

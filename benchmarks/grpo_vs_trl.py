@@ -71,7 +71,7 @@ def record(folder: Path) -> None:
     from pyarrow import feather
     from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-    from raylm.rollouts.collector import ROUND_SCHEMA
+    from raylm.rollouts.collector import ROLLOUT_SCHEMA
 
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
     torch.manual_seed(0)
@@ -104,7 +104,7 @@ def record(folder: Path) -> None:
             row |= {"log_probs": log_probs, "weights_steps": [0] * len(answer)}
             rows.append({**row, "is_truncated": is_truncated, "reward": float(draw.integers(0, 4))})
     (folder / "rollouts").mkdir()
-    table = pa.Table.from_pylist([{"step": step, **row} for step in range(NUM_STEPS) for row in rows], ROUND_SCHEMA)
+    table = pa.Table.from_pylist([{"step": step, **row} for step in range(NUM_STEPS) for row in rows], ROLLOUT_SCHEMA)
     feather.write_feather(table, folder / "rollouts/batch-000000.feather")
 
 

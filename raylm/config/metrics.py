@@ -7,7 +7,7 @@ from pydantic import Field, field_validator, model_validator
 
 from raylm.config.base import BaseConfig
 
-SinkName = Literal["tensorboard", "wandb", "mlflow"]
+TrackerName = Literal["tensorboard", "wandb", "mlflow"]
 Name = Annotated[str, Field(min_length=1, max_length=128)]
 _MAXIMIZED = ("/accuracy", "/reward", "/rewards/chosen", "/rewards/margins")
 
@@ -48,7 +48,7 @@ class MlflowConfig(BaseConfig):
 class MetricsConfig(BaseConfig):
     """Trackers that receive the metrics (docs/tracking.md). metrics.jsonl and the report are always written."""
 
-    report_to: tuple[SinkName, ...] = ("tensorboard",)
+    report_to: tuple[TrackerName, ...] = ("tensorboard",)
     """Trackers: any of `tensorboard` (event files in the run directory), `wandb` and `mlflow`."""
     log_interval_steps: int = Field(1, ge=1)
     """Steps between two lines of metrics.jsonl. Metrics are read from the device only for these steps."""
@@ -65,7 +65,7 @@ class MetricsConfig(BaseConfig):
 
     @field_validator("report_to")
     @classmethod
-    def check_sinks(cls, report_to: tuple[SinkName, ...]) -> tuple[SinkName, ...]:
+    def check_sinks(cls, report_to: tuple[TrackerName, ...]) -> tuple[TrackerName, ...]:
         if len(set(report_to)) != len(report_to):
             raise ValueError("has a duplicate entry")
         return report_to

@@ -22,7 +22,7 @@ def build_step_batches(
 ) -> list[PackedBatch]:
     """Returns a rank's micro-batches of a step. All ranks get the same number.
 
-    table: the round of the step (ROUND_SCHEMA). Answers without an advantage are only computed for a KL term.
+    table: the round of the step (ROLLOUT_SCHEMA). Answers without an advantage are only computed for a KL term.
     shares_prompts: whether the common beginning of a group is computed once (shared_prefix.py), so that more answers
     fit into a micro-batch. It must be the same on all ranks.
     """
@@ -86,7 +86,7 @@ def build_step_batches(
 
 
 def index_rollouts(rows: pa.Table) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the number of the answer of each row of ROUND_SCHEMA, (rows,), and the first row of each answer,
+    """Returns the number of the answer of each row of ROLLOUT_SCHEMA, (rows,), and the first row of each answer,
     (answers,)."""
     keys = np.stack([rows["group"].to_numpy(), rows["sample"].to_numpy()])
     is_first = np.append(True, (np.diff(keys) != 0).any(0))

@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 
 _REFILL_ATTEMPTS = 3
 
-ROUND_SCHEMA = pa.schema(
+ROLLOUT_SCHEMA = pa.schema(
     [
         ("step", pa.int32()),
         ("group", pa.int32()),
@@ -79,7 +79,7 @@ conversation. `attempt`: number of the start of the run that has generated it (r
 
 @dataclass(frozen=True, slots=True)
 class _Sampled:
-    """The answers to a prompt. rows: of ROUND_SCHEMA, without `step` and `group`. scores: of each answer."""
+    """The answers to a prompt. rows: of ROLLOUT_SCHEMA, without `step` and `group`. scores: of each answer."""
 
     rows: list[dict[str, Any]]
     scores: list[Score]
@@ -143,8 +143,8 @@ class RolloutCollector:
         """Returns the recorded steps of a round."""
         replay = self._section.replay
         path = (Path(replay) / "rollouts" if replay else self._folder) / _file_name(number)
-        table = feather.read_table(path) if path.is_file() else ROUND_SCHEMA.empty_table()
-        return table if table.column_names == ROUND_SCHEMA.names else _convert(table, self._section.num_generations)
+        table = feather.read_table(path) if path.is_file() else ROLLOUT_SCHEMA.empty_table()
+        return table if table.column_names == ROLLOUT_SCHEMA.names else _convert(table, self._section.num_generations)
 
     def make(self, number: int, weights: PolicyWeights) -> pa.Table:
         """Generates, rewards and records a round, or the steps that its record lacks. Several threads can make rounds.
@@ -181,7 +181,7 @@ class RolloutCollector:
             for group, ((step, _), answers) in enumerate(zip(indices, groups, strict=True), known.num_rows)
             for row in answers.rows
         ]
-        table = pa.concat_tables([known, pa.Table.from_pylist(rows, ROUND_SCHEMA)])
+        table = pa.concat_tables([known, pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)])
         sink = pa.BufferOutputStream()
         feather.write_feather(table, sink, compression="zstd")
         write_atomically(self._folder / _file_name(number), sink.getvalue().to_pybytes())
@@ -320,7 +320,7 @@ class RolloutCollector:
 
 
 def _describe(prompt: Prompt, answer: Rollout) -> list[dict[str, Any]]:
-    """Returns the part of ROUND_SCHEMA that an answer determines."""
+    """Returns the part of ROLLOUT_SCHEMA that an answer determines."""
     return [
         {
             "location": prompt.place,
@@ -378,7 +378,7 @@ def _convert(table: pa.Table, samples: int) -> pa.Table:
         step = row.get("weights_step") or 0
         row.setdefault("sample", place % samples)
         row.setdefault("weights_steps", [step if mask else -1 for mask in is_sampled])
-    return pa.Table.from_pylist(rows, ROUND_SCHEMA)
+    return pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
 
 
 def _file_name(number: int) -> str:

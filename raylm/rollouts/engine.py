@@ -95,10 +95,10 @@ class RolloutRequest(NamedTuple):
     max_tokens: int | None = None
 
 
-def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_share: float, run_dir: Path) -> list[Any]:
+def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path) -> list[Any]:
     """Starts the engines of a run as Ray actors. They end with this process.
 
-    gpu_share: fraction of a GPU for each engine; below 1 if it shares the GPU with a worker. run_dir: gets their
+    gpu_fraction: fraction of a GPU for each engine; below 1 if it shares the GPU with a worker. run_dir: gets their
     warnings.
     """
     import ray
@@ -110,15 +110,15 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_share: float, run_d
         environment |= {"OMP_NUM_THREADS": str(os.cpu_count() or 1), "OMP_WAIT_POLICY": "PASSIVE"}
     actor = ray.remote(
         num_cpus=0,
-        num_gpus=gpus_of_engine(options) * gpu_share if use_gpu else 0,
+        num_gpus=gpus_of_engine(options) * gpu_fraction if use_gpu else 0,
         max_restarts=config.cluster.max_failures,
         max_task_retries=config.cluster.max_failures,
         max_concurrency=_MAX_CONCURRENCY,
         scheduling_strategy="DEFAULT",  # not on the resources of the worker that starts them
         runtime_env={"env_vars": environment},
     )(RolloutEngine)
-    share = gpu_share if use_gpu else None
-    return [actor.remote(config, gpu_share=share, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
+    share = gpu_fraction if use_gpu else None
+    return [actor.remote(config, gpu_fraction=share, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
 
 
 class EnginePool:
@@ -165,8 +165,8 @@ class EnginePool:
 class RolloutEngine:
     """Loads an engine with the weights of the base model. Runs in a Ray actor."""
 
-    def __init__(self, config: TrainConfig, *, gpu_share: float | None, run_dir: Path) -> None:
-        """gpu_share, run_dir: see `start_engines`. gpu_share is None without a GPU."""
+    def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
+        """gpu_fraction, run_dir: see `start_engines`. gpu_fraction is None without a GPU."""
         from raylm.objectives.load import locate_tokenizer
 
         log_actor_to_events(run_dir, "engine")
@@ -179,11 +179,11 @@ class RolloutEngine:
         self._stop_token_ids = collect_end_token_ids(self._tokenizer, config.model.path, data)
         self._loaded: PolicyWeights | None = None
         self._lock = asyncio.Lock()
-        self._can_sleep = bool(gpu_share and gpu_share < 1 and not self._section.max_staleness)
+        self._can_sleep = bool(gpu_fraction and gpu_fraction < 1 and not self._section.max_staleness)
         self._sleeps = False
-        on_gpu = {"gpu_memory_utilization": (gpu_share or 1) * _GPU_MEMORY, "enable_sleep_mode": self._can_sleep}
+        on_gpu = {"gpu_memory_utilization": (gpu_fraction or 1) * _GPU_MEMORY, "enable_sleep_mode": self._can_sleep}
         options = {
-            **(on_gpu if gpu_share else {"block_size": _CPU_BLOCK_SIZE}),
+            **(on_gpu if gpu_fraction else {"block_size": _CPU_BLOCK_SIZE}),
             "worker_extension_cls": "raylm.rollouts.weight_sync.Extension",
             "weight_transfer_config": {"backend": "raylm"},
             "logprobs_mode": "processed_logprobs",  # at the sampling temperature, as the trainer computes them
@@ -195,7 +195,7 @@ class RolloutEngine:
             dtype="auto",
             max_model_len=data.max_seq_len,
             seed=config.run.seed,
-            use_gpu=bool(gpu_share),
+            use_gpu=bool(gpu_fraction),
             options=make_model_options(config.model, options),
             asynchronous=True,
         )

@@ -38,7 +38,7 @@ def check_replayed_run(run_dir: str, identity: Mapping[str, Any]) -> None:
         check_fingerprint(Path(run_dir), attempts[-1], identity, remedy=remedy, ignored=others)
 
 
-def set_stale_rounds_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
+def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
     """Moves the rounds and unrated answers that `attempt` would not generate again to `rollouts/stale-NUMBER`. Steps
     before its first one stay. earlier: all attempts before it."""
     if not run.rollouts.is_dir() or not attempt.identity.get("rollout"):

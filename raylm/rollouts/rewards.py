@@ -136,12 +136,12 @@ def check_reward_arguments(section: RolloutConfig, row: str, unavailable: Mappin
                 logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
 
 
-def find_prompt_use(section: RolloutConfig, *, program_ignores_columns: bool = False) -> PromptUse:
+def find_prompt_use(section: RolloutConfig, *, agent_ignores_columns: bool = False) -> PromptUse:
     """Returns which columns of the dataset the reward functions, the environment or the agent get.
 
-    program_ignores_columns: see `AgentInfo.ignores_columns`.
+    agent_ignores_columns: see `AgentInfo.ignores_columns`.
     """
-    if section.converses and not program_ignores_columns:
+    if section.converses and not agent_ignores_columns:
         return PromptUse(None)
     functions = [load_function(source.path) for source in section.rewards if source.is_function]
     parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]

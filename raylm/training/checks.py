@@ -46,7 +46,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
 
         program = check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
         has_tools = bool(program.tools)
-        resolved = replace(resolved, program_ignores_columns=program.ignores_columns)
+        resolved = replace(resolved, agent_ignores_columns=program.ignores_columns)
     source = resolved.tokenizer
     tokenizer = source.load()
     if has_tools:

@@ -113,7 +113,7 @@ def _read_prompts(
     config = resolved.config
     assert config.rollout is not None
     limit = config.data.max_seq_len - config.rollout.max_tokens
-    use = find_prompt_use(config.rollout, program_ignores_columns=resolved.program_ignores_columns)
+    use = find_prompt_use(config.rollout, agent_ignores_columns=resolved.agent_ignores_columns)
     table, report = read_prompts(
         sources, config.data, resolved.tokenizer, max_tokens=limit, seed=config.run.seed, files=files, use=use
     )

@@ -54,7 +54,7 @@ class ResolvedRun:
     """Setting that names code of the user -> digest of this code."""
     deadline: float | None
     """Unix time at which `training.max_time_s` is over."""
-    program_ignores_columns: bool = False
+    agent_ignores_columns: bool = False
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
 

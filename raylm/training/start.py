@@ -19,7 +19,7 @@ from raylm.config.data import DataConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.sources.files import strip_time
 from raylm.data.sources.resolve import name_files
-from raylm.rollouts.origin import check_replayed_run, set_stale_rounds_aside
+from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import (
     Attempt,
     DatasetRecord,
@@ -119,7 +119,7 @@ def start_run(
             job = _make_job(resolved, run, point, data, attempt)
             _log_resume(job, point, earlier)
             begin_run(config, run)
-            set_stale_rounds_aside(run, earlier, attempt)  # first, so that the next start does it after a kill
+            set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next start does it after a kill
             append_attempt(run.path, attempt)
             if data:
                 data.write_summary(run, data.prepared.report.summarize())

@@ -219,7 +219,7 @@ def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
 
     in_driver.train(settings, {"run.dir": str(tmp_path / "run"), "data.eval": []})
     config = load_config(TrainConfig, settings, {"rollout.max_tokens": 200, "data.max_seq_len": 256})
-    (engine,) = start_engines(config, use_gpu=False, gpu_share=1.0, run_dir=tmp_path)
+    (engine,) = start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path)
     first = PolicyWeights(0, tmp_path / "run/checkpoints/step-00000001")
     ray.get(engine.load.remote(first))
     answering = engine.answer.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 64))

@@ -22,7 +22,7 @@ from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.shared_prefix import share_prompts
 from raylm.rollouts.batches import build_step_batches
-from raylm.rollouts.collector import ROUND_SCHEMA
+from raylm.rollouts.collector import ROLLOUT_SCHEMA
 
 VOCABULARY = 6
 WIDTH = 5
@@ -155,7 +155,7 @@ def make_round(rewards: list[list[float]], *, truncated: tuple[int, int] = (-1, 
         for prompt, group in enumerate(rewards)
         for answer, reward in enumerate(group)
     ]
-    return pa.Table.from_pylist(rows, ROUND_SCHEMA)
+    return pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
 
 
 def config_of(name: str, *overrides: str) -> TrainConfig:
@@ -204,7 +204,7 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
     table = make_round([[1, 0, 0]])
     more = table.slice(2, 1).to_pylist()[0] | {"prompt_ids": [10, 11, 12], "weights_steps": [0, -1, 0]}
     [batch] = build_step_batches(
-        pa.concat_tables([table, pa.Table.from_pylist([more], ROUND_SCHEMA)]),
+        pa.concat_tables([table, pa.Table.from_pylist([more], ROLLOUT_SCHEMA)]),
         0,
         config_of("grpo"),
         rank=0,
@@ -263,7 +263,7 @@ def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
         for row, token in zip(make_round([[1, 0, 0]]).to_pylist(), first_tokens, strict=True)
     ]
     config = config_of(name, *["objective.teacher=t"] * (name == "online_distill"))
-    table = pa.Table.from_pylist(rows, ROUND_SCHEMA)
+    table = pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
     batches = build_step_batches(table, 0, config, rank=0, world_size=1, shares_prompts=shares_prompts)
     computed = [share_prompts(batch).batch if shares_prompts else batch for batch in batches]
     assert sorted(batch.num_tokens for batch in computed) == expected
@@ -274,7 +274,7 @@ def test_distillation_skips_failed_conversations_but_not_failed_rewards() -> Non
         row | {"status": "failed", "agent_failed": row["sample"] == 1} for row in make_round([[NAN] * 3]).to_pylist()
     ]
     config = config_of("online_distill", "objective.teacher=t")
-    [batch] = build_step_batches(pa.Table.from_pylist(rows, ROUND_SCHEMA), 0, config, rank=0, world_size=1)
+    [batch] = build_step_batches(pa.Table.from_pylist(rows, ROLLOUT_SCHEMA), 0, config, rank=0, world_size=1)
     assert batch.seq_lengths.tolist() == [3, 5]
 
 

@@ -436,7 +436,7 @@ def test_a_lost_engine_is_replaced(
     """tests/integration/test_online.py loses one of vLLM."""
 
     class Engine(RolloutEngine):
-        def __init__(self, config: TrainConfig, *, gpu_share: float | None, run_dir: Path) -> None:
+        def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
             log_actor_to_events(run_dir, "engine")
             self._engine = SimpleNamespace(errored=True)
             self._programs = None
@@ -453,7 +453,7 @@ def test_a_lost_engine_is_replaced(
     monkeypatch.delattr(RolloutEngine, "_reader")  # the class is pickled by value, and a cached property has a lock
     monkeypatch.setattr("raylm.rollouts.engine.RolloutEngine", Engine)
     config = online_config(tiny_model_dir, tmp_path, functions)
-    engines = EnginePool(start_engines(config, use_gpu=False, gpu_share=1.0, run_dir=tmp_path))
+    engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path))
     requests = [RolloutRequest(Prompt("", [], ""), key, 1) for key in ("a", "b")]
     assert sorted(answer.text for _, (answer,) in engines.answer(PolicyWeights(0, tmp_path), requests)) == ["a", "b"]
     engines.close()

@@ -8,7 +8,7 @@ import pytest
 from pyarrow import feather
 
 from raylm.config.trainer import OptimizerConfig, ScheduleConfig
-from raylm.rollouts.origin import set_stale_rounds_aside
+from raylm.rollouts.origin import set_stale_rollouts_aside
 from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import RunDir
 
@@ -66,7 +66,7 @@ def recorded_steps(folder: Path) -> list[int]:
 def test_rounds_that_the_attempt_would_not_make_are_set_aside(
     run: RunDir, earlier: list[Attempt], now: Attempt, num_kept: int, answers: tuple[str, ...]
 ) -> None:
-    set_stale_rounds_aside(run, earlier, now)
+    set_stale_rollouts_aside(run, earlier, now)
     stale = run.rollouts / "stale-7"
     assert recorded_steps(run.rollouts) == list(range(num_kept))
     assert set(recorded_steps(stale)) >= set(range(num_kept, 6)), "nothing is deleted"

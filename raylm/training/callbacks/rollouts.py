@@ -209,7 +209,7 @@ class Rollouts(RolloutEvaluation):
 
 def compute_rollout_metrics(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
     """Returns metrics of the answers of a step. Those of the rewards are omitted if no answer has one. rows:
-    ROUND_SCHEMA."""
+    ROLLOUT_SCHEMA."""
     answer_of, first = index_rollouts(rows)
     counts = [(np.asarray(steps.values) >= 0).sum() for steps in rows["weights_steps"]]
     metrics = {

@@ -391,7 +391,7 @@ def _connect_session(
 def _start_engines(config: TrainConfig, resources: Resources, run_dir: Path) -> "list[ActorHandle]":
     from raylm.rollouts.engine import start_engines
 
-    return start_engines(config, use_gpu=resources.use_gpu, gpu_share=resources.engine_gpu_share, run_dir=run_dir)
+    return start_engines(config, use_gpu=resources.use_gpu, gpu_fraction=resources.engine_gpu_share, run_dir=run_dir)
 
 
 def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[None]:

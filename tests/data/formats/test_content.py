@@ -55,7 +55,7 @@ def use_of(folder: Path, function: str, environment: str = "") -> PromptUse:
     file.write_text(CODE)
     settings = {"rewards": f"{file}:{function}", "environment": f"{file}:{environment}" if environment else None}
     section = RolloutConfig.model_validate(settings)
-    return find_prompt_use(section, program_ignores_columns=check_rewards(section).ignores_columns)
+    return find_prompt_use(section, agent_ignores_columns=check_rewards(section).ignores_columns)
 
 
 @pytest.mark.parametrize(

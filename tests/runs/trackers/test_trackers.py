@@ -14,7 +14,7 @@ import pytest
 
 import raylm
 from raylm.config.load import load_config
-from raylm.config.metrics import SinkName
+from raylm.config.metrics import TrackerName
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EventsWriter, read_metrics
@@ -87,7 +87,7 @@ def tensorboard_steps(run_dir: Path) -> tuple[list[int], list[int]]:
 
 
 def test_every_name_of_the_configuration_has_a_tracker() -> None:
-    assert all(map(tracker_class, typing.get_args(SinkName)))
+    assert all(map(tracker_class, typing.get_args(TrackerName)))
 
 
 def test_tensorboard_gets_each_figure_once_over_sessions(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from pyarrow import feather
 
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, UnscoredError
-from raylm.rollouts.collector import ROUND_SCHEMA, RolloutCollector
+from raylm.rollouts.collector import ROLLOUT_SCHEMA, RolloutCollector
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import list_run_metrics, read_metrics
@@ -63,7 +63,7 @@ def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
     folder = tmp_path_factory.mktemp("recorded")
     (folder / "rollouts").mkdir()
     half = len(rows) // 2
-    tables = [pa.Table.from_pylist(part, ROUND_SCHEMA) for part in (rows[:half], rows[half:])]
+    tables = [pa.Table.from_pylist(part, ROLLOUT_SCHEMA) for part in (rows[:half], rows[half:])]
     tables[0] = tables[0].drop_columns(["sample"])  # as version 0.1.0 wrote them
     for number, table in enumerate(tables):
         feather.write_feather(table, folder / f"rollouts/batch-{number:06d}.feather")
