@@ -1,7 +1,7 @@
 """The attempts of a run: each start appends one line to attempts.jsonl, with everything that made its steps.
 
 config.yaml has only the settings of the last start, but a resumed run can have another learning rate, length or reward
-function. So rounds and rows name their attempt by its number, and a checkpoint contains the attempts that have led to
+function. So rollouts and rows name their attempt by its number, and a checkpoint contains the attempts that have led to
 it. The cost is about 10 kB per attempt.
 """
 
@@ -23,8 +23,11 @@ ATTEMPTS_FILE = "attempts.jsonl"
 
 @dataclass(frozen=True, slots=True)
 class DatasetRecord:
-    """A training dataset. num_rows: used rows; None if they are read during the run. digest: of its content;
-    empty if that is unknown."""
+    """A training dataset.
+
+    num_rows: number of used rows; None if the dataset is streamed.
+    digest: digest of its content; empty if it is unknown.
+    """
 
     path: str
     num_rows: int | None
@@ -65,7 +68,7 @@ class Attempt:
 
     @property
     def is_session(self) -> bool:
-        """Whether a program of the user has taken the steps, with `raylm.Session`."""
+        """Whether the user's own training loop has taken the steps, with `raylm.Session`."""
         return self.num_steps is None
 
     def load_config(self) -> TrainConfig:
@@ -89,7 +92,8 @@ def append_attempt(run_dir: Path, attempt: Attempt) -> None:
     path = run_dir / ATTEMPTS_FILE
     is_complete = not path.is_file() or path.read_bytes().endswith(b"\n")
     with path.open("a", encoding="utf-8") as file:
-        file.write(("" if is_complete else "\n") + json.dumps(asdict(attempt)) + "\n")
+        separator = "" if is_complete else "\n"
+        file.write(separator + json.dumps(asdict(attempt)) + "\n")
 
 
 def count_session_steps(history: Sequence[Attempt], step: int) -> int:

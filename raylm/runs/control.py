@@ -1,4 +1,4 @@
-"""Requests to a running training: to stop, or to wait at a step.
+"""Requests to a running training: to stop, or to pause at a step.
 
 A request is a file in the run directory. Rank 0 checks for them between steps.
 """
@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from types import FrameType
 
 from raylm.utils.files import write_atomically
 
@@ -33,7 +33,7 @@ def find_stop_reason(run_dir: Path, deadline: float | None) -> str | None:
 
 
 def is_paused(run_dir: Path, step: int) -> bool:
-    """Returns whether a run has to wait after `step` steps. A run that was asked to stop does not wait."""
+    """Returns whether a run is paused after `step` steps. A run that was asked to stop does not pause."""
     try:
         return step >= int((run_dir / PAUSE_FILE).read_text()) and not (run_dir / STOP_FILE).exists()
     except FileNotFoundError:
@@ -41,7 +41,7 @@ def is_paused(run_dir: Path, step: int) -> bool:
 
 
 def pause_at_step(run_dir: Path, step: int | None) -> None:
-    """Makes a run wait after `step` steps. None: lets it continue."""
+    """Makes a run pause after `step` steps. None: lets it continue."""
     if step is None:
         (run_dir / PAUSE_FILE).unlink(missing_ok=True)
     else:
@@ -49,28 +49,28 @@ def pause_at_step(run_dir: Path, step: int | None) -> None:
 
 
 @contextmanager
-def on_first_signal(act: Callable[[], None]) -> Iterator[None]:
-    """Within the block, the first SIGTERM or ctrl-c calls `act`, and a second one ends the process. Outside the main
+def on_first_signal(action: Callable[[], None]) -> Iterator[None]:
+    """Within the block, the first SIGTERM or ctrl-c calls `action`, and a second one ends the process. Outside the main
     thread, signals keep their handlers."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    former = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+    previous_handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
 
-    def handle(number: int, frame: Any) -> None:
-        for each in former:
-            signal.signal(each, lambda number, frame: None)
-        act()
+    def handle(number: int, frame: FrameType | None) -> None:
+        for signal_number in previous_handlers:
+            signal.signal(signal_number, lambda number, frame: None)
+        action()
         time.sleep(0.5)  # `timeout` sends a signal to the process and to its group, so it arrives twice
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
-    for number in former:
+    for number in previous_handlers:
         signal.signal(number, handle)
     try:
         yield
     finally:
-        for number, handler in former.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
 
 

@@ -28,7 +28,7 @@ def read_hosts(run_dir: Path) -> list[dict[str, Any]]:
 
 
 def describe_host() -> dict[str, Any]:
-    """Returns the name, processor, memory, GPUs and software versions of this machine."""
+    """Returns the name, CPU, memory, GPUs and software versions of this machine."""
     import psutil
     import torch
 
@@ -39,7 +39,7 @@ def describe_host() -> dict[str, Any]:
             versions[package] = version(package)
     return {
         "name": platform.node(),
-        "cpu": f"{_cpu_name()}, {os.cpu_count()} CPUs",
+        "cpu": f"{_read_cpu_name()}, {os.cpu_count()} CPUs",
         "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
         "gpus": [f"{gpu.name}, {gpu.total_memory / 2**30:.0f} GiB" for gpu in gpus],
         "platform": platform.platform(),
@@ -47,7 +47,7 @@ def describe_host() -> dict[str, Any]:
     }
 
 
-def _cpu_name() -> str:
+def _read_cpu_name() -> str:
     with suppress(OSError):
         if match := re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE):
             return match[1]

@@ -1,8 +1,8 @@
-"""The identity of what a setting names: a model, the user's code, a file or a file of a dataset.
+"""Fingerprints of the content that a setting names: a model, the user's code, a file or a file of a dataset.
 
-A name is not its content. Runs, stored results, versions of replicas and model cards therefore compare the result of
-`fingerprint_content`, never a path or an address. tests/runs/test_fingerprint.py has a row for each setting that names
-content.
+Content can change while its name stays the same. Runs, stored results, versions of replicas and model cards therefore
+compare the result of `fingerprint_content`, never a path or a URL. tests/runs/test_fingerprint.py has a case for each
+setting that names content.
 """
 
 import hashlib
@@ -30,7 +30,7 @@ from raylm.utils.code_files import find_code_files
 from raylm.utils.urls import hide_secrets
 
 UNKNOWN = ""
-"""Identity of content whose changes cannot be detected. Finished results that depend on it are never reused."""
+"""Fingerprint of content whose changes cannot be detected. Finished results that depend on it are never reused."""
 _OTHER_MODEL_FILES = ("tekken.json", "params.json", "pytorch_model*.bin", "modules.json", "[0-9]_*/*", "*Pooling/*")
 """Files that engines read and no export writes: Mistral's and PyTorch's formats, and modules of embedding models."""
 _ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
@@ -39,7 +39,7 @@ _ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model or adapter: a folder, run directory, GGUF file, hub id, or the address of a server.
+    """A model or adapter: a folder, run directory, GGUF file, hub id, or the URL of a server.
 
     weights: how much of them counts. `all` reads the files once (`digest_file`). `sample` reads one row of each tensor
     and does not depend on the sharding, so that a training resumes with any copy of its base model.
@@ -66,49 +66,50 @@ class File:
 
 
 def fingerprint_content(content: Model | Code | File | SourceFile) -> str:
-    """Returns a text that changes with the content, and not with its folder. Runs none of the user's code.
+    """Returns a string that changes with the content, and not with its folder. Runs none of the user's code.
 
     Returns UNKNOWN for a server, a web file without an ETag or a date, and a hub dataset without a known commit. The
-    identity of a dataset file includes its modification time, because only its beginning and end are read. Raises
+    fingerprint of a dataset file includes its modification time, because only its beginning and end are read. Raises
     ModelError, DataError and OSError if the content cannot be read.
     """
     if isinstance(content, Model):
-        return _identify_model(content)
+        return _fingerprint_model_source(content)
     if isinstance(content, Code):
-        return _identify_code(content.names)
+        return _fingerprint_code(content.names)
     if isinstance(content, File):
         return digest_file(Path(content.path).expanduser())
     return fingerprint_rows(content)
 
 
 def fingerprint_templates(settings: Sequence[str | None]) -> list[str]:
-    """Returns the identities of the templates that are YAML files. settings: values of `template`."""
+    """Returns the fingerprints of the templates that are YAML files. settings: values of `template`."""
     paths = [os.path.expanduser(name) for name in settings if name and name.endswith((".yaml", ".yml"))]
     return [fingerprint_content(File(path)) for path in paths if os.path.isfile(path)]
 
 
 def fingerprint_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the identity of each argument of vLLM that names code, a local file, or a folder with files of a model.
+    """Returns the fingerprint of each argument of vLLM that names code, a local file, or a folder with files of a
+    model.
 
     vLLM has hundreds of arguments, so files and folders are recognized by the value and not by the key.
     """
-    identities = {}
+    fingerprints = {}
     for key, value in flatten(engine).items():
-        texts = [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, str)]
+        items = value if isinstance(value, list) else [value]
+        texts = [item for item in items if isinstance(item, str)]
         for position, text in enumerate(texts):
             if _ENGINE_CODE.fullmatch(key):
                 is_dotted = ":" not in text and not text.endswith(".py")
-                identities[f"{key}.{position}"] = fingerprint_content(
-                    Code([":".join(text.rsplit(".", 1)) if is_dotted else text])
-                )
+                name = ":".join(text.rsplit(".", 1)) if is_dotted else text
+                fingerprints[f"{key}.{position}"] = fingerprint_content(Code([name]))
             elif os.path.isfile(text):
-                identities[f"{key}.{position}"] = fingerprint_content(File(text))
+                fingerprints[f"{key}.{position}"] = fingerprint_content(File(text))
             elif os.path.isdir(text):
-                identities[f"{key}.{position}"] = _digest_model_files(Path(text))
-    return identities
+                fingerprints[f"{key}.{position}"] = _digest_model_files(Path(text))
+    return fingerprints
 
 
-def _identify_model(model: Model) -> str:
+def _fingerprint_model_source(model: Model) -> str:
     if model.path.startswith(("http://", "https://")):
         return UNKNOWN
     path = find_exported_model(model.path)
@@ -133,7 +134,7 @@ def _digest_model_files(folder: Path) -> str:
     return hashlib.sha256("".join(lines).encode()).hexdigest()[:16]
 
 
-def _identify_code(names: Sequence[str]) -> str:
+def _fingerprint_code(names: Sequence[str]) -> str:
     digest = hashlib.sha256()
     for name in names:
         files = find_code_files(name)

@@ -12,12 +12,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.config.train import TrainConfig
 from raylm.utils.files import write_atomically
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
-_SHARED = (
+_TRAIN_AND_EVAL = (
     "loss",
     "accuracy",
     "rewards/margins",
@@ -28,8 +30,8 @@ _SHARED = (
     "loss_tokens",
 )
 _REWARDS = ("reward", "unscored", "unscored_no_opinion", "unscored_failed", "unscored_diverged")
-_EVALUATED_ANSWERS = (*(f"eval/{name}" for name in _REWARDS), "eval/completions/mean_length")
-_TRAINED_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "train/frac_reward_zero_std")
+_EVAL_ROLLOUTS = (*(f"eval/{name}" for name in _REWARDS), "eval/completions/mean_length")
+_TRAIN_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "train/frac_reward_zero_std")
 _ONLINE = (
     "train/completions/mean_length",
     "train/completions/clipped_ratio",
@@ -40,7 +42,7 @@ _ONLINE = (
     "time/rewards_s",
 )
 METRIC_NAMES = (
-    *(f"{part}/{name}" for part in ("train", "eval") for name in _SHARED),
+    *(f"{part}/{name}" for part in ("train", "eval") for name in _TRAIN_AND_EVAL),
     "eval/perplexity",
     "train/grad_norm",
     "train/learning_rate",
@@ -57,8 +59,8 @@ METRIC_NAMES = (
     "memory/device_allocated_gib",
     "memory/device_peak_gib",
     "memory/device_reserved_gib",
-    *_EVALUATED_ANSWERS,
-    *_TRAINED_REWARDS,
+    *_EVAL_ROLLOUTS,
+    *_TRAIN_REWARDS,
     *_ONLINE,
 )
 """All metrics that metrics.jsonl can contain. Which ones depends on the objective, device, precision and evaluation.
@@ -74,11 +76,11 @@ def list_run_metrics(config: TrainConfig) -> list[str]:
     if not config.data.has_evaluation:
         omitted |= evaluation
     if not rollout:
-        omitted.update(_EVALUATED_ANSWERS)
+        omitted.update(_EVAL_ROLLOUTS)
     if not (is_online and rollout and (rollout.rewards or rollout.converses)):
-        omitted.update(_TRAINED_REWARDS)
-    if is_online:  # its evaluation only rates answers
-        omitted |= evaluation - {"eval/loss", *_EVALUATED_ANSWERS}
+        omitted.update(_TRAIN_REWARDS)
+    if is_online:  # its evaluation only computes rewards
+        omitted |= evaluation - {"eval/loss", *_EVAL_ROLLOUTS}
     else:
         omitted.update(_ONLINE)
     dataset_names = () if is_online else config.data.eval_names
@@ -109,11 +111,11 @@ class EventsWriter:
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / EVENTS_FILE
 
-    def write(self, phase: str, **details: Any) -> None:
+    def write(self, phase: str, **details: JsonValue) -> None:
         """Appends a line for a phase that begins now."""
         self.write_message(phase=phase, **details)
 
-    def write_message(self, **details: Any) -> None:
+    def write_message(self, **details: JsonValue) -> None:
         """Appends a line that does not change the phase, such as one with the key `warning`."""
         with self._path.open("a") as file:
             file.write(json.dumps({**details, "time": round(time.time(), 3)}) + "\n")
@@ -125,20 +127,20 @@ class JsonlTail:
     def __init__(self, path: Path, *, from_start: bool) -> None:
         self._path = path
         self._offset = 0
-        self._file = 0
+        self._inode = 0
         if not from_start and path.is_file():
             status = path.stat()
             self._offset = status.st_size
-            self._file = status.st_ino
+            self._inode = status.st_ino
 
     def read(self) -> list[dict[str, Any]]:
         """Returns the lines that were added since the last call."""
         try:
             with self._path.open("rb") as file:
                 status = os.fstat(file.fileno())
-                if status.st_ino != self._file or status.st_size < self._offset:
+                if status.st_ino != self._inode or status.st_size < self._offset:
                     self._offset = 0
-                    self._file = status.st_ino
+                    self._inode = status.st_ino
                 file.seek(self._offset)
                 text = file.read()
         except FileNotFoundError:

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -22,7 +22,7 @@ from raylm.utils.formatting import format_duration
 logger = logging.getLogger(__name__)
 
 OPEN_END = 10**9
-"""Number of steps of a session (training/session.py), whose end is unknown."""
+"""Number of steps of a `raylm.Session`, whose end is unknown."""
 POLL_S = 0.5
 FIRST_INTERVAL_S = 5.0
 """Seconds between the first log lines. Each interval is twice as long as the previous one, up to a maximum."""
@@ -30,9 +30,9 @@ FIRST_INTERVAL_S = 5.0
 
 @contextmanager
 def show_progress(
-    state: Callable[[], Sequence[str]], stream: TextIO | None = None, *, max_interval_s: float = 60.0
+    get_lines: Callable[[], Sequence[str]], stream: TextIO | None = None, *, max_interval_s: float = 60.0
 ) -> Iterator[None]:
-    """Shows the lines that `state` returns until the block ends, by default on stderr. The last lines stay visible.
+    """Shows the lines that `get_lines` returns until the block ends, by default on stderr. The last lines stay visible.
 
     max_interval_s: maximum time between log lines, if the stream is not a terminal.
     """
@@ -43,7 +43,7 @@ def show_progress(
     def follow() -> None:
         while True:
             is_last = stop.wait(POLL_S)
-            show(state(), is_last)
+            show(get_lines(), is_last)
             if is_last:
                 return
 
@@ -71,18 +71,17 @@ def show_phases(first: str) -> Iterator[Callable[[str], None]]:
         yield begin
 
 
-def watch_run(run_dir: Path, stream: TextIO | None = None) -> Any:
+def watch_run(run_dir: Path, stream: TextIO | None = None) -> AbstractContextManager[None]:
     """Shows the progress of a run until the block ends."""
-    return show_progress(_RunProgress(run_dir).lines, stream)
+    return show_progress(_RunProgress(run_dir).read_lines, stream)
 
 
 class _RunProgress:
     """Reads the progress of a run from its files."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._events, self._metrics = (
-            JsonlTail(run_dir / name, from_start=False) for name in (EVENTS_FILE, METRICS_FILE)
-        )
+        self._events = JsonlTail(run_dir / EVENTS_FILE, from_start=False)
+        self._metrics = JsonlTail(run_dir / METRICS_FILE, from_start=False)
         self._start = JsonlTail(RunDir(run_dir).start / EVENTS_FILE, from_start=True)
         self._worker_log = WorkerLog()
         self._started = time.monotonic()
@@ -96,53 +95,71 @@ class _RunProgress:
         self._reward: float | None = None
         self._shown: dict[str, int] = {}
         """Last step that was shown for each loss. Empty until the workers start: earlier lines are of previous
-        sessions."""
+        attempts."""
 
-    def lines(self) -> list[str]:
+    def read_lines(self) -> list[str]:
         """Returns the progress in one line. Logs evaluation results as they arrive."""
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
         for event in [*self._start.read(), *self._events.read()]:
             self._worker_log.show(event)
-            if "phase" not in event:
-                continue
-            self._phase = event["phase"]
-            self._num_steps = event.get("num_steps", self._num_steps)
-            self._takes_steps = event.get("step", self._num_steps) < self._num_steps
-            self._model = event.get("model") or ""
-            self._ended = time.monotonic() if "model" in event else None  # the last event of a run
-            if "workers" in event:
-                self._shown = {"train/loss": event["step"], "eval/loss": event["step"] or -1}
+            if "phase" in event:
+                self._begin_phase(event)
         for line in metrics:
             self._reward = line.get("train/reward", self._reward)
             if self._is_new(line, "train/loss"):
                 self._newest = line
             if self._is_new(line, "eval/loss"):
-                names = {"evaluation loss": "loss", "perplexity": "perplexity", "accuracy": "accuracy"}
-                if "eval/reward" in line:  # the loss is the negative reward
-                    names = {"evaluation reward": "reward"}
-                values = {name: line.get(f"eval/{key}") for name, key in names.items()}
-                shown = [f"{name} {value:.4g}" for name, value in values.items() if value is not None]
-                logger.info("step %d: %s", line["step"], ", ".join(shown))
+                _log_evaluation(line)
+        return [self._format_progress()]
+
+    def _begin_phase(self, event: dict[str, Any]) -> None:
+        self._phase = event["phase"]
+        self._num_steps = event.get("num_steps", self._num_steps)
+        self._takes_steps = event.get("step", self._num_steps) < self._num_steps
+        self._model = event.get("model") or ""
+        self._ended = time.monotonic() if "model" in event else None  # the last event of a run
+        if "workers" in event:
+            self._shown = {"train/loss": event["step"], "eval/loss": event["step"] or -1}
+
+    def _format_progress(self) -> str:
         elapsed = f"{format_duration((self._ended or time.monotonic()) - self._started)} elapsed"
         if not self._newest:
-            return [f"{self._phase}  {elapsed}"]
+            return f"{self._phase}  {elapsed}"
         step = self._newest["step"]
-        left = [f"{format_duration((self._num_steps - step) * self._newest['train/step_s'])} left"]
-        total, left = (f"/{self._num_steps}", left) if self._num_steps < OPEN_END else ("", [])
+        has_end = self._num_steps < OPEN_END
         values = {name: self._newest.get(f"train/{name}") for name in ("loss", "accuracy")}
-        if self._reward is not None:  # the loss of a policy gradient says nothing
+        if self._reward is not None:  # the loss of a policy gradient does not show progress
             values = {"reward": self._reward}
-        shown = [f"{name} {value:.4g}" for name, value in values.items() if value is not None]
-        parts = [f"step {step}{total}", *shown, elapsed]
-        if not self._takes_steps:  # the phase is first, because a narrow terminal hides the end of the line
-            return ["  ".join([self._phase, *parts, *([f"model: {self._model}"] if self._model else [])])]
-        return ["  ".join([*parts, *left, *([] if self._phase == "training" else [f"({self._phase})"])])]
+        total = f"/{self._num_steps}" if has_end else ""
+        parts = [f"step {step}{total}", *_format_values(values), elapsed]
+        if not self._takes_steps:
+            parts.insert(0, self._phase)  # first, because a narrow terminal hides the end of the line
+            if self._model:
+                parts.append(f"model: {self._model}")
+            return "  ".join(parts)
+        if has_end:
+            parts.append(f"{format_duration((self._num_steps - step) * self._newest['train/step_s'])} left")
+        if self._phase != "training":
+            parts.append(f"({self._phase})")
+        return "  ".join(parts)
 
     def _is_new(self, line: dict[str, Any], loss: str) -> bool:
         if loss not in line or line["step"] <= self._shown.get(loss, math.inf):
             return False
         self._shown[loss] = line["step"]
         return True
+
+
+def _log_evaluation(line: dict[str, Any]) -> None:
+    keys = {"evaluation loss": "loss", "perplexity": "perplexity", "accuracy": "accuracy"}
+    if "eval/reward" in line:  # the loss is the negative reward
+        keys = {"evaluation reward": "reward"}
+    values = {name: line.get(f"eval/{key}") for name, key in keys.items()}
+    logger.info("step %d: %s", line["step"], ", ".join(_format_values(values)))
+
+
+def _format_values(values: dict[str, float | None]) -> list[str]:
+    return [f"{name} {value:.4g}" for name, value in values.items() if value is not None]
 
 
 def _draw_on(terminal: TextIO) -> Callable[[Sequence[str], bool], None]:
@@ -169,9 +186,9 @@ def _log_at_intervals(max_interval_s: float) -> Callable[[Sequence[str], bool], 
 
     def show(lines: Sequence[str], is_last: bool) -> None:
         nonlocal due, interval, phases, logged
-        former = phases
+        previous_phases = phases
         phases = [re.sub(r"\d+", "", line.partition("  ")[0]) for line in lines]
-        if phases != former or (is_last and lines != logged) or time.monotonic() >= due:
+        if phases != previous_phases or (is_last and lines != logged) or time.monotonic() >= due:
             interval = min(2 * interval, max_interval_s)
             due = time.monotonic() + interval
             logged = lines

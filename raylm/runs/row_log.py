@@ -21,24 +21,30 @@ TRAINED = np.dtype([("step", "<u4"), ("row", ROW_ORIGIN), ("loss", "<f4")])
 """A row in a step (from 1). loss: in nats, the mean over its labels, or that of the pair."""
 
 
-_BEFORE, _MIN_JUMP = 10, 1.5
-"""Number of steps with which a step is compared, and the ratio from which on its value is conspicuous."""
+_SPIKE_WINDOW = 10
+"""Number of previous steps with which a step is compared."""
+_MIN_SPIKE_RATIO = 1.5
+"""Ratio to the median of these steps above which a value is a spike."""
 
 
 class OutlierRow(NamedTuple):
-    """A row that has raised the loss. record: the first one, or the first one whose loss was not finite. copies: number
-    of rows with the same tokens. excess: the losses above the mean of their steps, summed over all copies and epochs;
-    infinite if a loss was not finite."""
+    """A row that has raised the loss."""
 
     record: np.void
+    """Its first record, or the first one whose loss was not finite."""
     copies: int
+    """Number of rows with the same tokens."""
     excess: float
+    """The losses above the mean of their steps, summed over all copies and epochs. Infinite if one was not finite."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """The steps after `first_step` up to `last_step`, which one group of workers has taken last. last_step: None for
-    the newest group. folder: has their rows."""
+    """The steps after `first_step` up to `last_step`, which one group of workers has taken last.
+
+    last_step: None for the newest group.
+    folder: contains the records of their rows.
+    """
 
     attempt: Attempt
     first_step: int
@@ -65,7 +71,7 @@ def read_trained_rows(run: RunDir) -> np.ndarray:
     _, numbers = _number_files(stages)
     parts = [np.zeros(0, TRAINED)]
     for stage in stages:
-        is_online = bool(stage.attempt.identity.get("rollout"))  # the record then names a row of a round
+        is_online = bool(stage.attempt.identity.get("rollout"))  # the record then names a row of a generation batch
         for file in sorted(stage.folder.iterdir()):
             content = file.read_bytes()  # a kill can leave an incomplete record
             records = np.frombuffer(content[: len(content) // TRAINED.itemsize * TRAINED.itemsize], TRAINED)
@@ -103,7 +109,7 @@ def sort_by_loss(records: np.ndarray) -> np.ndarray:
 
 def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
     """Returns the rows that have raised the loss most. Copies of a row count together, because a wrong row that occurs
-    often is soon learned, and then has a low loss. records: see trained_rows."""
+    often is soon learned, and then has a low loss. records: see `read_trained_rows`."""
     if not len(records):
         return []
     _, step = np.unique(records["step"], return_inverse=True)
@@ -113,13 +119,13 @@ def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
     excess = np.where(is_finite, np.maximum(losses - means[step], 0), np.inf)
     _, first, content = np.unique(records["row"]["digest"], return_index=True, return_inverse=True)
     sums = np.bincount(content, excess)
-    found = []
+    outliers = []
     for number in np.argsort(-sums)[:count]:
         copies = len(np.unique(records["row"][content == number]))
         diverged = np.flatnonzero((content == number) & ~is_finite)
         record = records[diverged[0] if len(diverged) else first[number]]
-        found.append(OutlierRow(record, copies, float(sums[number])))
-    return found
+        outliers.append(OutlierRow(record, copies, float(sums[number])))
+    return outliers
 
 
 def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:
@@ -138,11 +144,11 @@ def get_row_numbers(rows: np.ndarray) -> np.ndarray:
 
 def find_spikes(metrics: Sequence[Mapping[str, Any]], count: int = 3) -> list[dict[str, Any]]:
     """Returns the steps whose loss or gradient norm was far above the median of the steps before, the largest first."""
-    found = []
+    spikes = []
     for key, name in (("train/loss", "loss"), ("train/grad_norm", "gradient norm")):
-        lines = [(line["step"], line[key]) for line in metrics if key in line]
-        for place, (step, value) in enumerate(lines[_BEFORE:], _BEFORE):
-            usual = median(former for _, former in lines[place - _BEFORE : place])
-            if value > _MIN_JUMP * usual > 0:
-                found.append({"step": step, "metric": name, "value": value, "usual": usual})
-    return sorted(found, key=lambda one: -one["value"] / one["usual"])[:count]
+        points = [(line["step"], line[key]) for line in metrics if key in line]
+        for index, (step, value) in enumerate(points[_SPIKE_WINDOW:], _SPIKE_WINDOW):
+            usual = median(previous for _, previous in points[index - _SPIKE_WINDOW : index])
+            if value > _MIN_SPIKE_RATIO * usual > 0:
+                spikes.append({"step": step, "metric": name, "value": value, "usual": usual})
+    return sorted(spikes, key=lambda spike: -spike["value"] / spike["usual"])[:count]

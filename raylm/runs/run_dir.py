@@ -55,9 +55,9 @@ class RunDir:
 
     path: Path
     token: str = ""
-    """A new random text for each process that opens the run directory."""
-    address: str | None = None
-    """Address of the results in object storage, if each node has a run directory of its own
+    """A new random string for each process that opens the run directory."""
+    uri: str | None = None
+    """URI of the results in object storage, if each node has a run directory of its own
     (training/launch/file_sync.py)."""
 
     start = _Path("raylm-start")
@@ -79,9 +79,9 @@ class RunDir:
     rows = _Path("rows")
     """Folder with the rows of each step and their losses (runs/row_log.py)."""
     rollouts = _Path("rollouts")
-    """Folder with the generated answers of online training."""
+    """Folder with the rollouts of online training, one file per generation batch."""
     completions = _Path("completions.jsonl")
-    """Answers to rows of `data.eval`, before and after the training."""
+    """File with completions for rows of `data.eval`, before and after the training."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""
     failure = _Path("failure.txt")
@@ -92,7 +92,7 @@ class RunDir:
     """Folder with the heartbeats of the workers."""
 
     @property
-    def session(self) -> Path:
+    def attempt_marker(self) -> Path:
         """Empty file that proves to workers on other nodes that they see this run directory, and not an older folder
         with the same path."""
         return self.ranks / f"attempt-{self.token}"
@@ -140,19 +140,21 @@ def delete_run(path: Path, *, keep: Iterable[str] = ()) -> None:
     """Deletes all files that raylm has written into a run directory. Files of the user are kept, also those next to
     exported models and checkpoints. keep: names of further files to keep."""
     (path / _DELETING).touch()
-    for name in (name for name in _NAMES if name not in keep):
-        inner = path / name
+    for name in _NAMES:
+        if name in keep:
+            continue
+        entry = path / name
         if name in _CHECKPOINT_FOLDERS:
-            folders = list_checkpoint_folders(inner)
+            folders = list_checkpoint_folders(entry)
             # A name of `Session.save` would otherwise mean a checkpoint of the next run.
-            links = [link for link in inner.glob("*") if link.is_symlink() and inner / link.readlink() in folders]
-            _delete([*links, *folders, *inner.glob(".step-*")])
-        elif name in _MODEL_FOLDERS and inner.is_dir():
-            _delete(list_model_files(inner))
+            links = [link for link in entry.glob("*") if link.is_symlink() and entry / link.readlink() in folders]
+            _delete([*links, *folders, *entry.glob(".step-*")])
+        elif name in _MODEL_FOLDERS and entry.is_dir():
+            _delete(list_model_files(entry))
         else:
-            _delete([inner])
-        if inner.is_dir() and not inner.is_symlink() and not any(inner.iterdir()):  # a link can lead to a larger disk
-            inner.rmdir()
+            _delete([entry])
+        if entry.is_dir() and not entry.is_symlink() and not any(entry.iterdir()):  # a link can lead to a larger disk
+            entry.rmdir()
         _delete(path.glob(f".{name}.*[0-9]"))  # incomplete files of a killed process
     (path / _DELETING).unlink()
 
@@ -175,7 +177,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
     if path.is_absolute():
         return path
     if config.run.storage_path and get_scheme(config.run.storage_path):
-        return _local_base(config.run.storage_path) / path
+        return _get_local_base(config.run.storage_path) / path
     if config.run.storage_path:
         base = Path(config.run.storage_path).expanduser()
         if not base.is_absolute():
@@ -193,13 +195,13 @@ def locate_run_dir(config: TrainConfig) -> Path:
 
 
 def resolve_storage_uri(config: TrainConfig) -> str | None:
-    """Returns the address of the results in object storage, or None if `run.storage_path` is no address. Raises
+    """Returns the URI of the results in object storage, or None if `run.storage_path` is not a URI. Raises
     RunDirError if `run.dir` is not relative to it."""
     storage = config.run.storage_path
     if not storage or not get_scheme(storage):
         return None
     path = locate_run_dir(config)
-    base = _local_base(storage)
+    base = _get_local_base(storage)
     if not path.is_relative_to(base):
         raise RunDirError(
             "run.dir",
@@ -209,8 +211,8 @@ def resolve_storage_uri(config: TrainConfig) -> str | None:
     return join_url(storage, path.relative_to(base).as_posix())
 
 
-def _local_base(storage: str) -> Path:
-    """Returns the folder for the run directories of the nodes that belong to an address."""
+def _get_local_base(storage: str) -> Path:
+    """Returns the local folder with the run directories whose results are stored below a URI."""
     return get_user_cache("runs") / hashlib.sha256(storage.encode()).hexdigest()[:8]
 
 
@@ -250,8 +252,12 @@ def check_run_dir(config: TrainConfig) -> RunDir:
 def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
     """Raises RunDirError if the start of the run would delete its base model, adapter or data."""
     sources = [*config.data.train, *config.data.eval]
-    inputs = [config.model.path, config.data.template, *(path for one in sources for path in (one.path, one.template))]
-    inputs += [config.lora_or_default.adapter, config.rollout.replay if config.rollout else None]
+    inputs = [config.model.path, config.data.template]
+    for source in sources:
+        inputs += [source.path, source.template]
+    inputs.append(config.lora_or_default.adapter)
+    if config.rollout:
+        inputs.append(config.rollout.replay)
     for name in filter(None, inputs):
         path = Path(name).expanduser().resolve()
         if path.is_relative_to(run_dir.resolve()):
@@ -303,8 +309,8 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
 
 
 def begin_run(config: TrainConfig, run: RunDir) -> None:
-    """Deletes the earlier run, unless this one resumes it, and requests to stop it. Writes config.yaml. Called after
-    all checks."""
+    """Deletes the earlier run, unless this one resumes it, and removes old requests to stop or pause. Writes
+    config.yaml. Called after all checks."""
     if not config.training.resume:
         delete_run(run.path, keep=("ranks", run.start.name))
     for file in (run.failure, run.stopped, run.stuck, run.path / STOP_FILE, run.path / PAUSE_FILE):

@@ -1,4 +1,4 @@
-"""Brings the log of training workers and their actors to events.jsonl and to the console of the driver.
+"""Forwards the log of training workers and their actors to events.jsonl and to the console of the driver.
 
 Ray can forward the whole output of its processes, but most of it is noise, and it would be in no file of the run. So a
 worker appends its log records to events.jsonl, which the driver reads anyway (runs/progress.py).
@@ -11,24 +11,24 @@ import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 from raylm.runs.metrics import EventsWriter
 
 logger = logging.getLogger(__name__)
 
-_OWN_HANDLERS = ("transformers",)
+_SEPARATE_LOGGERS = ("transformers",)
 """Loggers that do not pass their records on to the root logger."""
 
 
 @contextmanager
 def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None]:
-    """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 the notes of raylm.
+    """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 raylm's INFO messages.
 
     is_driver: whether the worker runs in the driver, which prints them itself.
     """
     handler = _EventsHandler(run_dir, rank)
-    separate = [log for log in map(logging.getLogger, _OWN_HANDLERS) if not log.propagate]
+    separate = [log for log in map(logging.getLogger, _SEPARATE_LOGGERS) if not log.propagate]
     loggers = [logging.root, *separate]
     for log in loggers:
         log.addHandler(handler)
@@ -60,7 +60,7 @@ class WorkerLog:
 
     def show(self, event: Mapping[str, Any]) -> None:
         """Logs a line of events.jsonl if it has a message of another process."""
-        if event.get("process") == _process_name():
+        if event.get("process") == _get_process_name():
             return
         if "info" in event:
             logger.info("%s%s", self._prefix, event["info"])
@@ -80,17 +80,25 @@ class _EventsHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         is_warning = record.levelno >= logging.WARNING
-        is_note = self._rank == 0 and record.name.startswith("raylm.") and record.name != "raylm.runs.progress"
-        if record.name == logger.name or not (is_warning or is_note):
+        is_info = self._rank == 0 and record.name.startswith("raylm.") and record.name != "raylm.runs.progress"
+        if record.name == logger.name or not (is_warning or is_info):
             return
         with suppress(OSError, TypeError, ValueError):  # a full disk, or arguments that do not fit the message
             message = {"warning" if is_warning else "info": self.format(record)}
-            self._events.write_message(**message, **self._actor, rank=self._rank, process=_process_name())
+            self._events.write_message(**message, **self._actor, rank=self._rank, process=_get_process_name())
 
 
-def _log_warning(message: Warning | str, category: type[Warning], *_: Any, **__: Any) -> None:
+def _log_warning(
+    message: Warning | str,
+    category: type[Warning],
+    filename: str,
+    lineno: int,
+    file: TextIO | None = None,
+    line: str | None = None,
+) -> None:
+    """Replaces `warnings.showwarning`."""
     logging.getLogger("py.warnings").warning("%s: %s", category.__name__, message)
 
 
-def _process_name() -> str:
+def _get_process_name() -> str:
     return f"{socket.gethostname()}:{os.getpid()}"

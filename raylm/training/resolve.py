@@ -67,7 +67,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     deadline = None if max_time_s is None else time.time() + max_time_s
     config = make_paths_absolute(config)
     _check_settings(config)
-    run = RunDir(Path(config.run.dir), address=resolve_storage_uri(config))
+    run = RunDir(Path(config.run.dir), uri=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
     config = pin_dates(config, read_earlier_fingerprint(config, run), now=now or datetime.now(UTC))

@@ -6,10 +6,10 @@ tensors. Frozen weights are not in the state, because the base model has them. E
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import SavedState
@@ -24,7 +24,9 @@ EMA = "ema"
 class Piece:
     """Consecutive elements of a tensor in row-major order.
 
-    values: the elements, in any shape. start: index of the first element. shape: shape of the full tensor.
+    values: the elements, in any shape.
+    start: index of the first element.
+    shape: shape of the full tensor.
     """
 
     values: Tensor
@@ -54,7 +56,7 @@ def assign_owners(sizes: Mapping[str, int], world_size: int) -> dict[str, int]:
     return owners
 
 
-def collect_state(trainable: NamedParameters, optimizer: Any) -> dict[str, Tensor]:
+def collect_state(trainable: NamedParameters, optimizer: Optimizer) -> dict[str, Tensor]:
     """Returns the state without copying tensors. The caller must copy or write them before the next step."""
     state: dict[str, Tensor] = {}
     for name, parameter in trainable:
@@ -89,7 +91,12 @@ def _read_full(state: State, name: str, parameter: nn.Parameter) -> Tensor:
 
 @torch.no_grad()
 def restore_state(
-    trainable: NamedParameters, optimizer: Any, state: State, *, read: ReadTensor = _read_full, only: str | None = None
+    trainable: NamedParameters,
+    optimizer: Optimizer,
+    state: State,
+    *,
+    read: ReadTensor = _read_full,
+    only: str | None = None,
 ) -> None:
     """Restores weights and optimizer state. only: restores only optimizer tensors with this key.
 
@@ -118,9 +125,9 @@ def list_optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str
     """Returns the names of optimizer tensors: name of the parameter -> key in the optimizer -> name in the state."""
     slots: dict[str, dict[str, str]] = {}
     for key in state:
-        kind, _, rest = key.partition("/")
+        kind, _, path = key.partition("/")
         if kind == "optimizer":
-            name, _, slot = rest.rpartition("/")
+            name, _, slot = path.rpartition("/")
             slots.setdefault(name, {})[slot] = key
     return slots
 

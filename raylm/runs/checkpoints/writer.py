@@ -61,9 +61,17 @@ class CheckpointWriter:
         send: Callable[[Path], None] | None = None,
         step_file: Path | None = None,
     ) -> None:
-        """token: a new random text, the same on all ranks. durable: whether checkpoints must survive this process, and
-        have digests. keep_last: number of checkpoints to keep, None for all. send: moves a file to the node of rank 0,
-        if this rank does not share a folder with it. step_file: gets the step of each complete checkpoint."""
+        """Deletes the incomplete checkpoints in `root`, on rank 0.
+
+        token: a new random string, the same on all ranks.
+        asynchronous: whether `save` returns before the checkpoint is written.
+        durable: whether checkpoints must survive this process, and have digests.
+        keep_last: number of checkpoints to keep, None for all.
+        keep_best: whether the best checkpoint is kept in addition.
+        mirror: gets a copy of each checkpoint.
+        send: moves a file to the node of rank 0, if this rank does not share a folder with it.
+        step_file: gets the step of each complete checkpoint.
+        """
         self._step_file = step_file
         self._send = send
         self._durable = durable
@@ -116,7 +124,7 @@ class CheckpointWriter:
         target = self._root / format_checkpoint_name(meta.step)
         scratch = self._root / f".{target.name}.{self._token}"
         try:
-            self._write_own(scratch, tensors, shapes)
+            self._write_rank_file(scratch, tensors, shapes)
             if self._rank == 0:
                 self._complete(scratch, target, meta)
                 if self._step_file is not None:
@@ -134,7 +142,7 @@ class CheckpointWriter:
                 "Earlier checkpoints are kept. Free disk space and continue with training.resume=auto.",
             )
 
-    def _write_own(self, scratch: Path, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]) -> None:
+    def _write_rank_file(self, scratch: Path, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]) -> None:
         """Writes the file of this rank, then a JSON file that tells rank 0 that it is complete, or which error
         occurred."""
         from safetensors.torch import save_file
@@ -143,34 +151,34 @@ class CheckpointWriter:
         name = format_state_file_name(self._rank, self._world_size)
         try:
             save_file(tensors, scratch / name)
-            entry: dict[str, Any] = {"bytes": (scratch / name).stat().st_size}
+            entry: dict[str, int | str] = {"bytes": (scratch / name).stat().st_size}
             if self._durable:
                 _flush(scratch / name)
                 entry["sha256"] = compute_sha256(scratch / name)
-            note: dict[str, Any] = {"files": {name: entry}, "shapes": shapes}
+            report: dict[str, Any] = {"files": {name: entry}, "shapes": shapes}
         except Exception as error:
-            note = {"error": str(error)}
+            report = {"error": str(error)}
             raise
         finally:
-            write_atomically(scratch / f"{name}.json", json.dumps(note))
+            write_atomically(scratch / f"{name}.json", json.dumps(report))
             if self._send:
                 for file in (scratch / name, scratch / f"{name}.json"):
                     if file.exists():
                         self._send(file)
 
     def _complete(self, scratch: Path, target: Path, meta: CheckpointMeta) -> None:
-        until = time.monotonic() + MAX_WAIT_S
+        deadline = time.monotonic() + MAX_WAIT_S
         for rank in range(self._world_size):
             path = scratch / f"{format_state_file_name(rank, self._world_size)}.json"
             while not path.exists():
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise OSError(f"rank {rank} has not written its file")
                 time.sleep(_POLL_S)
-            note = json.loads(path.read_text())
-            if "error" in note:
-                raise OSError(f"rank {rank}: {note['error']}")
+            report = json.loads(path.read_text())
+            if "error" in report:
+                raise OSError(f"rank {rank}: {report['error']}")
             path.unlink()
-            meta = replace(meta, files=meta.files | note["files"], shapes=meta.shapes | note["shapes"])
+            meta = replace(meta, files=meta.files | report["files"], shapes=meta.shapes | report["shapes"])
         (scratch / META_FILE).write_text(json.dumps(asdict(meta), indent=1))
         _flush(scratch / META_FILE)
         with contextlib.suppress(OSError):  # some shared file systems cannot flush a folder

@@ -1,4 +1,4 @@
-"""`raylm explain`: what a run has trained on in a step, when it has trained a row, and which rows it learned badly.
+"""`raylm explain`: what a run has trained on in a step, when it has trained on a row, and which rows have a high loss.
 
 Needs the run directory and the data files, but no Ray and no model.
 """
@@ -12,15 +12,15 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
 from raylm.data.preview import decode_tokens, mark_trained
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import list_files, name_files
+from raylm.data.sources.readers import RawRow, read_rows
+from raylm.data.sources.resolve import SourceFile, list_files, name_files
 from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
 from raylm.errors import DataError, RunDirError
 from raylm.models.folder import resolve_model_folder
@@ -37,26 +37,29 @@ from raylm.runs.row_log import (
 )
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 _ROW = re.compile(r": (?:(?:instance|row) (\d+))?(?: ?\(?line (\d+)\)?)?$")
-"""The end of the place of a row (data/sources/readers.py)."""
+"""The end of the location of a row (data/sources/readers.py)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExplainedRow:
-    """A row in a step of a run, or one of the answers to it.
-
-    step: from 1. row: file and line, such as `data.jsonl:57`; the number of the row if the file has no lines, or only
-    one. loss: in nats, the mean over its labels, or that of the pair; None if it was not trained. text: as the model
-    saw it, with ⟦ ⟧ around the trained tokens. copies: number of rows with the same tokens. reward: of an answer in
-    online training; None if it has none.
-    """
+    """A row in a step of a run, or one of its rollouts in online training."""
 
     step: int
+    """The step, from 1."""
     row: str
+    """File and line, such as `data.jsonl:57`. The number of the row if the file has no lines, or only one."""
     loss: float | None
+    """Mean loss of its labels in nats, or the loss of the pair. None if it was not trained on."""
     text: str
+    """The text as the model saw it, with ⟦ ⟧ around the trained tokens."""
     copies: int = 1
+    """Number of rows with the same tokens."""
     reward: float | None = None
+    """Reward of a rollout. None if it has none."""
 
 
 def explain_run(
@@ -77,7 +80,7 @@ def explain_run(
             str(run_dir), "has no record of its rows.", "It has taken no step, or is of an older version."
         )
     config = stages[-1].attempt.load_config()
-    # A step of online training has no records if all its answers have the same reward.
+    # A step of online training has no records if all its rollouts have the same reward.
     steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run_dir) if "train/loss" in line)]
     if not steps:
         raise RunDirError(str(run_dir), "has taken no step yet.")
@@ -85,45 +88,45 @@ def explain_run(
         raise RunDirError(str(run_dir), f"has no step {step}.", f"It has the steps {min(steps)} to {max(steps)}.")
     if config.objective.is_online:
         assert config.rollout is not None
-        rounds = RunDir(Path(config.rollout.replay or run_dir)).rollouts
-        found = _explain_answers(_read_answers(rounds, records), step, row, count)
+        folder = RunDir(Path(config.rollout.replay or run_dir)).rollouts
+        explained = _explain_rollouts(_read_rollouts(folder, records), step, row, count)
     else:
-        found = _explain_rows(run, config, records, step, row, count)
-    if not found:
+        explained = _explain_rows(run, config, records, step, row, count)
+    if not explained:
         raise DataError(str(row), "was not trained.", f"See rejected.jsonl and data.json in {run_dir}.")
-    return found
+    return explained
 
 
 def _explain_rows(
     run: RunDir, config: TrainConfig, records: np.ndarray, step: int | None, row: str | None, count: int
 ) -> list[ExplainedRow]:
     paths = list_row_files(run)
-    places = records["row"]
+    origins = records["row"]
     copies = [1] * len(records)
     if row is not None:
         name, _, number = row.rpartition(":")
-        files = [place for place, path in enumerate(paths) if _names_file(name, path)]
+        files = [index for index, path in enumerate(paths) if _matches_file(name, path)]
         if not files or not number.isdecimal():
-            (example,) = format_row_names(run, places[:1])
+            (example,) = format_row_names(run, origins[:1])
             raise DataError(row, "is not a row of this run.", f"Write FILE:LINE, such as {example}.")
-        chosen = records[np.isin(places["file"], files) & (get_row_numbers(places) == int(number))]
+        chosen = records[np.isin(origins["file"], files) & (get_row_numbers(origins) == int(number))]
     elif step is not None:
         chosen = records[records["step"] == step]
         chosen = sort_by_loss(chosen)[:count]
     else:
-        loudest = find_outlier_rows(records, count)
-        chosen = np.array([one.record for one in loudest])
-        copies = [one.copies for one in loudest]
+        outliers = find_outlier_rows(records, count)
+        chosen = np.array([outlier.record for outlier in outliers])
+        copies = [outlier.copies for outlier in outliers]
     texts = _read_texts(config, paths, chosen["row"])
     return [
         ExplainedRow(
-            step=int(one["step"]),
+            step=int(record["step"]),
             row=name,
-            loss=float(one["loss"]),
-            text=texts.get(one["row"].tobytes(), "(the file has changed: this row had other tokens)"),
+            loss=float(record["loss"]),
+            text=texts.get(record["row"].tobytes(), "(the file has changed: this row had other tokens)"),
             copies=number,
         )
-        for one, name, number in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False)
+        for record, name, number in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False)
     ]
 
 
@@ -136,32 +139,43 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     files = list_files(config.data.train)
     tokenizer = source.load()
     texts = dict[bytes, str]()
-    rows_of = build_row_tokenizer(files, config.data, source, tokenizer)
+    encoder = build_row_tokenizer(files, config.data, source, tokenizer)
     for number, (file, name) in enumerate(zip(files, name_files(files), strict=True)):
-        wanted = rows[[paths[one] == name for one in rows["file"]]]
-        left = set(wanted["index"].tolist())
-        found = []
-        for raw in read_rows(file.path, file.options) if left else ():
-            if raw.index in left:
-                found.append(raw)
-                left.remove(raw.index)
-            if not left:
-                break
-        for line in rows_of.tokenize(build_raw_table(number, found)).to_pylist():
-            for one in wanted[wanted["index"] == line["index"]]:
-                if one["digest"] == line["digest"] % 2**32:
-                    parts = [
-                        slice(line["first"] or None),
-                        *([slice(line["first"], None)] if line["kind"] == PAIRS else []),
-                    ]
-                    texts[one.tobytes()] = "\n".join(
-                        mark_trained(decode_tokens(tokenizer, line["input_ids"][part]), line["loss_mask"][part])
-                        for part in parts
-                    )
+        wanted = rows[[paths[file_number] == name for file_number in rows["file"]]]
+        raw_rows = _read_selected_rows(file, set(wanted["index"].tolist()))
+        for line in encoder.tokenize(build_raw_table(number, raw_rows)).to_pylist():
+            for origin in wanted[wanted["index"] == line["index"]]:
+                if origin["digest"] == line["digest"] % 2**32:
+                    texts[origin.tobytes()] = _format_tokens(line, tokenizer)
     return texts
 
 
-def _names_file(name: str, path: str) -> bool:
+def _read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
+    """Returns the rows of a file with these indices. Stops reading after the last one."""
+    if not indices:
+        return []
+    remaining = set(indices)
+    rows = []
+    for row in read_rows(file.path, file.options):
+        if row.index in remaining:
+            rows.append(row)
+            remaining.remove(row.index)
+        if not remaining:
+            break
+    return rows
+
+
+def _format_tokens(line: dict[str, Any], tokenizer: "PreTrainedTokenizerBase") -> str:
+    """Returns the text of a tokenized row, with marks around the trained tokens. A pair has two sequences."""
+    parts = [slice(line["first"] or None)]
+    if line["kind"] == PAIRS:
+        parts.append(slice(line["first"], None))
+    return "\n".join(
+        mark_trained(decode_tokens(tokenizer, line["input_ids"][part]), line["loss_mask"][part]) for part in parts
+    )
+
+
+def _matches_file(name: str, path: str) -> bool:
     """Returns whether a name that the user has typed means a file: its path, or the last parts of its path."""
     if name and path in (name, str(Path(name).expanduser().resolve())):
         return True
@@ -169,72 +183,76 @@ def _names_file(name: str, path: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class _Answer:
-    """A recorded answer. path, number: file and number of its prompt."""
+class _RecordedRollout:
+    """A recorded rollout. path, number: file and row number of its prompt."""
 
     path: str
     number: int
     explained: ExplainedRow
 
 
-def _read_answers(rounds: Path, records: np.ndarray) -> list[_Answer]:
-    """Returns the answers of all recorded rounds. records: see `read_trained_rows`."""
-    places = zip(records["row"]["file"].tolist(), records["row"]["index"].tolist(), strict=True)
-    losses = dict(zip(places, records["loss"].tolist(), strict=True))
-    answers = []
-    for line in _round_lines(rounds):
-        path, _, number = _ROW.sub(_number, line["location"]).rpartition(":")
+def _read_rollouts(folder: Path, records: np.ndarray) -> list[_RecordedRollout]:
+    """Returns the rollouts of all generation batches in a folder. records: see `read_trained_rows`."""
+    positions = zip(records["row"]["file"].tolist(), records["row"]["index"].tolist(), strict=True)
+    losses = dict(zip(positions, records["loss"].tolist(), strict=True))
+    rollouts = []
+    for line in _iterate_rollout_rows(folder):
+        path, _, number = _ROW.sub(_format_row_number, line["location"]).rpartition(":")
         explained = ExplainedRow(
             step=line["step"] + 1,
             row=f"{path.rpartition('/')[2]}:{number}",
             loss=losses.get((line["step"], line["number"])),
-            text=f"{_prompt_of(line['prompt'])}\n⟦{line['text']}⟧",
+            text=f"{_extract_prompt_text(line['prompt'])}\n⟦{line['text']}⟧",
             reward=line["reward"] if math.isfinite(line["reward"]) else None,
         )
-        answers.append(_Answer(path, int(number), explained))
-    return answers
+        rollouts.append(_RecordedRollout(path, int(number), explained))
+    return rollouts
 
 
-def _explain_answers(answers: Sequence[_Answer], step: int | None, row: str | None, count: int) -> list[ExplainedRow]:
+def _explain_rollouts(
+    rollouts: Sequence[_RecordedRollout], step: int | None, row: str | None, count: int
+) -> list[ExplainedRow]:
     """Explains online training. A whole run is explained by the prompts with the lowest mean rewards, after those whose
-    answers never got one."""
+    rollouts never got one."""
     if step is not None:
-        return [answer.explained for answer in answers if answer.explained.step == step][:count]
+        return [rollout.explained for rollout in rollouts if rollout.explained.step == step][:count]
     if row is not None:
         name, _, number = row.rpartition(":")
         return [
-            answer.explained for answer in answers if str(answer.number) == number and _names_file(name, answer.path)
+            rollout.explained
+            for rollout in rollouts
+            if str(rollout.number) == number and _matches_file(name, rollout.path)
         ]
     prompts: dict[tuple[str, int], list[ExplainedRow]] = {}
-    for answer in answers:
-        prompts.setdefault((answer.path, answer.number), []).append(answer.explained)
+    for rollout in rollouts:
+        prompts.setdefault((rollout.path, rollout.number), []).append(rollout.explained)
     means = []
     for explained in prompts.values():
-        rewards = [answer.reward for answer in explained if answer.reward is not None]
+        rewards = [rollout.reward for rollout in explained if rollout.reward is not None]
         means.append(replace(explained[-1], reward=fmean(rewards) if rewards else None))
     return sorted(means, key=lambda prompt: -math.inf if prompt.reward is None else prompt.reward)[:count]
 
 
-def _round_lines(rounds: Path) -> Iterator[dict[str, Any]]:
-    """Yields the answers of all steps. `number`: of the row in its step."""
+def _iterate_rollout_rows(folder: Path) -> Iterator[dict[str, Any]]:
+    """Yields the first row of each recorded rollout. Its key `number` is the position of the row in its step."""
     from pyarrow import feather
 
-    for file in sorted(rounds.glob("batch-*.feather")):
+    for file in sorted(folder.glob("batch-*.feather")):
         table = feather.read_table(file, columns=["step", "group", "sample", "location", "prompt", "text", "reward"])
         numbers = Counter[int]()
-        known = set[tuple[int, int]]()
+        seen = set[tuple[int, int]]()
         for line in table.to_pylist():
             numbers[line["step"]] += 1
-            if (line["group"], line["sample"]) not in known:  # a conversation can have several sequences
-                known.add((line["group"], line["sample"]))
+            if (line["group"], line["sample"]) not in seen:  # a conversation can have several sequences
+                seen.add((line["group"], line["sample"]))
                 yield {**line, "number": numbers[line["step"]] - 1}
 
 
-def _number(place: re.Match[str]) -> str:
-    """See `get_row_numbers`."""
-    return f":{max(int(place[2] or 0), int(place[1] or -1) + 1)}"
+def _format_row_number(match: re.Match[str]) -> str:
+    """Returns `:NUMBER` for a match of _ROW, with the same number as `get_row_numbers`."""
+    return f":{max(int(match[2] or 0), int(match[1] or -1) + 1)}"
 
 
-def _prompt_of(row: str) -> str:
+def _extract_prompt_text(row: str) -> str:
     prompt = json.loads(row)["prompt"]
     return prompt if isinstance(prompt, str) else str(prompt[-1]["content"])

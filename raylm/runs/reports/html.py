@@ -8,17 +8,22 @@ import io
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.utils.files import write_atomically
+
+if TYPE_CHECKING:
+    import numpy as np
+    from matplotlib.figure import Figure
 
 TEMPLATES = Path(__file__).parent
 
 
-def write_page(folder: Path, template: Path, pictures: Mapping[str, Any], **facts: Any) -> Path:
+def write_page(folder: Path, template: Path, pictures: "Mapping[str, Figure | None]", **variables: Any) -> Path:
     """Renders a template to report.html in `folder` and returns the path of the page.
 
     pictures: file name -> matplotlib figure or None. Figures are embedded in the page and also written as PNG files.
+    variables: passed to the template.
     """
     from jinja2 import ChainableUndefined, Environment, FileSystemLoader
 
@@ -37,7 +42,9 @@ def write_page(folder: Path, template: Path, pictures: Mapping[str, Any], **fact
         undefined=ChainableUndefined,  # an unfinished run has no values for some variables
     )
     environment.filters["text"] = format_cell
-    write_atomically(folder / "report.html", environment.get_template(template.name).render(pictures=encoded, **facts))
+    write_atomically(
+        folder / "report.html", environment.get_template(template.name).render(pictures=encoded, **variables)
+    )
     return folder / "report.html"
 
 
@@ -52,9 +59,9 @@ def format_cell(value: Any) -> str:
     return "" if value is None else str(value)
 
 
-def create_figure(width: float, height: float, rows: int = 1, columns: int = 1) -> tuple[Any, Any]:
-    """Returns a matplotlib figure and its axes."""
+def create_figure(width: float, height: float, rows: int = 1, columns: int = 1) -> "tuple[Figure, np.ndarray]":
+    """Returns a matplotlib figure and its axes, (rows, columns)."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(width, height), dpi=110, layout="constrained")
-    return figure, figure.subplots(rows, columns)
+    return figure, figure.subplots(rows, columns, squeeze=False)

@@ -39,17 +39,18 @@ class RunSummary:
     accuracy: float | None
     """Accuracy on preference pairs: of the evaluation if there is one, else of the training."""
     reward: float | None
-    """Mean reward of generated answers: of the evaluation if there is one, else of the training."""
+    """Mean reward of the rollouts: of the evaluation if there is one, else of the training."""
     tokens_per_second: float | None
     result: str
     """The main metric of the objective: `reward 0.27`, `eval accuracy 0.85` or `eval loss 1.168`."""
     exported: str | None
-    """Path or address of the exported model, or of the adapter if the run exports no model."""
+    """Path or URI of the exported model, or of the adapter if the run exports no model."""
 
 
 SORT_KEYS = tuple(field.name for field in fields(RunSummary))
-_MAX_DATA, _MAX_MODEL = 16, 21
-"""Maximum width of two columns, so that lines have at most 100 characters with usual names."""
+# With these column widths, lines have at most 100 characters for usual names.
+_MAX_DATA_WIDTH = 16
+_MAX_MODEL_WIDTH = 21
 
 
 def summarize_runs(folder: Path, *, sort: str = "date") -> list[RunSummary]:
@@ -62,31 +63,32 @@ def summarize_runs(folder: Path, *, sort: str = "date") -> list[RunSummary]:
     if not runs:
         raise RunDirError(str(folder), "contains no runs.")
 
-    def order(run: RunSummary) -> tuple[bool, Any]:
+    def sort_key(run: RunSummary) -> tuple[bool, Any]:
         value = getattr(run, sort)
         is_unknown = value is None or value != value
         return is_unknown, 0 if is_unknown else value
 
-    return sorted((_summary(run, folder) for run in runs), key=order)
+    return sorted((_summarize_run(run, folder) for run in runs), key=sort_key)
 
 
 def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
     """Returns the run directory that has made an exported model or adapter, and the step of its weights. The run may
-    have moved to another place in `folder`. Raises ModelError and RunDirError."""
+    have moved elsewhere within `folder`. Raises ModelError and RunDirError."""
     probe = read_probe(model)
     if probe is None or not probe.started:
         raise ModelError(
             str(model), "does not say which run has made it.", "Give a folder that `raylm train` has written."
         )
     for run in (model.resolve().parent, Path(probe.run), *(path.parent for path in folder.rglob(EVENTS_FILE))):
-        if (events := read_events(run)) and events[0]["time"] == probe.started:
+        events = read_events(run)
+        if events and events[0]["time"] == probe.started:
             return run, probe.step
     raise RunDirError(probe.run, f"has made {model}, but is not there anymore.", "Give the folder with the runs.")
 
 
 def compare_runs(runs: Sequence[Path]) -> dict[str, list[Any]]:
     """Returns the settings in which runs differ: dotted key -> one value per run."""
-    trees = [flatten(_config(run)) for run in runs]
+    trees = [flatten(_read_settings(run)) for run in runs]
     keys = sorted({key for tree in trees for key in tree} - {"run.dir"})
     table = {key: [tree.get(key) for tree in trees] for key in keys}
     return {key: values for key, values in table.items() if any(value != values[0] for value in values)}
@@ -98,17 +100,17 @@ def format_runs_table(summaries: Sequence[RunSummary]) -> list[str]:
         [
             run.date[:10],
             run.objective,
-            _shorten(run.data, _MAX_DATA),
-            _shorten(derive_model_name(run.model), _MAX_MODEL),
+            _shorten(run.data, _MAX_DATA_WIDTH),
+            _shorten(derive_model_name(run.model), _MAX_MODEL_WIDTH),
             run.result,
-            _place(run),
+            _describe_location(run),
         ]
         for run in summaries
     ]
     return align_columns([["date", "objective", "data", "base model", "result", "model"], *rows])
 
 
-def _place(run: RunSummary) -> str:
+def _describe_location(run: RunSummary) -> str:
     """Returns where the model of a run is, and the state of the run if it has not finished."""
     if run.exported is None:
         return f"none: {run.run_dir} {run.state}"
@@ -133,10 +135,10 @@ def format_differences(runs: Sequence[str], differences: Mapping[str, Sequence[A
     return lines
 
 
-def _summary(run: Path, folder: Path) -> RunSummary:
+def _summarize_run(run: Path, folder: Path) -> RunSummary:
     metrics = read_latest_metrics(run)
     events = read_events(run)
-    config = _config(run)
+    config = _read_settings(run)
     names = [PurePath(source["path"]).name for source in config["data"]["train"]]
     result = ""
     for name in ("reward", "accuracy", "loss"):
@@ -147,7 +149,7 @@ def _summary(run: Path, folder: Path) -> RunSummary:
         run=str(run.relative_to(folder)) if run != folder else run.name,
         run_dir=str(run),
         date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
-        state=_state(run, events[-1]["phase"] if events else "starting"),
+        state=_describe_state(run, events[-1]["phase"] if events else "starting"),
         objective=config["objective"]["name"],
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
         model=config["model"]["path"],
@@ -158,25 +160,28 @@ def _summary(run: Path, folder: Path) -> RunSummary:
         reward=metrics.get("eval/reward", metrics.get("train/reward")),
         tokens_per_second=metrics.get("train/tokens_per_second"),
         result=result,
-        exported=_exported(RunDir(run), events),
+        exported=_find_export(RunDir(run), events),
     )
 
 
-def _exported(run: RunDir, events: Sequence[Mapping[str, Any]]) -> str | None:
+def _find_export(run: RunDir, events: Sequence[Mapping[str, Any]]) -> str | None:
     for folder, file in ((run.export, "config.json"), (run.adapter, "adapter_config.json")):
         if (folder / file).is_file():
             return str(folder)
-    address = str(events[-1].get("model") or "") if events else ""
-    return address if "://" in address else None
+    if not events:
+        return None
+    uri = str(events[-1].get("model") or "")
+    return uri if "://" in uri else None
 
 
-def _state(run: Path, phase: str) -> str:
+def _describe_state(run: Path, phase: str) -> str:
     if phase in LAST_PHASES or is_locked(run / MARKER):
         return phase
-    return f"{'failed' if RunDir(run).failure.is_file() else 'interrupted'} ({phase})"
+    state = "failed" if RunDir(run).failure.is_file() else "interrupted"
+    return f"{state} ({phase})"
 
 
-def _config(run: Path) -> dict[str, Any]:
+def _read_settings(run: Path) -> dict[str, Any]:
     import yaml
 
     try:

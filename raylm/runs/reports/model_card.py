@@ -38,7 +38,7 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
     from huggingface_hub import ModelCardData
 
     model = config.model
-    facts = ModelCardData(
+    card_data = ModelCardData(
         base_model=model.path if locate_model(model.path).kind == "hub" else None,
         library_name="peft" if folder == run.adapter else "transformers",
         tags=["raylm", config.objective.name, config.training.method],
@@ -56,7 +56,7 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
     }
     name = config.metrics.run_name or run.path.name
     revision = f", revision {model.revision}" if model.revision else ""
-    text = f"---\n{facts.to_yaml().strip()}\n---\n\n# {name}\n\n"
+    text = f"---\n{card_data.to_yaml().strip()}\n---\n\n# {name}\n\n"
     text += f"{hide_folders(model.path)}{revision}, after {format_count(meta.step, 'step')}.\n"
     text += "".join(f"\n## {title}\n\n{chr(10).join(lines)}\n" for title, lines in sections.items() if lines)
     write_atomically(folder / "README.md", sign_card(text))
@@ -83,35 +83,36 @@ def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:
 
 
 def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[str]:
-    settings = _public_settings(attempt)
+    settings = _select_public_settings(attempt)
     block = f"```yaml\n{to_yaml(settings).strip()}\n```"
     start = f"From the checkpoint of step {attempt.first_step}: " if previous else ""
     if attempt.is_session:
-        yield f"{start}`raylm.Session`, in a program whose data and loss are not recorded, with these settings:"
+        yield f"{start}`raylm.Session`, in a training loop whose data and loss are not recorded, with these settings:"
         yield block
     elif previous is None or previous.is_session:
         resume = " training.resume=auto" if previous else ""
         yield f"{start}`raylm train run.yaml{resume}`, with this `run.yaml`:"
         yield block
     else:
-        first = _public_settings(previous)
+        previous_settings = _select_public_settings(previous)
         defaults = hide_folders(hide_secrets(flat_settings(attempt.load_config())))
         changed = {
             key: settings.get(key, defaults.get(key))
-            for key in {**first, **settings}
-            if first.get(key) != settings.get(key)
+            for key in {**previous_settings, **settings}
+            if previous_settings.get(key) != settings.get(key)
         }
         overrides = [
             f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changed.items()
         ]
         yield f"{start}the same with `{shlex.join(['training.resume=auto', *overrides])}`."
-    for change in describe_code_changes(previous.code, attempt.code) if previous else ():
-        yield f"Before this, {change}."
+    if previous:
+        for change in describe_code_changes(previous.code, attempt.code):
+            yield f"Before this, {change}."
 
 
-def _public_settings(attempt: Attempt) -> dict[str, Any]:
+def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by dotted key. A card is published, and any argument of an
-    agent's command can be a secret, so only the program and its script remain."""
+    agent's command can be a secret, so only the executable and its script remain."""
     config = attempt.load_config()
     settings: dict[str, Any] = hide_folders(hide_secrets(flat_settings(config, changed=True)))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day

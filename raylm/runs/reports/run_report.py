@@ -9,9 +9,10 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from pydantic import JsonValue
 
 from raylm.config.base import flat_settings
 from raylm.config.load import load_config
@@ -25,6 +26,9 @@ from raylm.runs.reports.html import TEMPLATES, create_figure, write_page
 from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
 from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
 from raylm.utils.formatting import format_duration
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 FIRST_PHASE = "starting Ray"
 LAST_PHASES = ("done", "stopped")
@@ -49,7 +53,10 @@ def write_run_report(run_dir: Path) -> Path:
     steps: dict[int, dict[str, Any]] = {}  # a step can have several lines
     for line in metrics:
         steps.setdefault(line["step"], {}).update(line)
-    measured = {key for line in metrics for key in line if key.startswith("eval/")}
+    eval_keys = {key for line in metrics for key in line if key.startswith("eval/")}
+    outliers = {}
+    if config and not config.objective.is_online:
+        outliers = _tabulate_outliers(run, metrics)
     return write_page(
         run_dir,
         TEMPLATES / "run.html.jinja",
@@ -58,40 +65,42 @@ def write_run_report(run_dir: Path) -> Path:
         run=run,
         config=config,
         settings=(run_dir / CONFIG_FILE).read_text(encoding="utf-8"),
-        changed={key: "null" if value is None else value for key, value in flat_settings(config, changed=True).items()}
-        if config
-        else {},
-        state=_state(run, events),
+        changed=_list_changed_settings(config) if config else {},
+        state=_describe_state(run, events),
         summary=summarize_metrics(metrics),
         started=times[0] if times else None,
         ended=times[-1] if times else None,
         latest={key: value for line in [*events, *metrics] for key, value in line.items()},
         metrics=metrics,
-        evaluations=[line for line in steps.values() if measured & line.keys()],
-        evaluation_columns={"step": "step", **{key: key for key in sorted(measured)}},
-        answers=_sample_answers(run),
-        **(_conspicuous(run, metrics) if config and not config.objective.is_online else {}),
+        evaluations=[line for line in steps.values() if eval_keys & line.keys()],
+        evaluation_columns={"step": "step", **{key: key for key in sorted(eval_keys)}},
+        completions=_tabulate_completions(run) if run.completions.is_file() else _tabulate_rollouts(run),
+        **outliers,
         data=data,
         phases={phase: format_duration(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
-        checkpoints=_checkpoints(run),
+        checkpoints=_tabulate_checkpoints(run),
         hosts=read_hosts(run_dir),
         exported_step=run.exported_step.read_text() if run.exported_step.is_file() else None,
     )
 
 
 def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[str, Any]]) -> dict[str, float]:
-    """Returns the wall time of each phase, summed over all sessions. The time between two sessions is not counted."""
+    """Returns the wall time of each phase, summed over all attempts. The time between two attempts is not counted."""
     lines = sorted((line for line in [*events, *metrics] if "time" in line), key=lambda line: line["time"])
     seconds: dict[str, float] = {}
     phase = FIRST_PHASE
     for line, following in pairwise(lines):
-        phase = re.sub(r"^answers \d+ of \d+$", "generating answers", line.get("phase", phase))
+        phase = re.sub(r"^rollouts \d+ of \d+$", "generating rollouts", line.get("phase", phase))
         if phase not in LAST_PHASES and following.get("phase") != FIRST_PHASE:
             seconds[phase] = seconds.get(phase, 0.0) + following["time"] - line["time"]
     return seconds
 
 
-def _state(run: RunDir, events: Sequence[dict[str, Any]]) -> str:
+def _list_changed_settings(config: TrainConfig) -> dict[str, JsonValue]:
+    return {key: "null" if value is None else value for key, value in flat_settings(config, changed=True).items()}
+
+
+def _describe_state(run: RunDir, events: Sequence[dict[str, Any]]) -> str:
     if run.failure.is_file():
         return f"failed: {run.failure.read_text()}"
     phase = events[-1]["phase"] if events else "not started"
@@ -117,7 +126,7 @@ def summarize_metrics(metrics: Sequence[dict[str, Any]]) -> str:
     return ""
 
 
-def _checkpoints(run: RunDir) -> list[dict[str, Any]]:
+def _tabulate_checkpoints(run: RunDir) -> list[dict[str, Any]]:
     metas = []
     for path in list_checkpoints(run.checkpoints):
         with suppress(CheckpointError):  # the run has just deleted it
@@ -134,75 +143,74 @@ def _checkpoints(run: RunDir) -> list[dict[str, Any]]:
     ]
 
 
-def _conspicuous(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Returns the rows that have raised the loss most, and the steps that stand out with their worst rows."""
+def _tabulate_outliers(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the rows that have raised the loss most, and the steps with spikes and their worst rows."""
     records = read_trained_rows(run)
     if not len(records):
         return {}
-    loudest = find_outlier_rows(records, 5)
-    steps = find_spikes(metrics)
-    for step in steps:
-        rows = records[records["step"] == step["step"]]
-        step["rows"] = ", ".join(format_row_names(run, sort_by_loss(rows)[:3]["row"]))
-    names = format_row_names(run, np.array([one.record["row"] for one in loudest], ROW_ORIGIN))
+    outliers = find_outlier_rows(records, 5)
+    spikes = find_spikes(metrics)
+    for spike in spikes:
+        rows = records[records["step"] == spike["step"]]
+        spike["rows"] = ", ".join(format_row_names(run, sort_by_loss(rows)[:3]["row"]))
+    names = format_row_names(run, np.array([outlier.record["row"] for outlier in outliers], ROW_ORIGIN))
     rows = [
         {
             "row": name,
-            "equal rows": one.copies,
-            "first step": int(one.record["step"]),
-            "loss": float(one.record["loss"]),
+            "equal rows": outlier.copies,
+            "first step": int(outlier.record["step"]),
+            "loss": float(outlier.record["loss"]),
         }
-        for name, one in zip(names, loudest, strict=True)
+        for name, outlier in zip(names, outliers, strict=True)
     ]
-    return {"loud_rows": rows, "sudden_steps": steps}
+    return {"outlier_rows": rows, "spikes": spikes}
 
 
-def _sample_answers(run: RunDir) -> list[dict[str, Any]]:
-    """Returns the first and the last answer of the model to rows of `data.eval`, changed ones first. With online
-    training, the best and the worst answer to each of the first four prompts in the first and the last round."""
-    if run.completions.is_file():
-        texts: dict[str, dict[int, dict[str, Any]]] = {}
-        for text in run.completions.read_text(encoding="utf-8").splitlines():
-            line = json.loads(text)
-            texts.setdefault(line["prompt"], {})[line["step"]] = line
-        rows = [
-            {
-                "prompt": question,
-                "expected": steps[max(steps)]["expected"],
-                **{
-                    f"after step {step}" if step else "before": steps[step]["completion"]
-                    for step in (min(steps), max(steps))
-                },
-            }
-            for question, steps in texts.items()
-        ]
-        return sorted(rows, key=lambda row: len(set(list(row.values())[2:])) == 1)
+def _tabulate_completions(run: RunDir) -> list[dict[str, str]]:
+    """Returns the first and the last completion for rows of `data.eval`, changed ones first."""
+    lines_by_prompt: dict[str, dict[int, dict[str, Any]]] = {}
+    for text in run.completions.read_text(encoding="utf-8").splitlines():
+        line = json.loads(text)
+        lines_by_prompt.setdefault(line["prompt"], {})[line["step"]] = line
+    rows = []
+    for prompt, lines in lines_by_prompt.items():
+        row = {"prompt": prompt, "expected": lines[max(lines)]["expected"]}
+        for step in (min(lines), max(lines)):
+            column = f"after step {step}" if step else "before"
+            row[column] = lines[step]["completion"]
+        rows.append(row)
+    return sorted(rows, key=lambda row: len(set(list(row.values())[2:])) == 1)
+
+
+def _tabulate_rollouts(run: RunDir) -> list[dict[str, Any]]:
+    """Returns the best and the worst rollout for the first four prompts of the first and the last generation batch."""
     from pyarrow import feather
 
     files = sorted(run.rollouts.glob("batch-*.feather"))
-    answers = []
+    rollouts = []
     for file in dict.fromkeys([*files[:1], *files[-1:]]):
         groups: dict[int, list[dict[str, Any]]] = {}
         for row in feather.read_table(file, columns=["step", "group", "prompt", "text", "reward"]).to_pylist():
             groups.setdefault(row["group"], []).append(row)
-        scored = [[row for row in group if not math.isnan(row["reward"])] or group for group in groups.values()]
-        by_reward = [sorted(group, key=lambda row: row["reward"]) for group in scored[:4]]
-        for row in (row for group in by_reward for row in (group[-1], group[0])):
-            prompt = json.loads(row["prompt"])["prompt"]
-            shown = prompt if isinstance(prompt, str) else prompt[-1]["content"]
-            answers.append(
-                {"step": row["step"] + 1, "prompt": shown, "completion": row["text"], "reward": row["reward"]}
-            )
-    return answers
+        for group in list(groups.values())[:4]:
+            scored = [row for row in group if not math.isnan(row["reward"])] or group
+            by_reward = sorted(scored, key=lambda row: row["reward"])
+            for row in (by_reward[-1], by_reward[0]):
+                prompt = json.loads(row["prompt"])["prompt"]
+                prompt_text = prompt if isinstance(prompt, str) else prompt[-1]["content"]
+                rollouts.append(
+                    {"step": row["step"] + 1, "prompt": prompt_text, "completion": row["text"], "reward": row["reward"]}
+                )
+    return rollouts
 
 
-def _draw_curves(metrics: Sequence[dict[str, Any]]) -> Any:
+def _draw_curves(metrics: Sequence[dict[str, Any]]) -> "Figure | None":
     """Plots the metrics over steps, the most important ones of each objective first. Returns None if there are no
     metrics."""
     panels = {
         "reward": ["train/reward", "eval/reward"],
-        "length of answers (tokens)": ["train/completions/mean_length", "eval/completions/mean_length"],
-        "fraction of answers or prompts": [
+        "length of completions (tokens)": ["train/completions/mean_length", "eval/completions/mean_length"],
+        "fraction of completions or prompts": [
             "train/completions/clipped_ratio",
             "train/unscored",
             "train/frac_reward_zero_std",
@@ -218,7 +226,7 @@ def _draw_curves(metrics: Sequence[dict[str, Any]]) -> Any:
     panels = {title: keys for title, keys in panels.items() if known.intersection(keys)}
     if not panels:
         return None
-    rows = -(-len(panels) // 2)
+    rows = math.ceil(len(panels) / 2)
     figure, grid = create_figure(10, 3 * rows, rows=rows, columns=2)
     for axes, (title, keys) in zip(grid.flat, panels.items(), strict=False):
         for key in keys:

@@ -1,1 +1,1 @@
-"""Clients for experiment trackers. Each module has a class `Tracker`, which uploader.py describes."""
+"""Clients for experiment trackers. uploader.py has their protocol `Tracker`, and the table `TRACKERS`."""

@@ -13,22 +13,27 @@ from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.utils.urls import hide_secrets
 
-MAX_METRICS, MAX_PARAMETERS, MAX_LENGTH = 1000, 100, 6000
-"""Limits of MLflow: metrics per request, parameters per request, and characters per parameter."""
+MAX_METRICS = 1000
+"""MLflow's limit of metrics per request."""
+MAX_PARAMETERS = 100
+"""MLflow's limit of parameters per request."""
+MAX_LENGTH = 6000
+"""MLflow's limit of characters per parameter."""
 _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 
 
-def resolve_tracking_uri(section: MetricsConfig) -> str | None:
-    """Returns the address of the MLflow server. None: a database in the run directory."""
-    return section.mlflow_or_default.tracking_uri or os.environ.get("MLFLOW_TRACKING_URI") or None
+def resolve_tracking_uri(config: MetricsConfig) -> str | None:
+    """Returns the URI of the MLflow server. None: a database in the run directory."""
+    return config.mlflow_or_default.tracking_uri or os.environ.get("MLFLOW_TRACKING_URI") or None
 
 
-class Tracker:
-    """See follow.Tracker. Uses MlflowClient, so the active MLflow run of the process does not change."""
+class MlflowTracker:
+    """The `Tracker` (uploader.py) for MLflow. Uses MlflowClient, so the active MLflow run of the process does not
+    change."""
 
     def __init__(self, config: TrainConfig, run_dir: Path, run_id: str | None) -> None:
         os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
-        # Follower retries. MLflow's default timeout of 120 s with 7 retries would hide a failure for minutes.
+        # Uploader retries. MLflow's default timeout of 120 s with 7 retries would hide a failure for minutes.
         os.environ.setdefault("MLFLOW_HTTP_REQUEST_TIMEOUT", "15")
         os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1")
         from mlflow import MlflowClient
@@ -36,9 +41,9 @@ class Tracker:
 
         for noisy in ("mlflow", "alembic", "urllib3.connectionpool"):  # after the import, which sets their levels
             logging.getLogger(noisy).setLevel(logging.ERROR)
-        uri = resolve_tracking_uri(config.metrics)
-        address = uri or f"sqlite:///{run_dir / 'mlflow.db'}"
-        self._client = MlflowClient(tracking_uri=address, registry_uri=address)
+        server_uri = resolve_tracking_uri(config.metrics)
+        uri = server_uri or f"sqlite:///{run_dir / 'mlflow.db'}"
+        self._client = MlflowClient(tracking_uri=uri, registry_uri=uri)
         self.run_id = run_id or ""
         if run_id:
             try:
@@ -48,21 +53,21 @@ class Tracker:
                     raise
                 self.run_id = ""
         if not self.run_id:
-            artifacts = None if uri else (run_dir / "mlflow-artifacts").as_uri()
+            artifacts = None if server_uri else (run_dir / "mlflow-artifacts").as_uri()
             self._create_run(config, run_dir, artifacts)
 
     def _create_run(self, config: TrainConfig, run_dir: Path, artifacts: str | None) -> None:
         from mlflow.entities import Param
         from mlflow.exceptions import MlflowException
 
-        section = config.metrics
+        metrics_config = config.metrics
         with suppress(MlflowException):  # it exists; any other error occurs again in the next line
-            self._client.create_experiment(section.project, artifact_location=artifacts)
-        experiment = self._client.get_experiment_by_name(section.project)
-        tags = {name: value or "true" for name, _, value in (tag.partition("=") for tag in section.tags)}
-        if section.group:
-            tags["group"] = section.group
-        name = section.run_name or run_dir.name
+            self._client.create_experiment(metrics_config.project, artifact_location=artifacts)
+        experiment = self._client.get_experiment_by_name(metrics_config.project)
+        tags = {name: value or "true" for name, _, value in (tag.partition("=") for tag in metrics_config.tags)}
+        if metrics_config.group:
+            tags["group"] = metrics_config.group
+        name = metrics_config.run_name or run_dir.name
         self.run_id = self._client.create_run(experiment.experiment_id, run_name=name, tags=tags).info.run_id
         settings = hide_secrets(flat_settings(config)).items()
         texts = {key: value if isinstance(value, str) else json.dumps(value) for key, value in settings}
@@ -71,7 +76,7 @@ class Tracker:
             self._client.log_batch(self.run_id, params=parameters[start : start + MAX_PARAMETERS])
 
     def write(self, lines: Sequence[dict[str, Any]]) -> None:
-        """See follow.Tracker."""
+        """Logs lines of metrics.jsonl with their original times."""
         from mlflow.entities import Metric
 
         metrics = [
@@ -84,5 +89,5 @@ class Tracker:
             self._client.log_batch(self.run_id, metrics=metrics[start : start + MAX_METRICS])
 
     def close(self, status: str) -> None:
-        """See follow.Tracker."""
+        """Ends the run with the corresponding status of MLflow."""
         self._client.set_terminated(self.run_id, _STATUSES[status])

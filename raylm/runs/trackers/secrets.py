@@ -1,4 +1,4 @@
-"""Removes credentials from messages. Errors of tracker clients can contain addresses with passwords."""
+"""Removes credentials from messages. Errors of tracker clients can contain URLs with passwords."""
 
 import os
 import re
@@ -9,7 +9,7 @@ _MIN_LENGTH = 6
 
 
 def redact_secrets(text: str) -> str:
-    """Removes user names and passwords from addresses, and replaces the values of secret environment variables."""
+    """Removes user names and passwords from URLs, and replaces the values of secret environment variables."""
     text = re.sub(r"([\w+.-]+://)[^/\s'\"]*@", r"\1", text)
     secrets = [value for name, value in os.environ.items() if _NAMES.search(name) and len(value) >= _MIN_LENGTH]
     for value in sorted(secrets, key=len, reverse=True):

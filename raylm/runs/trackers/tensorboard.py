@@ -7,8 +7,8 @@ from typing import Any
 from raylm.config.train import TrainConfig
 
 
-class Tracker:
-    """See follow.Tracker."""
+class TensorBoardTracker:
+    """The `Tracker` (uploader.py) for TensorBoard."""
 
     run_id = "tensorboard"
 
@@ -18,7 +18,7 @@ class Tracker:
         self._writer = SummaryWriter(str(run_dir / "tensorboard"))
 
     def write(self, lines: Sequence[dict[str, Any]]) -> None:
-        """See follow.Tracker."""
+        """Writes lines of metrics.jsonl as scalars."""
         for line in lines:
             for name, value in line.items():
                 if name not in ("step", "time"):
@@ -26,5 +26,5 @@ class Tracker:
         self._writer.flush()
 
     def close(self, status: str) -> None:
-        """See follow.Tracker."""
+        """Closes the event file. TensorBoard does not store the status."""
         self._writer.close()

@@ -5,7 +5,6 @@ driver, a slow tracker delays no step, and lines that could not be sent are stil
 measure the machine of the driver, not those of the workers.
 """
 
-import importlib
 import json
 import logging
 import os
@@ -18,13 +17,17 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Protocol
 
+from pydantic import JsonValue
+
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, first_line
 from raylm.runs.metrics import METRICS_FILE, JsonlTail
 from raylm.runs.run_dir import RunDir
-from raylm.runs.trackers.mlflow import resolve_tracking_uri
+from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
 from raylm.runs.trackers.secrets import redact_secrets
+from raylm.runs.trackers.tensorboard import TensorBoardTracker
+from raylm.runs.trackers.wandb import WandbTracker
 from raylm.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
@@ -52,26 +55,25 @@ class Tracker(Protocol):
         """Ends the run as `finished`, `stopped` or `failed`."""
 
 
-def tracker_class(name: str) -> type[Tracker]:
-    """Returns the class for a name in `metrics.report_to`."""
-    return importlib.import_module(f"raylm.runs.trackers.{name}").Tracker
+TRACKERS: dict[str, type[Tracker]] = {
+    "tensorboard": TensorBoardTracker,
+    "wandb": WandbTracker,
+    "mlflow": MlflowTracker,
+}
+"""Name in `metrics.report_to` -> class. A class imports its client when it is instantiated."""
 
 
-def check_trackers(section: MetricsConfig) -> None:
+def check_trackers(config: MetricsConfig) -> None:
     """Raises ConfigError if the package of a tracker is not installed, or if W&B has no API key."""
-    packages: list[str] = [*section.report_to]
-    if "mlflow" in packages and not re.match(r"https?://|databricks", resolve_tracking_uri(section) or ""):
+    packages: list[str] = [*config.report_to]
+    if "mlflow" in packages and not re.match(r"https?://|databricks", resolve_tracking_uri(config) or ""):
         packages += ["sqlalchemy", "alembic"]  # MLflow's client needs them to write a database
     for name in packages:
         if find_spec(name) is None:
             raise ConfigError(
                 "metrics.report_to", f"{name} is not installed.", "Install it: pip install 'raylm[tracking]'."
             )
-    if (
-        "wandb" in section.report_to
-        and section.wandb_or_default.mode == "online"
-        and not os.environ.get("WANDB_API_KEY")
-    ):
+    if "wandb" in config.report_to and config.wandb_or_default.mode == "online" and not os.environ.get("WANDB_API_KEY"):
         import wandb
 
         if not wandb.api.api_key:
@@ -85,30 +87,32 @@ def check_trackers(section: MetricsConfig) -> None:
 @contextmanager
 def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
     """Sends metrics to the trackers in `metrics.report_to` while the block runs."""
-    followers = start_uploaders(config, run_dir)
+    uploaders = start_uploaders(config, run_dir)
     status = "failed"
     try:
         yield
         status = "stopped" if RunDir(run_dir).stopped.is_file() else "finished"
     finally:
-        for follower in followers:
-            follower.end(status)
-        join_uploaders(followers)
+        for uploader in uploaders:
+            uploader.end(status)
+        join_uploaders(uploaders)
 
 
 def start_uploaders(config: TrainConfig, run_dir: Path) -> list["Uploader"]:
-    """Starts one thread per tracker in `metrics.report_to`. Each sends metrics until `Follower.end` is called."""
+    """Starts one thread per tracker in `metrics.report_to`. Each sends metrics until `Uploader.end` is called."""
     return [Uploader(name, config, run_dir) for name in config.metrics.report_to]
 
 
-def join_uploaders(followers: Sequence["Uploader"]) -> None:
+def join_uploaders(uploaders: Sequence["Uploader"]) -> None:
     """Waits up to CLOSING_S until the trackers have all metrics. Warns of those that lack some."""
     deadline = time.monotonic() + CLOSING_S
-    for follower in followers:
-        follower.join(max(0.0, deadline - time.monotonic()))
-        if follower.is_alive() or follower.problem:
+    for uploader in uploaders:
+        uploader.join(max(0.0, deadline - time.monotonic()))
+        if uploader.is_alive() or uploader.problem:
             effect = "To send them, continue the run with training.resume=auto"
-            logger.warning("metrics.report_to: %s lacks metrics of %s. %s", follower.sink, follower.run_dir, effect)
+            logger.warning(
+                "metrics.report_to: %s lacks metrics of %s. %s", uploader.tracker_name, uploader.run_dir, effect
+            )
 
 
 class Uploader(threading.Thread):
@@ -118,9 +122,9 @@ class Uploader(threading.Thread):
     run continues the same run in the tracker, and repeated steps are not sent twice.
     """
 
-    def __init__(self, sink: str, config: TrainConfig, run_dir: Path) -> None:
-        super().__init__(name=f"raylm-{sink}", daemon=True)
-        self.sink = sink
+    def __init__(self, tracker_name: str, config: TrainConfig, run_dir: Path) -> None:
+        super().__init__(name=f"raylm-{tracker_name}", daemon=True)
+        self.tracker_name = tracker_name
         self.run_dir = run_dir
         self._config = config
         self.problem = ""
@@ -128,14 +132,18 @@ class Uploader(threading.Thread):
         self._tracker: Tracker | None = None
         self._ended = threading.Event()
         self._status = ""
-        self._file = run_dir / FOLDER / f"{sink}.json"
-        section = config.metrics
-        servers = {"wandb": section.wandb_or_default.entity, "mlflow": section.mlflow_or_default.tracking_uri}
-        place = [section.project, servers.get(sink)]  # for which the run id is valid
-        self._state: dict[str, Any] = {"place": place, "run_id": None, "sent": {}}
-        with suppress(OSError, ValueError):  # the first session, or a file that a full disk has damaged
-            former = json.loads(self._file.read_text())
-            self._state = former if former["place"] == place else self._state
+        self._file = run_dir / FOLDER / f"{tracker_name}.json"
+        metrics_config = config.metrics
+        servers = {
+            "wandb": metrics_config.wandb_or_default.entity,
+            "mlflow": metrics_config.mlflow_or_default.tracking_uri,
+        }
+        destination = [metrics_config.project, servers.get(tracker_name)]  # for which the run id is valid
+        self._state: dict[str, Any] = {"place": destination, "run_id": None, "sent": {}}
+        with suppress(OSError, ValueError):  # the first attempt, or a file that a full disk has damaged
+            stored = json.loads(self._file.read_text())
+            if stored["place"] == destination:
+                self._state = stored
         self.start()
 
     def end(self, status: str) -> None:
@@ -147,31 +155,31 @@ class Uploader(threading.Thread):
         """Sends new lines until `end` is called. Lines that could not be sent are retried with the next ones."""
         tail = JsonlTail(self.run_dir / METRICS_FILE, from_start=True)
         lines = list[dict[str, Any]]()
-        pause = POLL_S
-        ending = False
-        while not ending:
-            ending = self._ended.wait(pause)
+        delay_s = POLL_S
+        is_ending = False
+        while not is_ending:
+            is_ending = self._ended.wait(delay_s)
             lines += tail.read()
             try:
                 self._send(lines)
-                if ending and self._tracker:
+                if is_ending and self._tracker:
                     self._tracker.close(self._status)
-                pause = POLL_S
+                delay_s = POLL_S
                 lines = []
                 self.problem = ""
             except Exception as error:  # whatever a tracker's client raises
                 if not self.problem:
                     self.problem = redact_secrets(f"{type(error).__name__}: {first_line(error)}")[:300]
                     effect = "Training continues; missing metrics are sent once it works again"
-                    logger.warning("metrics.report_to: %s failed: %s. %s", self.sink, self.problem, effect)
-                pause = RETRY_S
+                    logger.warning("metrics.report_to: %s failed: %s. %s", self.tracker_name, self.problem, effect)
+                delay_s = RETRY_S
 
     def _send(self, lines: Sequence[dict[str, Any]]) -> None:
         """Sends lines, without metrics that were already sent: lines repeat steps if workers have restarted."""
         if not lines:
             return
         if self._tracker is None:
-            self._tracker = tracker_class(self.sink)(self._config, self.run_dir, self._state["run_id"])
+            self._tracker = TRACKERS[self.tracker_name](self._config, self.run_dir, self._state["run_id"])
             if self._tracker.run_id != self._state["run_id"]:
                 self._save(run_id=self._tracker.run_id, sent={})
         newest = dict(self._state["sent"])
@@ -188,7 +196,7 @@ class Uploader(threading.Thread):
             self._tracker.write(unsent)
             self._save(sent=newest)
 
-    def _save(self, **changes: Any) -> None:
+    def _save(self, **changes: JsonValue) -> None:
         self._state |= changes
         self._file.parent.mkdir(exist_ok=True)
         write_atomically(self._file, json.dumps(self._state))

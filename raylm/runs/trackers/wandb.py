@@ -14,27 +14,27 @@ INIT_TIMEOUT_S = 30.0
 FINISH_TIMEOUT_S = 30.0
 
 
-class Tracker:
-    """See follow.Tracker. Does not record the console, the command line or the code, because they can contain
-    secrets."""
+class WandbTracker:
+    """The `Tracker` (uploader.py) for W&B. Does not record the console, the command line or the code, because they can
+    contain secrets."""
 
     def __init__(self, config: TrainConfig, run_dir: Path, run_id: str | None) -> None:
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # no crash reports
         logging.getLogger("wandb").setLevel(logging.WARNING)
         import wandb
 
-        section = config.metrics
+        metrics_config = config.metrics
         self.run_id = run_id or uuid.uuid4().hex[:8]
         self._run = wandb.init(
-            project=section.project,
-            entity=section.wandb_or_default.entity,
+            project=metrics_config.project,
+            entity=metrics_config.wandb_or_default.entity,
             id=self.run_id,
-            name=section.run_name or run_dir.name,
-            group=section.group,
-            tags=section.tags,
+            name=metrics_config.run_name or run_dir.name,
+            group=metrics_config.group,
+            tags=metrics_config.tags,
             config=hide_secrets(config.model_dump(mode="json")),
             dir=str(run_dir),
-            mode=section.wandb_or_default.mode,
+            mode=metrics_config.wandb_or_default.mode,
             resume="allow",
             reinit="create_new",
             settings=wandb.Settings(
@@ -51,13 +51,12 @@ class Tracker:
         )
 
     def write(self, lines: Sequence[dict[str, Any]]) -> None:
-        """See follow.Tracker."""
+        """Logs lines of metrics.jsonl with their original times."""
         for line in lines:
-            metrics = {
-                "_timestamp" if name == "time" else name: value for name, value in line.items() if name != "step"
-            }
+            metrics = {name: value for name, value in line.items() if name not in ("step", "time")}
+            metrics["_timestamp"] = line["time"]
             self._run.log(metrics, step=line["step"])
 
     def close(self, status: str) -> None:
-        """See follow.Tracker."""
+        """Finishes the run. W&B shows a stopped run as finished."""
         self._run.finish(exit_code=1 if status == "failed" else 0)

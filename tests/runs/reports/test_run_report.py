@@ -257,7 +257,7 @@ def test_the_summary_says_how_the_loss_has_changed(losses: list[float], text: st
         (["train/loss", "train/rewards/chosen", "train/accuracy"], ["accuracy", "loss", "rewards"]),
         (
             ["train/loss", "train/completions/mean_length", "train/reward"],
-            ["reward", "length of answers (tokens)", "loss"],
+            ["reward", "length of completions (tokens)", "loss"],
         ),
     ],
 )

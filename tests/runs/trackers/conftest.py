@@ -16,7 +16,7 @@ def own_trackers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[No
     for name in [name for name in os.environ if name.startswith(("WANDB_", "MLFLOW_"))]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    # What the sinks themselves set by default, so that it goes away with the test.
+    # The trackers set these variables by default. Setting them here removes them with the test.
     for name in ("WANDB_ERROR_REPORTING", "MLFLOW_HTTP_REQUEST_MAX_RETRIES"):
         monkeypatch.setenv(name, "0")
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")

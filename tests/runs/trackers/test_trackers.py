@@ -21,7 +21,7 @@ from raylm.runs.metrics import EventsWriter, read_metrics
 from raylm.runs.reports.run_report import write_run_report
 from raylm.runs.trackers import uploader
 from raylm.runs.trackers.secrets import redact_secrets
-from raylm.runs.trackers.uploader import check_trackers, send_metrics, tracker_class
+from raylm.runs.trackers.uploader import check_trackers, send_metrics
 from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
@@ -87,7 +87,7 @@ def tensorboard_steps(run_dir: Path) -> tuple[list[int], list[int]]:
 
 
 def test_every_name_of_the_configuration_has_a_tracker() -> None:
-    assert all(map(tracker_class, typing.get_args(TrackerName)))
+    assert set(uploader.TRACKERS) == set(typing.get_args(TrackerName))
 
 
 def test_tensorboard_gets_each_figure_once_over_sessions(tmp_path: Path) -> None:

@@ -46,7 +46,7 @@ class Unreliable:
 
 @pytest.fixture
 def unreliable(monkeypatch: pytest.MonkeyPatch) -> type[Unreliable]:
-    monkeypatch.setattr(uploader, "tracker_class", lambda name: Unreliable)
+    monkeypatch.setitem(uploader.TRACKERS, "tensorboard", Unreliable)
     monkeypatch.setattr(uploader, "RETRY_S", 0.05)
     Unreliable.refusals = 0
     Unreliable.steps = []
@@ -54,7 +54,7 @@ def unreliable(monkeypatch: pytest.MonkeyPatch) -> type[Unreliable]:
     return Unreliable
 
 
-def test_what_a_sink_refuses_it_gets_later(
+def test_a_tracker_later_gets_the_metrics_that_it_has_refused(
     tmp_path: Path, unreliable: type[Unreliable], caplog: pytest.LogCaptureFixture
 ) -> None:
     config = make_run(tmp_path)
@@ -99,7 +99,7 @@ def test_a_step_may_have_several_lines(tmp_path: Path, unreliable: type[Unreliab
     assert unreliable.steps == [1, 1, 1, 1]
 
 
-def test_another_place_is_another_run(tmp_path: Path, unreliable: type[Unreliable]) -> None:
+def test_another_destination_is_another_run(tmp_path: Path, unreliable: type[Unreliable]) -> None:
     """If a run was tracked offline and then uses a server, the server gets all metrics."""
     config = make_run(tmp_path)
     with send_metrics(config, tmp_path):
@@ -170,12 +170,12 @@ def _mlflow_server(folder: Path, port: int) -> subprocess.Popen[bytes]:
         start_new_session=True,
     )
 
-    def answers() -> bool:
+    def is_listening() -> bool:
         assert server.poll() is None, (folder / "server.log").read_text()
         with socket.create_connection(("127.0.0.1", port), timeout=1):
             return True
 
-    wait_for(answers)
+    wait_for(is_listening)
     return server
 
 
