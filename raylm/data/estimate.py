@@ -33,12 +33,13 @@ MAX_SEQUENCES = 2**20
 
 @dataclass(frozen=True, slots=True)
 class DatasetEstimate:
-    """Result of a survey.
+    """The sequences of a dataset, exact or estimated.
 
-    table: all sequences, without tokens. Sequences that were not read are represented by copies of others. report:
-    counts of the rows that were read. source: `cache` or `tokenized` (exact), `sample` (estimated), or `beginning`
-    (only the first rows, because the size of compressed files and addresses is unknown). scale: number of sequences
-    that each entry of the table represents.
+    table: all sequences, without tokens. Sequences that were not read are represented by copies of others.
+    report: counts of the rows that were read.
+    source: `cache` or `tokenized` (exact), `sample` (estimated), or `beginning` (only the first rows, because the size
+    of compressed and remote files is unknown).
+    scale: number of sequences that each entry of the table represents.
     """
 
     table: TokenTable
@@ -62,51 +63,71 @@ class DatasetEstimate:
         return self.report.loss_tokens / max(1, self.report.tokens)
 
 
+@dataclass(frozen=True, slots=True)
+class _FileSample:
+    """The first rows of each file.
+
+    heads: the tokenized rows, without their tokens.
+    size_factors: for each file, the rows that a run uses per row that was read.
+    origin: see `DatasetEstimate.source`.
+    """
+
+    heads: list[pa.Table]
+    size_factors: np.ndarray
+    origin: str
+
+
 def estimate_dataset(
-    sources: Sequence[SourceConfig], section: DataConfig, source: TokenizerSource, *, seed: int, where: str
+    sources: Sequence[SourceConfig], config: DataConfig, tokenizer_source: TokenizerSource, *, seed: int, where: str
 ) -> DatasetEstimate:
-    """Reads datasets and rejects the same rows as `tokenize_files`. where: `data.train` or `data.eval`, for messages.
+    """Estimates datasets, and rejects the same rows as `tokenize_files`. where: `data.train` or `data.eval`, for
+    messages.
 
     Raises DataError and ModelError.
     """
     files = list_files(sources)
     count_unused_records(files)
-    tokenizer = source.load()
-    cache = find_cache(files, section, source, tokenizer, seed)
-    cached = _read_cached_heads(cache) if cache else None
+    tokenizer = tokenizer_source.load()
+    cache = find_cache(files, config, tokenizer_source, tokenizer, seed)
+    cached_heads = _read_cached_heads(cache) if cache else None
     sizes = [get_file_size(file.path) for file in files]
     is_small = None not in sizes and sum(size or 0 for size in sizes) <= SMALL_BYTES
-    times = np.ones(len(files))
+    size_factors = np.ones(len(files))
     origin = "tokenized"
-    if cached is not None:
-        heads = cached
+    if cached_heads is not None:
+        heads = cached_heads
         origin = "cache"
     elif is_small:
-        rows = build_row_tokenizer(files, section, source, tokenizer)
-        heads = [_head(rows, raw) for raw in read_files(range(len(files)), files, section, seed)]
+        row_tokenizer = build_row_tokenizer(files, config, tokenizer_source, tokenizer)
+        heads = [_tokenize_head(row_tokenizer, raw) for raw in read_files(range(len(files)), files, config, seed)]
     else:
-        heads, times, origin = _sample_files(files, section, build_row_tokenizer(files, section, source, tokenizer))
+        sample = _sample_files(files, config, build_row_tokenizer(files, config, tokenizer_source, tokenizer))
+        heads = sample.heads
+        size_factors = sample.size_factors
+        origin = sample.origin
     is_exact = origin in ("cache", "tokenized")
     table, report = make_table(heads, files, sources)
-    # The share of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
-    on_bad_row = section.on_bad_row if is_exact or section.sample == 1 else "quarantine"
-    report.check(where, on_bad_row=on_bad_row, max_bad_ratio=section.max_bad_ratio if is_exact else 1)
-    chosen = np.arange(len(table.lengths))
+    # The fraction of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
+    on_bad_row = config.on_bad_row if is_exact or config.sample == 1 else "quarantine"
+    report.check(where, on_bad_row=on_bad_row, max_bad_ratio=config.max_bad_ratio if is_exact else 1)
+    selected = np.arange(len(table.lengths))
     scale = 1.0
     if not is_exact:
         file_of_block = np.array([head["file"][0].as_py() if head.num_rows else 0 for head in heads])
-        file = file_of_block[table.blocks]
-        parts = [np.flatnonzero(file == number) for number in range(len(files))]
-        scale = max(1.0, sum(len(part) * times[number] for number, part in enumerate(parts)) / MAX_SEQUENCES)
-        repeated = [np.resize(part, ceil(len(part) * times[number] / scale)) for number, part in enumerate(parts)]
-        chosen = np.concatenate(repeated)
-        if section.max_rows is not None:
-            parts = [chosen[table.weights.sources[chosen] == number] for number in range(len(sources))]
-            chosen = np.concatenate([part[: ceil(section.max_rows / scale)] for part in parts])
-    if section.eval_ratio:
-        is_evaluated = select_eval_sequences(table, section.eval_ratio, seed=seed)
-        chosen = chosen[~is_evaluated[chosen]]
-    return DatasetEstimate(table.take(chosen), report, origin, scale)
+        file_of_sequence = file_of_block[table.blocks]
+        parts = [np.flatnonzero(file_of_sequence == number) for number in range(len(files))]
+        scale = max(1.0, sum(len(part) * size_factors[number] for number, part in enumerate(parts)) / MAX_SEQUENCES)
+        repeated = [
+            np.resize(part, ceil(len(part) * size_factors[number] / scale)) for number, part in enumerate(parts)
+        ]
+        selected = np.concatenate(repeated)
+        if config.max_rows is not None:
+            parts = [selected[table.weights.sources[selected] == number] for number in range(len(sources))]
+            selected = np.concatenate([part[: ceil(config.max_rows / scale)] for part in parts])
+    if config.eval_ratio:
+        is_evaluated = select_eval_sequences(table, config.eval_ratio, seed=seed)
+        selected = selected[~is_evaluated[selected]]
+    return DatasetEstimate(table.take(selected), report, origin, scale)
 
 
 def _read_cached_heads(cache: Cache) -> list[pa.Table] | None:
@@ -118,41 +139,39 @@ def _read_cached_heads(cache: Cache) -> list[pa.Table] | None:
         return None  # a run would tokenize again
 
 
-def _sample_files(
-    files: Sequence[SourceFile], section: DataConfig, rows: RowTokenizer
-) -> tuple[list[pa.Table], np.ndarray, str]:
-    """Tokenizes the first rows of each file. Returns them, the factor by which each file is larger, and the kind of
-    estimate."""
+def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer: RowTokenizer) -> _FileSample:
+    """Tokenizes the first rows of each file, and estimates how much larger the file is."""
     sample_rows = max(8, min(SAMPLE_ROWS, 32 * SAMPLE_ROWS // len(files)))
     source_of_file = np.array([file.source for file in files])
     num_rows = np.zeros(len(files))
     heads: list[pa.Table] = []
-    times = np.full(len(files), section.sample)
-    origin = "tokenized" if section.sample == 1 else "sample"
+    size_factors = np.full(len(files), config.sample)
+    origin = "tokenized" if config.sample == 1 else "sample"
     for number, file in enumerate(files):
-        left = (section.max_rows or inf) - (num_rows * times)[source_of_file == file.source].sum()
-        if left <= 0:
+        remaining_rows = (config.max_rows or inf) - (num_rows * size_factors)[source_of_file == file.source].sum()
+        if remaining_rows <= 0:
             continue  # the run does not read this file
-        max_rows = ceil(min(sample_rows, left)) if section.sample == 1 else sample_rows
-        first_rows = section.model_copy(update={"sample": 1.0, "max_rows": max_rows})
-        read = list(read_files([number], files, first_rows, 0))
-        heads += [_head(rows, raw) for raw in read]
-        num_rows[number] = sum(raw.num_rows for raw in read)
+        max_rows = ceil(min(sample_rows, remaining_rows)) if config.sample == 1 else sample_rows
+        sample_config = config.model_copy(update={"sample": 1.0, "max_rows": max_rows})
+        raw_tables = list(read_files([number], files, sample_config, 0))
+        heads += [_tokenize_head(row_tokenizer, raw) for raw in raw_tables]
+        num_rows[number] = sum(raw.num_rows for raw in raw_tables)
         if num_rows[number] < sample_rows:
             continue  # all rows that the run uses from this file
         size = get_file_size(file.path)
-        origin = "sample" if origin == "tokenized" else origin
+        if origin == "tokenized":
+            origin = "sample"
         if Path(file.path).suffix == ".parquet" and not get_scheme(file.path):
             import pyarrow.parquet as pq
 
-            times[number] *= pq.ParquetFile(file.path).metadata.num_rows / sample_rows
+            size_factors[number] *= pq.ParquetFile(file.path).metadata.num_rows / sample_rows
         elif size is None:
             origin = "beginning"
         else:
-            read_bytes = sum(pc.sum(pc.binary_length(raw["text"])).as_py() or 0 for raw in read)
-            times[number] *= max(1, size / max(1, read_bytes))
-    return heads, times, origin
+            read_bytes = sum(pc.sum(pc.binary_length(raw["text"])).as_py() or 0 for raw in raw_tables)
+            size_factors[number] *= max(1, size / max(1, read_bytes))
+    return _FileSample(heads, size_factors, origin)
 
 
-def _head(rows: RowTokenizer, raw: pa.Table) -> pa.Table:
-    return rows.tokenize(raw).select(HEAD_SCHEMA.names)
+def _tokenize_head(row_tokenizer: RowTokenizer, raw: pa.Table) -> pa.Table:
+    return row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names)

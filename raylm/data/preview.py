@@ -4,13 +4,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from os.path import commonprefix
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import count_unused_records, list_files
 from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerFast
 
 _MAX_PENDING = 32
 """Number of tokens after which a replacement character is regarded as a character of the text."""
@@ -19,8 +22,9 @@ _MAX_PENDING = 32
 @dataclass(frozen=True, slots=True)
 class PreviewRow:
     """A sequence that training uses, or the problem for which a row is rejected. A preference pair gives two: the
-    chosen and the rejected answer.
+    chosen and the rejected completion.
 
+    where: file and position of the row.
     tokens: (id, text, whether it carries loss). If a character consists of several tokens, the last one has its text.
     Of repeated control tokens, such as those of an image, the first one has the text of all.
     omitted: parts of the row that are not trained.
@@ -32,20 +36,22 @@ class PreviewRow:
     omitted: Sequence[str] = ()
 
 
-def preview_rows(section: DataConfig, source: TokenizerSource, *, count: int) -> Iterator[PreviewRow]:
+def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> Iterator[PreviewRow]:
     """Yields the sequences of the first `count` rows of data.train, as they are before truncation. Raises DataError and
     ModelError."""
-    limits = {"max_seq_len": 2**31 - 1, "max_rows": min(count, section.max_rows or count)}
-    section, files, tokenizer = section.model_copy(update=limits), list_files(section.train), source.load()
+    limits = {"max_seq_len": 2**31 - 1, "max_rows": min(count, config.max_rows or count)}
+    config = config.model_copy(update=limits)
+    files = list_files(config.train)
+    tokenizer = source.load()
     count_unused_records(files)
-    rows = build_row_tokenizer(files, section, source, tokenizer)
-    for raw in read_files(range(len(files)), files, section, seed=0):
-        for row in rows.tokenize(raw.slice(0, count)).to_pylist():
+    row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
+    for raw in read_files(range(len(files)), files, config, seed=0):
+        for row in row_tokenizer.tokenize(raw.slice(0, count)).to_pylist():
             where = format_position(files[row["file"]].path, row["index"], row["line"])
-            first = row["first"]
-            parts = {"": slice(first or None)}  # the second answer of a labeled row belongs to another row
-            if first and row["kind"] == PAIRS:
-                parts = {" (chosen)": slice(first), " (rejected)": slice(first, None)}
+            first_length = row["first"]
+            parts = {"": slice(first_length or None)}  # the second completion of a KTO row belongs to another row
+            if first_length and row["kind"] == PAIRS:
+                parts = {" (chosen)": slice(first_length), " (rejected)": slice(first_length, None)}
             for name, part in parts.items():
                 ids = row["input_ids"][part]
                 tokens = list(zip(ids, decode_tokens(tokenizer, ids), row["loss_mask"][part], strict=True))
@@ -56,13 +62,13 @@ def preview_rows(section: DataConfig, source: TokenizerSource, *, count: int) ->
 
 
 def mark_trained(texts: Iterable[str], loss_mask: Iterable[bool]) -> str:
-    """Returns a text with brackets around the tokens that carry loss. texts: of each token."""
+    """Returns a text with brackets around the tokens that carry loss. texts: the text of each token."""
     groups = groupby(zip(texts, loss_mask, strict=True), key=lambda token: token[1])
     joined = [(has_loss, "".join(text for text, _ in group)) for has_loss, group in groups]
     return "".join(f"⟦{text}⟧" if has_loss else text for has_loss, text in joined)
 
 
-def decode_tokens(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
+def decode_tokens(tokenizer: "PreTrainedTokenizerFast", ids: Sequence[int]) -> Iterator[str]:
     """Yields the text of each token. Together they are the text of the sequence, except that repeated control tokens
     are abbreviated."""
     control_ids = {number for number, token in tokenizer.added_tokens_decoder.items() if token.special}
@@ -73,7 +79,7 @@ def decode_tokens(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
         yield from texts
 
 
-def _split_text(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
+def _split_text(tokenizer: "PreTrainedTokenizerFast", ids: Sequence[int]) -> Iterator[str]:
     """Yields the part of the decoded sequence that each token completes.
 
     A token is decoded together with the tokens before it. Alone, it would lose its leading space with SentencePiece's
@@ -83,16 +89,16 @@ def _split_text(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
     def decode(start: int, end: int) -> str:
         return str(tokenizer.backend_tokenizer.decode(list(ids[start:end]), skip_special_tokens=False))
 
-    whole = decode(0, len(ids))
+    full_text = decode(0, len(ids))
     context_start = 0  # tokens from here to `pending_start` have complete characters, and were already yielded
     pending_start = 0
-    pending_offset = 0  # position of the pending tokens in `whole`
+    pending_offset = 0  # position of the pending tokens in `full_text`
     offset = 0
     for end in range(1, len(ids)):
         pending = decode(context_start, end)[len(decode(context_start, pending_start)) :]
-        confirmed = commonprefix([pending, whole[pending_offset : pending_offset + len(pending)]])  # noqa: RUF071
+        confirmed = commonprefix([pending, full_text[pending_offset : pending_offset + len(pending)]])  # noqa: RUF071
         next_offset = max(offset, pending_offset + len(confirmed))
-        yield whole[offset:next_offset]
+        yield full_text[offset:next_offset]
         offset = next_offset
         may_continue = pending.endswith("\N{REPLACEMENT CHARACTER}") and end - pending_start < _MAX_PENDING
         if confirmed == pending and not may_continue:
@@ -100,4 +106,4 @@ def _split_text(tokenizer: Any, ids: Sequence[int]) -> Iterator[str]:
             pending_start = end
             pending_offset = offset
     if len(ids):
-        yield whole[offset:]
+        yield full_text[offset:]

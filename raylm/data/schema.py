@@ -9,7 +9,9 @@ import logging
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypedDict
+from typing import Any, NoReturn, TypedDict
+
+from pydantic import JsonValue
 
 from raylm.errors import RaylmError
 
@@ -39,10 +41,10 @@ _PARTIAL_KEYS = ("prefill", "is_cut")
 MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id", *_PARTIAL_KEYS))
 """Supported keys of messages. Others are ignored and counted."""
 BLANK = "blank"
-"""Reason of a plain text without text. Such rows separate paragraphs, so they are not bad rows."""
+"""Reason for skipping a blank row of plain text. Such rows separate paragraphs, so they are not bad rows."""
 RECORDED = "recorded_"
-"""Beginning of the reasons of rows that a server has recorded. Its clients must not be able to stop a run, so these are
-not bad rows."""
+"""Prefix of the reasons for unused rows that a server has recorded. Its clients must not be able to stop a run, so
+these are not bad rows."""
 _LIKELY_ROLES = {
     "tool": "result|respons|output|observ|python|environment",
     "tool_call": "call",
@@ -55,10 +57,19 @@ _PART_TYPES = ("text", "image", "image_url", "reasoning", "thinking", "tool_call
 _PLAIN_ROLES = {*ROLES, *(alias for alias, role in ROLE_ALIASES.items() if role in ROLES)}
 
 
+Tool = dict[str, Any] | str
+"""Description of a tool: a JSON schema in OpenAI's format, or a text."""
+
+
 class Message(TypedDict, total=False):
-    """A message. role: one of ROLES. tool_calls: in OpenAI's format, with the arguments as an object. train: False
-    removes the loss. images: reference of the image at each IMAGE_MARK; None for the next image of the row.
-    Only for the last answer: prefill: the beginning of its content, which carries no loss. is_cut: it has no end token.
+    """A chat message.
+
+    role: one of ROLES.
+    tool_calls: in OpenAI's format, with the arguments as an object.
+    train: False removes the loss.
+    images: reference of the image at each IMAGE_MARK; None for the next image of the row.
+    prefill: the beginning of the content, which carries no loss. Only in the last assistant turn.
+    is_cut: whether the turn was truncated, and has no end token. Only in the last assistant turn.
     """
 
     role: str
@@ -74,10 +85,10 @@ class Message(TypedDict, total=False):
 
 
 class Conversation(TypedDict, total=False):
-    """A validated conversation. The system text, if any, is the first message."""
+    """A validated conversation. The system prompt, if any, is the first message."""
 
     messages: list[Message]
-    tools: list[Any]
+    tools: list[Tool]
     chat_template_kwargs: dict[str, Any]
 
 
@@ -135,7 +146,7 @@ def as_utf8(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def _refuse_constant(name: str) -> Any:
+def _refuse_constant(name: str) -> NoReturn:
     raise RowProblem(f"{name} is not JSON.", "Replace it with a number or null.")
 
 
@@ -153,13 +164,13 @@ def parse_conversation(instance: Mapping[str, Any], role_map: Mapping[str, str])
 
 
 def build_conversation(messages: list[Message], instance: Mapping[str, Any]) -> Conversation:
-    """Returns messages with the system text, tools and template variables of their row. Raises RowProblem."""
+    """Returns messages with the system prompt, tools and template variables of their row. Raises RowProblem."""
     conversation: Conversation = {"messages": messages}
     if system := get_optional_text(instance, "system"):
         if not messages or messages[0]["role"] != "system":
             conversation["messages"] = [{"role": "system", "content": system}, *messages]
         elif messages[0]["content"] != system:
-            raise RowProblem("has a system text and a system message.", "Join them in the system message.")
+            raise RowProblem("has a system prompt and a system message.", "Join them in the system message.")
     if tools := parse_tools(instance.get("tools")) or parse_tools(instance.get("functions"), "functions"):
         conversation["tools"] = tools
     if options := parse_if_json(instance.get("chat_template_kwargs")):
@@ -178,30 +189,32 @@ def get_messages(key: str, instance: Mapping[str, Any]) -> list[Any]:
         return raw
     if isinstance(raw, str) and raw:
         raise RowProblem(f"{key} is text, not a list.", "A list may be stored as text, but only as JSON.")
-    raise RowProblem(f"has no {key}." if not raw else f"{key} is {describe_type(raw)}, not a list.")
+    if not raw:
+        raise RowProblem(f"has no {key}.")
+    raise RowProblem(f"{key} is {describe_type(raw)}, not a list.")
 
 
 def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]:
     """Parses messages with the keys of OpenAI (`role`, `content`) or ShareGPT (`from`, `value`). Raises RowProblem.
 
-    Some datasets have a turn for each of several parallel tool calls. They become one answer, because the model would
-    otherwise learn to end its turn after the first call.
+    Some datasets have a turn for each of several parallel tool calls. They become one assistant turn, because the model
+    would otherwise learn to end its turn after the first call.
     """
     messages: list[Message] = []
-    for at, message in enumerate(raw):
-        parsed = _parse_message(f"message {at}", message, role_map)
-        last: Message = messages[-1] if messages else {}
+    for position, message in enumerate(raw):
+        parsed = _parse_message(f"message {position}", message, role_map)
+        previous: Message = messages[-1] if messages else {}
         is_call_turn = message.get("role", message.get("from")) not in _PLAIN_ROLES and not parsed["content"]
         calls = parsed.get("tool_calls")
-        is_same_turn = last.get("role") == "assistant"
-        if calls and is_call_turn and is_same_turn and last.get("train") == parsed.get("train"):
-            last["tool_calls"] = [*last.get("tool_calls", ()), *calls]
+        is_same_turn = previous.get("role") == "assistant"
+        if calls and is_call_turn and is_same_turn and previous.get("train") == parsed.get("train"):
+            previous["tool_calls"] = [*previous.get("tool_calls", ()), *calls]
         else:
             messages.append(parsed)
     return messages
 
 
-def parse_tools(raw: Any, key: str = "tools") -> list[Any]:
+def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
     """Parses tool descriptions, and returns them as servers pass them to templates. Some datasets have only the inner
     object with the name. Descriptions that are not JSON objects stay text. Raises RowProblem."""
     if raw is None or raw == "":
@@ -213,13 +226,15 @@ def parse_tools(raw: Any, key: str = "tools") -> list[Any]:
             raise RowProblem(f"{key} is text, but not valid JSON.") from None
     if not isinstance(raw, list):
         raise RowProblem(f"{key} is {describe_type(raw)}, not a list.")
-    tools = []
+    tools: list[Tool] = []
     for position, tool in enumerate(raw):
         if not isinstance(tool, dict | str):
             raise RowProblem(f"tool {position} is {describe_type(tool)}, not an object.")
         _check_texts(tool, f"tool {position}")
-        is_inner = isinstance(tool, dict) and "name" in tool and "function" not in tool
-        tools.append({"type": "function", "function": tool} if is_inner else tool)
+        if isinstance(tool, dict) and "name" in tool and "function" not in tool:
+            tools.append({"type": "function", "function": tool})
+        else:
+            tools.append(tool)
     return tools
 
 
@@ -241,7 +256,7 @@ def get_optional_text(instance: Mapping[str, Any], key: str) -> str:
     return "" if value is None else check_text(value, key)
 
 
-def check_text(value: Any, where: str) -> str:
+def check_text(value: JsonValue, where: str) -> str:
     """Returns the value if it is valid text. Raises RowProblem."""
     if not isinstance(value, str):
         raise RowProblem(f"{where} is {describe_type(value)}, not text.")
@@ -252,18 +267,18 @@ def check_text(value: Any, where: str) -> str:
     return value
 
 
-def _check_texts(value: Any, where: str) -> None:
+def _check_texts(value: JsonValue, where: str) -> None:
     """Raises RowProblem if a JSON value contains invalid text."""
     check_text(json.dumps(value, ensure_ascii=False), where)
 
 
-def describe_type(value: object) -> str:
+def describe_type(value: JsonValue) -> str:
     """Returns the name of a JSON type, for messages."""
     names = {dict: "an object", list: "a list", str: "text", bool: "a boolean", int: "a number", float: "a number"}
     return "null" if value is None else names.get(type(value), type(value).__name__)
 
 
-def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Message:
+def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) -> Message:
     if not isinstance(message, dict):
         raise RowProblem(f"{where} is {describe_type(message)}, not an object with role and content.")
     role_name = message.get("role", message.get("from"))
@@ -279,22 +294,24 @@ def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Mes
         role = "tool" if "name" in message and "role" in message else "tool_call"
     if role == "tool_call":
         role = "assistant"
-        if in_text := _calls_in_text(content):
+        if calls_in_content := _parse_calls_in_content(content):
             content = ""
-            calls = in_text
+            calls = calls_in_content
     if role not in ROLES:
         raise RowProblem(
             f"role {role_name!r} is not one of {', '.join(ROLES)}.",
             f"Rename it, or set data.role_map={{{role_name}: {guess_role(role_name)}}}.",
         )
-    parts = _parse_content("" if calls and content is None else content, f"{where} ({role})")
+    if calls and content is None:
+        content = ""
+    parts = _parse_content(content, f"{where} ({role})")
     result: Message = {"role": role, "content": parts.text}
     if parts.images:
         result["images"] = parts.images
     if calls or parts.calls:
         if role != "assistant":
             raise RowProblem(f"{where} has tool_calls, but its role is {role}.")
-        result["tool_calls"] = _tool_calls(calls or [], where) + _tool_calls(parts.calls, where)
+        result["tool_calls"] = _parse_tool_calls(calls or [], where) + _parse_tool_calls(parts.calls, where)
     reasoning = message.get("reasoning") or message.get("reasoning_content") or message.get("thinking")
     if reasoning and parts.reasoning and reasoning != parts.reasoning:
         raise RowProblem(f"{where} has reasoning in a key and in a content part.", "Join them in one of these.")
@@ -304,7 +321,7 @@ def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Mes
     for key in ("name", "tool_call_id"):
         if isinstance(message.get(key), str):
             result[key] = check_text(message[key], f"{where}: {key}")
-    if not _trains(message, where):
+    if not _is_trained(message, where):
         result["train"] = False
     if message.get("prefill"):
         result["prefill"] = check_text(message["prefill"], f"{where}: prefill")
@@ -315,18 +332,20 @@ def _parse_message(where: str, message: Any, role_map: Mapping[str, str]) -> Mes
     return result
 
 
-def parse_if_json(value: Any) -> Any:
+def parse_if_json(value: JsonValue) -> JsonValue:
     """Parses a JSON text. Other text and other values are returned unchanged.
 
     CSV files, and many Parquet files, store lists and objects as JSON text.
     """
+    if not isinstance(value, str):
+        return value
     try:
-        return load_json(value) if isinstance(value, str) else value
+        return load_json(value)
     except (ValueError, RowProblem, RecursionError):
         return value
 
 
-def _calls_in_text(content: Any) -> list[Any] | None:
+def _parse_calls_in_content(content: JsonValue) -> list[JsonValue] | None:
     """Returns the calls in the content of a `tool_call` turn, or None if the content is other text."""
     value = parse_if_json(content)
     calls = value if isinstance(value, list) else [value]
@@ -334,7 +353,7 @@ def _calls_in_text(content: Any) -> list[Any] | None:
     return calls if calls and are_calls else None
 
 
-def _trains(message: Mapping[str, Any], where: str) -> bool:
+def _is_trained(message: Mapping[str, Any], where: str) -> bool:
     """Whether a message is trained on."""
     values = {key: message[key] for key in _LOSS_KEYS if message.get(key) is not None}
     for key, value in values.items():
@@ -344,27 +363,27 @@ def _trains(message: Mapping[str, Any], where: str) -> bool:
 
 
 @dataclass(slots=True)
-class _Content:
-    """The content of a message. images: see Message. calls: as the row has them."""
+class _MessageContent:
+    """The parsed content of a message. images: see Message. calls: tool calls, not yet validated."""
 
     text: str = ""
     reasoning: str = ""
     images: list[str | None] = field(default_factory=list)
-    calls: list[Any] = field(default_factory=list)
+    calls: list[JsonValue] = field(default_factory=list)
 
 
-def _parse_content(value: Any, where: str) -> _Content:
+def _parse_content(value: JsonValue, where: str) -> _MessageContent:
     """Parses a text, or a list of content parts. LLaMA-Factory has the key `value` in parts of all types."""
     if isinstance(value, str):
-        return _Content(check_text(value, where))
+        return _MessageContent(check_text(value, where))
     if value is None:
         raise RowProblem(f"{where} has no content.")
     if not isinstance(value, list):
         raise RowProblem(f"{where} has {describe_type(value)} as content.")
-    content = _Content()
+    content = _MessageContent()
     for part in value:
         kind = part.get("type") if isinstance(part, dict) else describe_type(part)
-        if not isinstance(part, dict) or kind not in _PART_TYPES:
+        if not isinstance(part, dict) or not isinstance(kind, str) or kind not in _PART_TYPES:
             raise RowProblem(f"{where} has a content part of type {kind!r}; supported are {', '.join(_PART_TYPES)}.")
         payload = next((part[key] for key in (kind, "text", "value") if part.get(key) is not None), None)
         if kind == "text":
@@ -375,35 +394,35 @@ def _parse_content(value: Any, where: str) -> _Content:
             content.calls.append(part if payload is None else payload)
         else:
             content.text += IMAGE_MARK
-            content.images.append(_image_of(part))
+            content.images.append(_get_image_reference(part))
     return content
 
 
-def _image_of(part: Mapping[str, Any]) -> str | None:
+def _get_image_reference(part: Mapping[str, Any]) -> str | None:
     """Returns the reference in a content part: OpenAI's `image_url`, or `image`, `path`, `url` or `value`. None if it
     has none."""
     keys = ("image", "image_url", "path", "url", "value")
     return next((parse_image_reference(part[key]) for key in keys if part.get(key)), None)
 
 
-def parse_image_reference(value: Any) -> str:
-    """Returns the path, address or data: URL of an image. value: the same as text, or an object that has it, such as
+def parse_image_reference(value: JsonValue) -> str:
+    """Returns the path or URL of an image. value: the same as text, or an object that has it, such as
     the value of an image column in a Parquet file. Raises RowProblem."""
     if isinstance(value, dict):
         value = value.get("bytes") or value.get("path") or value.get("url")
     if not isinstance(value, str) or not value:
-        raise RowProblem("has an image that is neither a path, an address nor a data: URL.")
+        raise RowProblem("has an image that is neither a path nor a URL.")
     return check_text(value, "an image")
 
 
-def _tool_calls(raw: Any, where: str) -> list[dict[str, Any]]:
+def _parse_tool_calls(raw: JsonValue, where: str) -> list[dict[str, Any]]:
     raw = parse_if_json(raw)
     if not isinstance(raw, list):
         raise RowProblem(f"{where}: tool_calls is {describe_type(raw)}, not a list.")
     calls: list[dict[str, Any]] = []
     for call in map(parse_if_json, raw):
         function = parse_if_json(call.get("function", call)) if isinstance(call, dict) else None
-        if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        if not isinstance(call, dict) or not isinstance(function, dict) or not isinstance(function.get("name"), str):
             raise RowProblem(f"{where}: a tool call has no function name.")
         arguments = function.get("arguments")
         if isinstance(arguments, str):

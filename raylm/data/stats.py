@@ -22,61 +22,69 @@ _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
 
 
-def compute_data_stats(section: DataConfig, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
+def compute_data_stats(config: DataConfig, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
     """Tokenizes data.train in this process, before data.eval_ratio applies. Returns DataReport.summary and further
     statistics.
 
-    percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100 %, also of rows that are too long. padding: unused
-    fraction of the packed rows of an epoch. longest: (position, tokens). duplicates: number of rows with the tokens of
-    an earlier row. duplicate_examples: (position, position of the first). rejected_examples: for each problem, the
-    number of rows, the position of the first one, and its problem. unused_records: recorded answers without a row, by
-    reason, if there are some.
+    percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100 %, also of rows that are too long.
+    padding: unused fraction of the packed sequences of an epoch.
+    longest: (position, tokens).
+    duplicates: number of rows with the tokens of an earlier row.
+    duplicate_examples: (position, position of the first).
+    rejected_examples: for each problem, the number of rows, the position of the first one, and its problem.
+    unused_records: number of recorded completions without a row, by reason, if there are any.
 
     Raises DataError and ModelError. checks_columns: whether unused content is an error, as in training.
     """
-    files = list_files(section.train)
-    rows = build_row_tokenizer(files, section, source)
+    files = list_files(config.train)
+    row_tokenizer = build_row_tokenizer(files, config, source)
     heads = [
-        rows.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files(range(len(files)), files, section, seed=0)
+        row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names)
+        for raw in read_files(range(len(files)), files, config, seed=0)
     ]
-    table, report = make_table(heads, files, section.train)
-    if fault := next((row for row in report.rejected if row.index < 0), None):
-        raise DataError(fault.where, fault.problem)
+    table, report = make_table(heads, files, config.train)
+    if file_problem := next((row for row in report.rejected if row.index < 0), None):
+        raise DataError(file_problem.where, file_problem.problem)
     if checks_columns:
         report.check_unused_content()
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(report.rejected)}
     del counts["for_evaluation"]  # these statistics are computed before the split
     if unused_records := count_unused_records(files):
         counts["unused_records"] = unused_records
-    every = pa.concat_tables(heads)
-    every = every.filter(pc.greater(every["length"], 0))
-    lengths = np.asarray(every["length"])
-    longest = every.take(np.argsort(-lengths, kind="stable")[:_NUM_EXAMPLES]).to_pylist()
-    counts |= {
-        "percentiles": {f"{q}%": int(np.percentile(lengths, q)) for q in (0, 10, 50, 90, 99, 100)} if longest else {},
-        "longest": [(format_position(files[r["file"]].path, r["index"], r["line"]), r["length"]) for r in longest],
-    }
+    all_heads = pa.concat_tables(heads)
+    all_heads = all_heads.filter(pc.greater(all_heads["length"], 0))
+    lengths = np.asarray(all_heads["length"])
+    longest = all_heads.take(np.argsort(-lengths, kind="stable")[:_NUM_EXAMPLES]).to_pylist()
+    counts["percentiles"] = {}
+    if longest:
+        counts["percentiles"] = {f"{q}%": int(np.percentile(lengths, q)) for q in (0, 10, 50, 90, 99, 100)}
+    counts["longest"] = [
+        (format_position(files[row["file"]].path, row["index"], row["line"]), row["length"]) for row in longest
+    ]
     if not report.used:
         return counts
 
-    def position(sequence: int) -> str:
+    def locate(sequence: int) -> str:
         row = heads[table.blocks[sequence]].slice(int(table.positions[sequence]), 1).to_pylist()[0]
         return format_position(files[row["file"]].path, row["index"], row["line"])
 
-    first = np.flatnonzero(np.diff(table.rows, prepend=-1))
-    digests = np.add.reduceat(table.digests, first)  # of rows: a row may have several sequences
-    _, original, copies = np.unique(digests, return_index=True, return_inverse=True)
-    duplicates = np.flatnonzero(original[copies] != np.arange(len(digests)))
-    row_tokens = section.max_seq_len * (2 if {PAIRS, LABELED} & report.kinds.keys() else 1)
-    packed = plan_epoch(
-        table.lengths, max_seq_len=row_tokens, packing=section.packing, shuffle=section.shuffle, seed=0, epoch=0
+    row_starts = np.flatnonzero(np.diff(table.rows, prepend=-1))
+    digests = np.add.reduceat(table.digests, row_starts)  # one per row: a row may have several sequences
+    _, first_occurrences, digest_indices = np.unique(digests, return_index=True, return_inverse=True)
+    duplicates = np.flatnonzero(first_occurrences[digest_indices] != np.arange(len(digests)))
+    packed_length = config.max_seq_len
+    if PAIRS in report.kinds or LABELED in report.kinds:  # these rows have two sequences
+        packed_length *= 2
+    num_packed = plan_epoch(
+        table.lengths, max_seq_len=packed_length, packing=config.packing, shuffle=config.shuffle, seed=0, epoch=0
     ).num_packed_sequences
     return counts | {
-        "packed_rows": packed,
-        "padding": round(1 - report.tokens / (packed * row_tokens), 4),
+        "packed_rows": num_packed,
+        "padding": round(1 - report.tokens / (num_packed * packed_length), 4),
         "duplicates": len(duplicates),
         "duplicate_examples": [
-            (position(first[row]), position(first[original[copies[row]]])) for row in duplicates[:_NUM_EXAMPLES]
+            (locate(row_starts[row]), locate(row_starts[first_occurrences[digest_indices[row]]]))
+            for row in duplicates[:_NUM_EXAMPLES]
         ],
     }
 
@@ -91,16 +99,16 @@ def _group_by_problem(rejected: Sequence[RejectedRow]) -> list[tuple[int, str, s
 
 
 def format_data_stats(stats: dict[str, Any]) -> list[str]:
-    """Returns the statistics as text."""
+    """Returns the result of `compute_data_stats` as lines of text."""
     rejected = "".join(f", {count} {reason}" for reason, count in stats["rejected"].items())
     lines = [f"rows         {stats['rows']:,}: {stats['used']:,} used{rejected}"]
-    if found := stats["percentiles"]:
-        most = f"90 % of the rows have at most {found['90%']:,}, 99 % at most {found['99%']:,}"
-        lines.append(f"length       {found['0%']:,} to {found['100%']:,} tokens; {most}")
+    if percentiles := stats["percentiles"]:
+        upper_percentiles = f"90 % of the rows have at most {percentiles['90%']:,}, 99 % at most {percentiles['99%']:,}"
+        lines.append(f"length       {percentiles['0%']:,} to {percentiles['100%']:,} tokens; {upper_percentiles}")
     if stats["used"]:
         lines += [
             f"tokens       {stats['tokens']:,}, of which {stats['loss_tokens']:,} are trained",
-            f"packed       {stats['packed_rows']:,} rows, {stats['padding']:.1%} padding",
+            f"packed       {stats['packed_rows']:,} sequences, {stats['padding']:.1%} padding",
             f"duplicates   {stats['duplicates']:,}",
         ]
     titles = {
@@ -115,8 +123,8 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
     if problems := stats["rejected_examples"]:
         lines += ["", "unused rows (and the first with each problem)"]
         lines += [f"  {count:,} x  {where}: {problem}" for count, where, problem in problems[:_NUM_PROBLEMS]]
-        if more := problems[_NUM_PROBLEMS:]:
-            lines.append(f"  {sum(count for count, _, _ in more):,} x  {len(more)} other problems")
+        if other_problems := problems[_NUM_PROBLEMS:]:
+            lines.append(f"  {sum(count for count, _, _ in other_problems):,} x  {len(other_problems)} other problems")
     if stats["omitted"]:
         lines += ["", "not trained", *(f"  {part}: {count} rows" for part, count in stats["omitted"].items())]
     return lines

@@ -86,7 +86,7 @@ def test_roles_are_mapped() -> None:
         ({"system": 3, "messages": [USER, BOT]}, "system is a number, not text."),
         (
             {"system": "a", "messages": [{"role": "system", "content": "b"}, BOT]},
-            "has a system text and a system message.",
+            "has a system prompt and a system message.",
         ),
         (
             {"messages": [USER, {"role": "assistant", "content": "\ud800"}]},

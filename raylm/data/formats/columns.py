@@ -7,6 +7,8 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.data.formats.content import (
     CHOSEN,
     COMPLETION,
@@ -41,33 +43,36 @@ Rows = Sequence[Mapping[str, Any]]
 _Names = dict[str, list[str]]
 """Part of a conversation, or key of a format -> names of its columns."""
 _CHAT = "chat"
-"""Part for the lists of messages that contain the question."""
+"""Part for the lists of messages that contain the prompt."""
 _LABEL = "label"
 
 
-def suggest_columns(rows: Rows, prompts: PromptUse | None = None) -> dict[str, str | tuple[str, ...]]:
+def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str, str | tuple[str, ...]]:
     """Returns the likely `columns` of a dataset, without keys that already have the right name.
 
-    rows: examples as the files have them. prompts: set if the rows need no answer.
+    rows: examples as the files have them.
+    prompt_use: set if the rows are used as prompts, and need no completion.
     """
-    values = _longest_values(rows)
+    values = _find_longest_values(rows)
     media = [name for name in values if is_media(name, values[name])]
     values = {name: value for name, value in values.items() if name not in media}
-    parts = _sort_columns(rows, values, prompts)
+    parts = _group_columns(rows, values, prompt_use)
     if not parts[_CHAT] and not any(is_messages(values[name]) for name in parts[CHOSEN]):
-        _complete_turn(parts, values, needs_answer=prompts is None)
+        _complete_turn(parts, values, needs_answer=prompt_use is None)
     elif not parts[PROMPT] and not parts[_CHAT]:
         parts[PROMPT] = parts.pop(CONTEXT, [])
     if _has_alternatives(parts, values):
         return {}
     columns: dict[str, str | tuple[str, ...]] = {}
-    keys = _choose_keys(parts, values, needs_answer=prompts is None)
+    keys = _choose_keys(parts, values, needs_answer=prompt_use is None)
     images = [name for name in media if read_name(name).names_images]
-    has_images = any(_values_of(key, rows) for key in IMAGE_KEYS)
+    has_images = any(_collect_values(key, rows) for key in IMAGE_KEYS)
     if len(images) == 1 and keys and "text" not in keys and not has_images:
         keys["images"] = images
     for key, names in keys.items():
-        is_plain = len(names) == 1 and not any(_needs_conversion(key, value) for value in _values_of(names[0], rows))
+        is_plain = len(names) == 1 and not any(
+            _needs_conversion(key, value) for value in _collect_values(names[0], rows)
+        )
         if is_plain and names == [key]:
             continue
         if is_plain and _is_always_set(names[0], rows):
@@ -77,17 +82,20 @@ def suggest_columns(rows: Rows, prompts: PromptUse | None = None) -> dict[str, s
     return columns
 
 
-def _longest_values(rows: Rows) -> dict[str, Any]:
+def _find_longest_values(rows: Rows) -> dict[str, Any]:
     """Returns the longest value of each column, apart from images, with JSON texts of messages parsed."""
     values: dict[str, Any] = {}
     for name in dict.fromkeys(name for row in rows for name in row if name not in IMAGE_KEYS):
-        longest = max(_values_of(name, rows), key=lambda value: len(str(value)), default="")
+        longest = max(_collect_values(name, rows), key=lambda value: len(str(value)), default="")
         container = parse_container(longest)
-        values[name] = container if is_messages(container) or read_name(name).part == HISTORY else longest
+        if is_messages(container) or read_name(name).part == HISTORY:
+            values[name] = container
+        else:
+            values[name] = longest
     return values
 
 
-def _values_of(name: str, rows: Rows) -> list[Any]:
+def _collect_values(name: str, rows: Rows) -> list[JsonValue]:
     return [row[name] for row in rows if has_value(row.get(name))]
 
 
@@ -95,7 +103,7 @@ def _is_always_set(name: str, rows: Rows) -> bool:
     return all(name in row for row in rows)
 
 
-def _sort_columns(rows: Rows, values: dict[str, Any], prompts: PromptUse | None) -> _Names:
+def _group_columns(rows: Rows, values: dict[str, Any], prompt_use: PromptUse | None) -> _Names:
     """Returns the columns with content by their part. Removes columns that repeat others from `values`."""
     names = [name for name in values if _has_content(name, rows) or _is_short_part(name, values)]
     for name in sorted(names, key=lambda name: is_messages(values[name])):
@@ -109,10 +117,10 @@ def _sort_columns(rows: Rows, values: dict[str, Any], prompts: PromptUse | None)
             part = _CHAT
         elif part == HISTORY and not isinstance(values[name], list) and has_value(values[name]):
             part = CONTEXT
-        is_for_rewards = prompts and part in (OTHER, *COMPLETION_PARTS) and prompts.may_omit(name)
+        is_for_rewards = prompt_use and part in (OTHER, *COMPLETION_PARTS) and prompt_use.may_omit(name)
         if not is_for_rewards:
             parts[part].append(name)
-    if prompts:
+    if prompt_use:
         return parts
     parts[_LABEL] = [name for name in LABEL_COLUMNS if _is_label(name, rows, parts[COMPLETION])][:1]
     if not parts[REJECTED]:
@@ -128,19 +136,19 @@ def _sort_columns(rows: Rows, values: dict[str, Any], prompts: PromptUse | None)
 
 def _has_content(name: str, rows: Rows) -> bool:
     """Whether a column has content. A column with a clear name can have it in rows that were not read."""
-    values = _values_of(name, rows)
+    values = _collect_values(name, rows)
     if not values:
         return read_name(name).is_clear
     return is_frequent(sum(is_content(name, value) for value in values), len(values))
 
 
 def _is_short_part(name: str, values: Mapping[str, Any]) -> bool:
-    """Whether the other columns show that a title is that of a question, or that a source is the text to translate or
+    """Whether the other columns show that a title is part of the prompt, or that a source is the text to translate or
     to edit, and not the origin of the row."""
     if read_name(name).stem[-1] in HEADING_WORDS:
         meanings = [read_name(other) for other in values]
-        has_answer = any(meaning.is_clear and meaning.part in COMPLETION_PARTS for meaning in meanings)
-        return has_answer and any(meaning.stem[-1] == "body" for meaning in meanings)
+        has_completion = any(meaning.is_clear and meaning.part in COMPLETION_PARTS for meaning in meanings)
+        return has_completion and any(meaning.stem[-1] == "body" for meaning in meanings)
     has_target = any(read_name(other).stem in (("target",), ("tgt",)) for other in values)
     return has_target and read_name(name).stem in (("source",), ("src",)) and not {"src", "source"} <= values.keys()
 
@@ -153,135 +161,147 @@ def _repeats_others(name: str, others: Sequence[str], rows: Rows, values: Mappin
         return False
     chats = [other for other in others if is_messages(values[other])]
     for row in rows:
-        said = list(flatten_texts([parse_container(row.get(chat)) for chat in chats]))
+        chat_texts = list(flatten_texts([parse_container(row.get(chat)) for chat in chats]))
         texts = list(flatten_texts([row.get(other) for other in others]))
-        is_copy = bool(said) and is_repeated(name, row[name], UsedTexts(said, said))
+        is_copy = bool(chat_texts) and is_repeated(name, row[name], UsedTexts(chat_texts, chat_texts))
         is_made_of_others = part == OTHER and len(texts) > 1 and all(text.strip() in str(row[name]) for text in texts)
         if not is_copy and not is_made_of_others:
             return False
     return True
 
 
-def _is_label(name: str, rows: Rows, answer_columns: Sequence[str]) -> bool:
-    """Whether a column marks good and bad answers. In rows with the keys of KTO, 0 and 1 always do so."""
-    labels = _values_of(name, rows)
+def _is_label(name: str, rows: Rows, completion_columns: Sequence[str]) -> bool:
+    """Whether a column marks good and bad completions. In rows with the keys of KTO, 0 and 1 always do so."""
+    labels = _collect_values(name, rows)
     if any("completion" in row or "messages" in row for row in rows) and labels and labels[0] in (0, 1, "0", "1"):
         return True
-    answers = list(flatten_texts([_values_of(column, rows) for column in answer_columns]))
-    return bool(labels) and all(is_label(name, label, answers) for label in labels)
+    completions = list(flatten_texts([_collect_values(column, rows) for column in completion_columns]))
+    return bool(labels) and all(is_label(name, label, completions) for label in labels)
 
 
-def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool) -> None:
-    """Chooses a question and an answer if the names do not show them: from the other columns with content, or else from
-    short values."""
+def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_completion: bool) -> None:
+    """Chooses a prompt and a completion if the names do not show them: from the other columns with content, or else
+    from short values."""
     taken = {name for names in parts.values() for name in names}
     spare = [name for name in values if name not in taken and _can_be_turn(name, values[name])]
     spare.sort(key=lambda name: (not read_name(name).is_short_metadata, len(str(values[name]))), reverse=True)
-    spare_questions = [name for name in spare if read_name(name).part == PROMPT and _is_words(values[name])]
-    spare_questions = [name for name in spare_questions if not read_name(name).is_short_metadata]
-    spare_answers = [name for name in spare if read_name(name).part == COMPLETION]
+    spare_prompts = [name for name in spare if read_name(name).part == PROMPT and _is_words(values[name])]
+    spare_prompts = [name for name in spare_prompts if not read_name(name).is_short_metadata]
+    spare_completions = [name for name in spare if read_name(name).part == COMPLETION]
     unnamed = [name for name in spare if read_name(name).part == OTHER and _is_words(values[name])]
-    lacks_answer = needs_answer and not parts[COMPLETION] and not parts[CHOSEN]
-    lacks_question = not parts[PROMPT] and not parts[CONTEXT]
-    if lacks_answer and parts[REASONING]:
-        parts[COMPLETION] = spare_answers[:1] or parts.pop(REASONING)
-    elif lacks_answer and len(parts[OTHER]) > lacks_question:
+    lacks_completion = needs_completion and not parts[COMPLETION] and not parts[CHOSEN]
+    lacks_prompt = not parts[PROMPT] and not parts[CONTEXT]
+    if lacks_completion and parts[REASONING]:
+        parts[COMPLETION] = spare_completions[:1] or parts.pop(REASONING)
+    elif lacks_completion and len(parts[OTHER]) > lacks_prompt:
         parts[COMPLETION] = [parts[OTHER].pop()]
-    elif lacks_answer and spare_answers:
-        parts[COMPLETION] = spare_answers[:1]
-    elif lacks_answer and not lacks_question:
+    elif lacks_completion and spare_completions:
+        parts[COMPLETION] = spare_completions[:1]
+    elif lacks_completion and not lacks_prompt:
         parts[COMPLETION] = unnamed[:1]
-    elif lacks_answer:
-        candidates = [*parts.pop(OTHER, []), *spare_questions, *unnamed][:2]
-        ordered = _in_order(candidates, values)
+    elif lacks_completion:
+        candidates = [*parts.pop(OTHER, []), *spare_prompts, *unnamed][:2]
+        ordered = _sort_like_row(candidates, values)
         parts[PROMPT] = ordered[:1]
         parts[COMPLETION] = ordered[1:]
     if not parts[PROMPT]:
         inputs = [name for name in parts[CONTEXT] if read_name(name).stem[-1].startswith("input")]
         short = [name for name in spare if name not in parts[COMPLETION] and isinstance(values[name], str)]
-        choices = (inputs, [] if parts[OTHER] else spare_questions[:1], parts[CONTEXT], parts[OTHER], short[:1])
-        parts[PROMPT] = list(next(filter(None, choices), []))
+        spare_prompt = [] if parts[OTHER] else spare_prompts[:1]
+        parts[PROMPT] = list(inputs or spare_prompt or parts[CONTEXT] or parts[OTHER] or short[:1])
         for part in (CONTEXT, OTHER):
             parts[part] = [name for name in parts[part] if name not in parts[PROMPT]]
 
 
-def _can_be_turn(name: str, value: Any) -> bool:
+def _can_be_turn(name: str, value: JsonValue) -> bool:
     return not read_name(name).is_metadata and isinstance(value, str | int | float) and not is_boolean(value)
 
 
-def _is_words(value: Any) -> bool:
-    """Whether a value is text with more letters than digits and signs, and no address."""
+def _is_words(value: JsonValue) -> bool:
+    """Whether a value is text with more letters than digits and signs, and no URL."""
     if not isinstance(value, str) or not value.strip():
         return False
     return 2 * sum(map(str.isalpha, value)) >= len("".join(value.split())) and "://" not in value[:8]
 
 
 def _has_alternatives(parts: _Names, values: Mapping[str, Any]) -> bool:
-    """Whether the row has several answers or turns, which must not be joined to one text."""
+    """Whether the row has several completions or turns, which must not be joined to one text."""
     for part in (PROMPT, COMPLETION, CHOSEN, REJECTED):
         stems = {read_name(name).stem for name in parts[part]}
         if len(stems) < len(parts[part]):
             return True
-    answers = [name for part in (COMPLETION, CHOSEN, REJECTED) for name in parts[part] if not is_messages(values[name])]
-    if any(isinstance(values[name], list) and len(values[name]) > 1 and name != "output" for name in answers):
+    completion_columns = [
+        name for part in (COMPLETION, CHOSEN, REJECTED) for name in parts[part] if not is_messages(values[name])
+    ]
+    if any(
+        isinstance(values[name], list) and len(values[name]) > 1 and name != "output" for name in completion_columns
+    ):
         return True
     return bool(parts[COMPLETION] and not parts[PROMPT]) and any(
-        _ends_with_answer(values[name]) for name in parts[_CHAT]
+        _ends_with_assistant_turn(values[name]) for name in parts[_CHAT]
     )
 
 
-def _ends_with_answer(chat: Any) -> bool:
-    return isinstance(chat, list) and chat[-1].get("role", chat[-1].get("from")) in ("assistant", "gpt")
+def _ends_with_assistant_turn(chat: JsonValue) -> bool:
+    if not isinstance(chat, list):
+        return False
+    last = chat[-1]
+    return isinstance(last, dict) and last.get("role", last.get("from")) in ("assistant", "gpt")
 
 
-def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_answer: bool) -> _Names:
-    """Returns the keys of a format that has a place for each part."""
+def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_completion: bool) -> _Names:
+    """Returns the keys of a format that supports all parts."""
     names = list(values)
-    first_answer = min(map(names.index, parts[COMPLETION]), default=len(names))
-    after_answer = [name for name in parts[OTHER] if names.index(name) > first_answer and not parts[_CHAT]]
-    context = _in_order([*parts[CONTEXT], *(name for name in parts[OTHER] if name not in after_answer)], values)
-    answer = [*parts[REASONING], *_in_order([*parts[COMPLETION], *after_answer], values)]
+    first_completion = min(map(names.index, parts[COMPLETION]), default=len(names))
+    after_completion = [name for name in parts[OTHER] if names.index(name) > first_completion and not parts[_CHAT]]
+    context = _sort_like_row(
+        [*parts[CONTEXT], *(name for name in parts[OTHER] if name not in after_completion)], values
+    )
+    completion = [*parts[REASONING], *_sort_like_row([*parts[COMPLETION], *after_completion], values)]
     if parts[COMPLETION] == ["output"] and isinstance(values["output"], list) and not is_messages(values["output"]):
-        return {"input": [*parts[SYSTEM], *context, *after_answer, *parts[PROMPT]]}
+        return {"input": [*parts[SYSTEM], *context, *after_completion, *parts[PROMPT]]}
     keys = {"system": parts[SYSTEM], "tools": parts[TOOLS]}
-    answer_key = "completion"
+    completion_key = "completion"
     if not parts[PROMPT]:
         chat = [*parts[HISTORY], *parts[_CHAT]]
-        if not parts[COMPLETION] and any(_ends_with_answer(values[name]) for name in parts[_CHAT]):
+        if not parts[COMPLETION] and any(_ends_with_assistant_turn(values[name]) for name in parts[_CHAT]):
             context = parts[CONTEXT]  # the other columns are probably notes about the conversation
         keys["system"] = [*parts[SYSTEM], *context]
-        keys["prompt" if parts[COMPLETION] or parts[CHOSEN] else "messages"] = chat
+        chat_key = "prompt" if parts[COMPLETION] or parts[CHOSEN] else "messages"
+        keys[chat_key] = chat
         if chat == ["conversations"] and not parts[COMPLETION] and not parts[_LABEL]:
             keys = {key: columns for key, columns in keys.items() if columns != chat}
     elif context or parts[HISTORY] or parts[_CHAT]:
         keys |= {"history": [*parts[HISTORY], *parts[_CHAT]], "instruction": parts[PROMPT], "input": context}
-        answer_key = "output"
+        completion_key = "output"
     else:
         keys["prompt"] = parts[PROMPT]
-        answer_key = "response"
+        completion_key = "response"
     if parts[CHOSEN]:
         return {**keys, "chosen": parts[CHOSEN], "rejected": parts[REJECTED]}
-    if parts[_LABEL] and (answer or parts[_CHAT]):
-        return {**keys, "completion": answer, "label": parts[_LABEL]}
-    if any(is_messages(values[name]) for name in answer):
-        return {**keys, "completion": answer} if parts[PROMPT] or parts[_CHAT] else {**keys, "messages": answer}
-    if needs_answer and not parts[_CHAT] and not (parts[PROMPT] and answer):
-        texts = _in_order([*parts[SYSTEM], *parts[PROMPT], *context, *answer], values)
-        is_plain = all(isinstance(values[name], str) and not _names_question(name) for name in texts)
+    if parts[_LABEL] and (completion or parts[_CHAT]):
+        return {**keys, "completion": completion, "label": parts[_LABEL]}
+    if any(is_messages(values[name]) for name in completion):
+        if parts[PROMPT] or parts[_CHAT]:
+            return {**keys, "completion": completion}
+        return {**keys, "messages": completion}
+    if needs_completion and not parts[_CHAT] and not (parts[PROMPT] and completion):
+        texts = _sort_like_row([*parts[SYSTEM], *parts[PROMPT], *context, *completion], values)
+        is_plain = all(isinstance(values[name], str) and not _is_prompt_name(name) for name in texts)
         return {"text": texts} if is_plain else {}
-    return {**keys, answer_key: answer if parts[COMPLETION] else []}
+    return {**keys, completion_key: completion if parts[COMPLETION] else []}
 
 
-def _names_question(name: str) -> bool:
+def _is_prompt_name(name: str) -> bool:
     last_word = read_name(read_name(name).stem[-1])
     return last_word.part == PROMPT and not last_word.is_short_metadata
 
 
-def _in_order(names: Collection[str], values: Mapping[str, Any]) -> list[str]:
+def _sort_like_row(names: Collection[str], values: Mapping[str, Any]) -> list[str]:
     return [name for name in values if name in names]
 
 
-def _needs_conversion(key: str, value: Any) -> bool:
+def _needs_conversion(key: str, value: JsonValue) -> bool:
     """Whether a value has to be written as text, which only a list of columns does."""
     is_text_key = key not in ("history", "tools", "label", "images")
     return is_text_key and not isinstance(value, str) and not is_messages(value)

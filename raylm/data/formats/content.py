@@ -10,22 +10,25 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.data.schema import parse_if_json
 
 SYSTEM = "system"
 TOOLS = "tools"
 HISTORY = "history"
 CONTEXT = "context"
-PROMPT = "question"
+PROMPT = "prompt"
 REASONING = "reasoning"
-COMPLETION = "answer"
+COMPLETION = "completion"
 CHOSEN = "chosen"
 REJECTED = "rejected"
 OTHER = "other"
+"""The parts of a conversation that a column can have. PROMPT is the last user turn."""
 PROMPT_PARTS = (SYSTEM, TOOLS, HISTORY, CONTEXT, PROMPT)
 COMPLETION_PARTS = (REASONING, COMPLETION, CHOSEN, REJECTED)
 LABEL_COLUMNS = ("label", "kto_tag")
-"""Names of columns in which true and false mark good and bad answers."""
+"""Names of columns in which true and false mark good and bad completions."""
 
 _CLEAR_WORDS = {
     REJECTED: "rejected dispreferred unpreferred",
@@ -90,15 +93,17 @@ _MIN_LONG_WORDS = 25
 _MAX_CHARACTERS = 1000
 """Number of characters at the beginning of a text whose words are counted."""
 _MAX_END_CHARACTERS = 32
-"""Maximum length of the markup after the answer in a plain text."""
+"""Maximum length of the markup after the completion in a plain text."""
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnName:
     """The meaning of a column's name.
 
-    part: of a conversation, or OTHER. is_clear: whether every text in the column is content. is_metadata: whether a
-    short text is never content. is_short_metadata: whether a short text is content only in some layouts, as a title.
+    part: a part of a conversation, or OTHER.
+    is_clear: whether every text in the column is content.
+    is_metadata: whether a short text is never content.
+    is_short_metadata: whether a short text is content only in some layouts, like a title.
     stem: the words without numbers and letters, as in `answer_1` and `answer_b`.
     """
 
@@ -119,7 +124,7 @@ class UsedTexts:
     """The texts of a row that reach the model. is_plain: the row is a plain text, which is in both lists."""
 
     prompt: Sequence[str]
-    answers: Sequence[str]
+    completions: Sequence[str]
     is_plain: bool = False
 
 
@@ -144,11 +149,11 @@ class PromptUse:
         return self.has_kwargs and not is_for_prompt and not (has_content and _MEDIA_WORDS & set(meaning.stem))
 
     def may_omit(self, column: str) -> bool:
-        """Returns whether a column with content need not be in the prompt. The model writes the answers itself."""
+        """Returns whether a column with content need not be in the prompt. The model generates the completions."""
         meaning = read_name(column)
         if self.uses(column, has_content=True) or meaning.part in COMPLETION_PARTS:
             return True
-        is_test = meaning.stem[0] == "test"  # `test_inputs` check a program
+        is_test = meaning.stem[0] == "test"  # `test_inputs` check generated code
         is_for_prompt = (meaning.is_clear or meaning.part == CONTEXT) and not is_test
         return self.has_kwargs and not is_for_prompt and _MEDIA_WORDS.isdisjoint(meaning.stem)
 
@@ -170,15 +175,17 @@ def read_name(name: str) -> ColumnName:
         is_metadata = _has_metadata_prefix(words)
     clear_parts = [_find_part(word, _CLEAR_WORDS) for word in words]
     parts = [part or _find_part(word, _LIKELY_WORDS) for word, part in zip(words, clear_parts, strict=True)]
-    # `system_prompt` is no question, and `rejected_answer` is no answer.
+    # `system_prompt` is not the PROMPT, and `rejected_answer` is not the COMPLETION.
     qualifiers = [part for part in (REJECTED, CHOSEN, SYSTEM) if part in parts]
-    part = COMPLETION if words == ["model"] else next(filter(None, [*qualifiers, *reversed(parts)]), OTHER)
+    part = next(filter(None, [*qualifiers, *reversed(parts)]), OTHER)
+    if words == ["model"]:  # Gemma's name of the assistant
+        part = COMPLETION
     is_source_text = names_text and words == ["source"]
     is_clear = (bool(clear_parts[-1]) or is_source_text or words == ["question", "title"]) and not is_metadata
     return ColumnName(part, is_clear, is_metadata, is_short_metadata and not is_clear, tuple(words))
 
 
-def is_content(name: str, value: Any) -> bool:
+def is_content(name: str, value: JsonValue) -> bool:
     """Returns whether the value of a column looks like a part of a conversation or of a text."""
     meaning = read_name(name)
     if isinstance(value, int | float):
@@ -190,7 +197,7 @@ def is_content(name: str, value: Any) -> bool:
         return False
     if meaning.is_metadata:
         return isinstance(value, str) and _is_content_of_metadata(meaning, value)
-    if meaning.part in (CHOSEN, REJECTED) and _names_a_score(meaning) and _is_number(value):
+    if meaning.part in (CHOSEN, REJECTED) and _is_score_name(meaning) and _is_number(value):
         return False  # a score in a CSV file
     if meaning.is_clear:
         return not isinstance(value, dict) or any(isinstance(inner, str | list | dict) for inner in value.values())
@@ -198,13 +205,14 @@ def is_content(name: str, value: Any) -> bool:
         return any(is_content(key, inner) for key, inner in value.items())
     if isinstance(value, list):
         return any(is_content(name, inner) for inner in value if not isinstance(inner, int | float))
+    assert isinstance(value, str)
     if meaning.is_short_metadata:
         return _is_content_of_short_metadata(meaning, value)
     is_calculation = meaning.part in (CONTEXT, REASONING) and len(value.split(maxsplit=2)) == 3
     return is_calculation or _is_prose(value)
 
 
-def is_media(name: str, value: Any) -> bool:
+def is_media(name: str, value: JsonValue) -> bool:
     """Returns whether a column has images, videos or audio: as names of files, or as the objects of the hub."""
     if _MEDIA_WORDS.isdisjoint(read_name(name).stem):
         return False
@@ -214,31 +222,31 @@ def is_media(name: str, value: Any) -> bool:
     return has_data or any(map(_MEDIA_FILE.search, flatten_texts(files)))
 
 
-def is_label(name: str, value: Any, answers: Iterable[str]) -> bool:
-    """Returns whether a value of one of LABEL_COLUMNS marks answers as good or bad. Next to a short answer such as
-    "positive", a `label` of 0 or 1 is the number of a class."""
+def is_label(name: str, value: JsonValue, completions: Iterable[str]) -> bool:
+    """Returns whether a value of one of LABEL_COLUMNS marks completions as good or bad. Next to a short completion such
+    as "positive", a `label` of 0 or 1 is the number of a class."""
     if is_boolean(value):
         return True
-    return value in (0, 1, "0", "1") and (name != "label" or any(map(_is_prose, answers)))
+    return value in (0, 1, "0", "1") and (name != "label" or any(map(_is_prose, completions)))
 
 
-def is_repeated(name: str, value: Any, used: UsedTexts) -> bool:
+def is_repeated(name: str, value: JsonValue, used: UsedTexts) -> bool:
     """Returns whether the used texts contain the value of a column, or the value is the same row in another form, such
     as the column `text` of Alpaca."""
     part = read_name(name).part
-    used_texts = [*used.prompt, *used.answers]
+    used_texts = [*used.prompt, *used.completions]
     if isinstance(value, str) and not used.is_plain and part not in PROMPT_PARTS:
         lines = (line.strip() for text in used_texts for line in text.splitlines())
-        if used.prompt and used.answers and all(line in value for line in lines):
+        if used.prompt and used.completions and all(line in value for line in lines):
             return True
     if is_messages(parse_container(value)):
         part = OTHER
     if part in PROMPT_PARTS:
         used_texts = list(used.prompt)
     elif part == COMPLETION and used.is_plain:  # the text of a multiple-choice question contains its answer too
-        used_texts = [text.rstrip()[-len(str(value)) - _MAX_END_CHARACTERS :] for text in used.answers]
+        used_texts = [text.rstrip()[-len(str(value)) - _MAX_END_CHARACTERS :] for text in used.completions]
     elif part in COMPLETION_PARTS:
-        used_texts = list(used.answers)
+        used_texts = list(used.completions)
     joined = "\n".join(used_texts)
     return str(value).strip() in joined or all(text.strip() in joined for text in flatten_texts(parse_container(value)))
 
@@ -249,29 +257,33 @@ def is_frequent(num_with_content: int, num_with_value: int) -> bool:
     return num_with_content > 0 and 3 * num_with_content >= num_with_value
 
 
-def is_boolean(value: Any) -> bool:
+def is_boolean(value: JsonValue) -> bool:
     """Returns whether a value is true or false, also as text in a CSV file."""
     return isinstance(value, bool) or (isinstance(value, str) and value.lower() in ("true", "false"))
 
 
-def has_value(value: Any) -> bool:
+def has_value(value: JsonValue) -> bool:
     """Returns False for null, blank text, and empty lists and objects, also as JSON text."""
-    return value.strip() not in ("", "[]", "{}") if isinstance(value, str) else value not in (None, [], {})
+    if isinstance(value, str):
+        return value.strip() not in ("", "[]", "{}")
+    return value not in (None, [], {})
 
 
-def is_messages(value: Any) -> bool:
+def is_messages(value: JsonValue) -> bool:
     """Returns whether a value is a message, a list of messages, or an object with `messages`."""
     if isinstance(value, dict):
         return _is_message(value) or is_messages(value.get("messages"))
     return isinstance(value, list) and bool(value) and all(map(_is_message, value))
 
 
-def parse_container(value: Any) -> Any:
+def parse_container(value: JsonValue) -> JsonValue:
     """Returns the list or object in a JSON text, and other values unchanged."""
-    return parse_if_json(value) if isinstance(value, str) and value[:1] in ("[", "{") else value
+    if isinstance(value, str) and value[:1] in ("[", "{"):
+        return parse_if_json(value)
+    return value
 
 
-def flatten_texts(value: Any) -> Iterator[str]:
+def flatten_texts(value: JsonValue | Sequence[Any]) -> Iterator[str]:
     """Yields the texts and numbers in a JSON value as text. Of messages, it yields only the content."""
     if isinstance(value, Mapping):
         keys = ("content", "value") if _is_message(value) else value.keys() - {"type"}
@@ -283,7 +295,7 @@ def flatten_texts(value: Any) -> Iterator[str]:
         yield str(value)
 
 
-def _is_message(value: Any) -> bool:
+def _is_message(value: JsonValue) -> bool:
     if not isinstance(value, dict):
         return False
     has_text = "content" in value or "tool_calls" in value
@@ -324,12 +336,12 @@ def _is_content_of_short_metadata(meaning: ColumnName, text: str) -> bool:
     return meaning.stem[-1] in _SENTENCE_WORDS and _is_sentence(text) and not is_citation
 
 
-def _names_a_score(meaning: ColumnName) -> bool:
+def _is_score_name(meaning: ColumnName) -> bool:
     """Whether a name has a word that is no part of a conversation, as `helpfulness_chosen`."""
     return any(read_name(word).part == OTHER for word in meaning.stem)
 
 
-def _is_number(value: Any) -> bool:
+def _is_number(value: JsonValue) -> bool:
     return isinstance(parse_if_json(value), int | float)
 
 
@@ -345,7 +357,8 @@ def _is_prose(text: str) -> bool:
         return True
     words = text[:_MAX_CHARACTERS].split()
     is_name = 2 * sum(word.istitle() for word in words) > len(words)
-    return num_words >= (10 if is_name else 5)
+    min_words = 10 if is_name else 5
+    return num_words >= min_words
 
 
 def _count_words(text: str) -> int:

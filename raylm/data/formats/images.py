@@ -1,7 +1,8 @@
 """Images of dataset rows.
 
-An image is text until its training step. A tokenized row has the addresses of its images, and its length follows from
-their sizes: the text that a processor writes for an image depends only on the size, so `ImageTokenExpander` gets it
+An image is text until its training step. A tokenized row has the paths or URLs of its images, and its length follows
+from
+their sizes: the tokens that a processor writes for an image depend only on the size, so `ImageTokenExpander` gets them
 with a blank image. So packing, shuffling and resuming need no special case. The worker decodes the pixels in parallel
 with the training (data/batching/prefetch.py).
 
@@ -19,9 +20,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import cached_property, lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from pydantic import JsonValue
 
 from raylm.data.schema import IMAGE_MARK, Message, RowProblem, parse_image_reference
 from raylm.data.templates.segments import Segment
@@ -30,16 +32,21 @@ from raylm.utils.files import LFS_POINTER, is_lfs_pointer
 from raylm.utils.filesystem import describe_io_error, format_path, get_object_key, get_scheme, open_object, with_key
 from raylm.utils.formatting import format_count
 
+if TYPE_CHECKING:
+    from PIL import Image, ImageFile
+    from transformers import PreTrainedTokenizerBase, ProcessorMixin
+
 IMAGE_FORMATS = ("BMP", "GIF", "JPEG", "JPEG2000", "PNG", "PPM", "TIFF", "WEBP")
 MAX_BYTES = 64 * 2**20
 MAX_PIXELS = 100_000_000
 PLACEHOLDER = "<image>"
 """Position of an image in the texts of LLaVA and LLaMA-Factory."""
+_EXIF_ORIENTATION = 0x0112
 _TRANSPOSED = (5, 6, 7, 8)
 """EXIF orientations that exchange width and height."""
 
 
-def place_images(messages: Sequence[Message], images: Sequence[Any]) -> list[Message]:
+def place_images(messages: Sequence[Message], images: Sequence[JsonValue]) -> list[Message]:
     """Returns messages with an IMAGE_MARK for each image, and its reference in `images`.
 
     images: images of the row, for the positions without a reference of their own. Positions are content parts of type
@@ -53,34 +60,36 @@ def place_images(messages: Sequence[Message], images: Sequence[Any]) -> list[Mes
     if not any(IMAGE_MARK in message["content"] for message in placed):
         first = next((message for message in placed if message["role"] == "user"), placed[0])
         first["content"] = IMAGE_MARK * len(images) + first["content"]
-    remaining = [parse_image_reference(image) for image in images]
-    missing = 0
+    remaining = iter([parse_image_reference(image) for image in images])
+    num_open_positions = 0
     for message in placed:
         if count := message["content"].count(IMAGE_MARK):
             references = message.get("images") or [None] * count
-            missing += references.count(None)
-            message["images"] = [image or (remaining.pop(0) if remaining else None) for image in references]
-    if missing != len(images):
-        problem = f"has {format_count(missing, 'position')} for images, but {format_count(len(images), 'image')}."
+            num_open_positions += references.count(None)
+            message["images"] = [image or next(remaining, None) for image in references]
+    if num_open_positions != len(images):
+        problem = (
+            f"has {format_count(num_open_positions, 'position')} for images, but {format_count(len(images), 'image')}."
+        )
         raise RowProblem(problem, "Write <image> once for each image.")
     return placed
 
 
 class ImageTokenExpander:
-    """Inserts the text of images into rendered conversations, as the processor of the model does."""
+    """Inserts the placeholder tokens of images into rendered conversations, as the processor of the model does."""
 
-    def __init__(self, load_processor: Callable[[], Any] | None) -> None:
+    def __init__(self, load_processor: Callable[[], "ProcessorMixin | PreTrainedTokenizerBase"] | None) -> None:
         """load_processor: returns the processor of the model, or its tokenizer if it accepts only text. Called for the
         first row with images. None to reject these rows."""
-        self._load = load_processor
-        self._size_of = lru_cache(maxsize=1024)(inspect_image)
-        self._text_of = lru_cache(maxsize=4096)(self._write)
+        self._load_processor = load_processor
+        self._cached_inspect = lru_cache(maxsize=1024)(inspect_image)
+        self._cached_expand = lru_cache(maxsize=4096)(self._expand)
 
     @cached_property
-    def _processor(self) -> Any:
-        if self._load is None:
+    def _processor(self) -> "ProcessorMixin":
+        if self._load_processor is None:
             raise RowProblem("has images, but reward models can score only text.", "Remove the images.")
-        processor = self._load()
+        processor = self._load_processor()
         if not hasattr(processor, "image_processor"):
             raise RowProblem("has images, but the model accepts only text.", "Use a vision-language model.")
         return processor
@@ -88,14 +97,14 @@ class ImageTokenExpander:
     @cached_property
     def _accepts_images(self) -> bool:
         with suppress(ModelError):  # some models for text name a processor that they lack
-            return self._load is not None and hasattr(self._load(), "image_processor")
+            return self._load_processor is not None and hasattr(self._load_processor(), "image_processor")
         return False
 
-    def check_marks(self, row: Any) -> None:
-        """Raises RowProblem if a parsed row has the text `<image>` but no image, and the model accepts images."""
-        has_mark = row.kind != "tokens" and not row.has_images and PLACEHOLDER in str(row.value)
-        if has_mark and self._accepts_images:
-            (column,) = get_close_matches("image_path", row.ignored_columns, 1, 0.45) or ["NAME"]
+    def check_marks(self, value: str | Sequence[Any] | Mapping[str, Any], unused_columns: Sequence[str]) -> None:
+        """Raises RowProblem if the value of a parsed row without images has the text `<image>`, and the model accepts
+        images. unused_columns: of the row, to suggest the one with the images."""
+        if PLACEHOLDER in str(value) and self._accepts_images:
+            (column,) = get_close_matches("image_path", unused_columns, 1, 0.45) or ["NAME"]
             remedy = f"If they are in the column {column}, add `images: {column}` to the `columns` of the dataset."
             raise RowProblem(f"contains {PLACEHOLDER}, but has no images.", remedy)
 
@@ -118,15 +127,19 @@ class ImageTokenExpander:
         cannot be used, or if the template did not write one position for each image.
         """
         token = get_placeholder_token(self._processor)
-        images = [(at, locate_image(ref, dataset)) for at, one in enumerate(messages) for ref in one.get("images", ())]
+        images = [
+            (turn, locate_image(reference, dataset))
+            for turn, message in enumerate(messages)
+            for reference in message.get("images", ())
+        ]
         result = []
         for sequence in sequences:
-            last = max(segment.turn for segment in sequence)
-            expected = [image for at, image in images if at <= last]
-            found = sum(segment.text.count(token) for segment in sequence if not segment.literal)
-            if found != len(expected):
+            last_turn = max(segment.turn for segment in sequence)
+            expected = [image for turn, image in images if turn <= last_turn]
+            num_placeholders = sum(segment.text.count(token) for segment in sequence if not segment.literal)
+            if num_placeholders != len(expected):
                 raise RowProblem(
-                    f"has {len(expected)} images, but its chat template writes {found}.",
+                    f"has {len(expected)} images, but its chat template writes {num_placeholders}.",
                     "Set data.template=auto, and remove control tokens from the texts.",
                 )
             remaining = iter(expected)
@@ -135,12 +148,12 @@ class ImageTokenExpander:
                 first, *others = [segment.text] if segment.literal else segment.text.split(token)
                 parts.append(replace(segment, text=first))
                 for text in others:
-                    size, image = self._size_of(next(remaining))
-                    parts += [Segment(self._text_of(size), False, image=image), replace(segment, text=text)]
+                    size, image = self._cached_inspect(next(remaining))
+                    parts += [Segment(self._cached_expand(size), False, image=image), replace(segment, text=text)]
             result.append([part for part in parts if part.text])
         return result
 
-    def _write(self, size: tuple[int, int]) -> str:
+    def _expand(self, size: tuple[int, int]) -> str:
         """Returns the text that the processor writes for an image of this size."""
         from PIL import Image
 
@@ -151,13 +164,13 @@ class ImageTokenExpander:
         return str(written["text_replacement_offsets"][0][0]["replacement"])
 
 
-def get_placeholder_token(processor: Any) -> str:
+def get_placeholder_token(processor: "ProcessorMixin") -> str:
     """Returns the token that chat templates write in place of an image."""
     return str(getattr(processor, "boi_token", None) or processor.image_token)
 
 
 def locate_image(reference: str, dataset: str) -> str:
-    """Returns the absolute path or the address of an image. dataset: path or address of the dataset file."""
+    """Returns the absolute path or the URL of an image. dataset: path or URL of the dataset file."""
     if reference.startswith("data:") or get_scheme(reference):
         return reference
     if get_scheme(dataset):
@@ -178,42 +191,44 @@ def as_content_parts(message: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def inspect_image(location: str) -> tuple[tuple[int, int], str]:
-    """Returns width and height of an image, and its address with a digest for `load_image`.
+    """Returns width and height of an image, and its location with a digest, for `load_image`.
 
     Decodes the image, because the headers of damaged files may be correct; JPEG files at an eighth of their size.
     Raises RowProblem.
     """
-    with _naming(location):
+    with _name_image_in_errors(location):
         data = _read(location)
         image = _open(data)
-        size = image.size[::-1] if image.getexif().get(0x0112) in _TRANSPOSED else image.size
+        size = image.size
+        if image.getexif().get(_EXIF_ORIENTATION) in _TRANSPOSED:
+            size = (image.height, image.width)
         image.draft("RGB", (1, 1))
         image.load()
-    return size, f"{_digest(data)} {location}"
+    return size, f"{_compute_digest(data)} {location}"
 
 
-def load_image(address: str) -> Any:
-    """Returns an image for the processor of a model (PIL, RGB). address: as `inspect_image` returned it. Raises
+def load_image(pinned_location: str) -> "Image.Image":
+    """Returns an image for the processor of a model (PIL, RGB). pinned_location: as `inspect_image` returned it. Raises
     RowProblem if the image cannot be read or has changed."""
-    digest, _, location = address.partition(" ")
-    with _naming(location):
+    digest, _, location = pinned_location.partition(" ")
+    with _name_image_in_errors(location):
         data = _read(location)
-        if _digest(data) != digest:
+        if _compute_digest(data) != digest:
             raise RowProblem("has changed since the run was started.", "Start the run again.")
-        return _as_rgb(_open(data))
+        return _convert_to_rgb(_open(data))
 
 
-def load_message_images(messages: Sequence[Mapping[str, Any]], dataset: str) -> list[Any]:
+def load_message_images(messages: Sequence[Mapping[str, Any]], dataset: str) -> list["Image.Image"]:
     """Returns the images of messages (PIL, RGB). dataset: path of the dataset file. Raises RowProblem."""
     images = []
     for location in [locate_image(image, dataset) for message in messages for image in message.get("images", ())]:
-        with _naming(location):
-            images.append(_as_rgb(_open(_read(location))))
+        with _name_image_in_errors(location):
+            images.append(_convert_to_rgb(_open(_read(location))))
     return images
 
 
 @contextmanager
-def _naming(location: str) -> Iterator[None]:
+def _name_image_in_errors(location: str) -> Iterator[None]:
     """Adds the name of the image to problems, and converts the errors of decoders to RowProblem."""
     try:
         yield
@@ -224,7 +239,7 @@ def _naming(location: str) -> Iterator[None]:
         raise RowProblem(f"image {describe_image(location)} cannot be decoded: {describe_io_error}.") from None
 
 
-def _as_rgb(image: Any) -> Any:
+def _convert_to_rgb(image: "Image.Image") -> "Image.Image":
     """Converts an image as servers do: upright, with white in place of transparent parts."""
     from PIL import Image, ImageOps
 
@@ -237,14 +252,14 @@ def _as_rgb(image: Any) -> Any:
 
 def as_data_url(path: str) -> str:
     """Returns an image file as a data: URL, for requests to a server. Raises RowProblem if it cannot be used."""
-    with _naming(path):
+    with _name_image_in_errors(path):
         data = _read(path)
         image = _open(data)
         image.load()
         return f"data:{image.get_format_mimetype()};base64,{base64.b64encode(data).decode()}"
 
 
-def _open(data: bytes) -> Any:
+def _open(data: bytes) -> "ImageFile.ImageFile":
     from PIL import Image, UnidentifiedImageError
 
     try:
@@ -254,7 +269,7 @@ def _open(data: bytes) -> Any:
     if image.width * image.height > MAX_PIXELS:
         raise RowProblem(f"has {image.width} x {image.height} pixels, more than {MAX_PIXELS:,}.", "Make it smaller.")
     if getattr(image, "is_animated", False) and image.format != "MPO":  # photos of phones, with a preview
-        raise RowProblem("is animated.", "Use one of its pictures.")
+        raise RowProblem("is animated.", "Use one of its frames.")
     return image
 
 
@@ -277,10 +292,10 @@ def _read(location: str) -> bytes:
     return data
 
 
-def _digest(data: bytes) -> str:
+def _compute_digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=8).hexdigest()
 
 
 def describe_image(location: str) -> str:
-    """Returns the path or address of an image for messages."""
+    """Returns the path or URL of an image for messages."""
     return f"{location[:30]}…" if location.startswith("data:") else format_path(location)

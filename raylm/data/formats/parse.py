@@ -1,14 +1,16 @@
-"""The dataset formats. A new format is one more row of the table FORMATS.
+"""The dataset formats. A new format is one more entry of FORMATS.
 
 The format of a row is detected by its keys, or selected with `format`. Parsing returns one of a few kinds of rows: a
-conversation, plain text, a text with its continuation, a conversation with images, or rows for alignment. All are
-validated here.
+conversation, plain text, a text with its continuation, a conversation with images, or rows for preference training. All
+are validated here.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
+
+from pydantic import JsonValue
 
 from raylm.data.formats.content import (
     LABEL_COLUMNS,
@@ -139,7 +141,7 @@ class ParsedRow:
 
 
 @dataclass(frozen=True, slots=True)
-class Format:
+class FormatSpec:
     """A dataset format: the keys that a row needs, the function that parses it, and a description for users."""
 
     keys: tuple[str, ...]
@@ -147,48 +149,53 @@ class Format:
     summary: str
 
 
-class _Row(dict[str, Any]):
+class _TrackedRow(dict[str, Any]):
     """A row that records which of its keys are read."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         super().__init__(values)
-        self.read: set[str] = set()
+        self.read_keys: set[str] = set()
 
     def __getitem__(self, key: str) -> Any:
-        self.read.add(key)
+        self.read_keys.add(key)
         return super().__getitem__(key)
 
     def get(self, key: str, default: Any = None) -> Any:
-        self.read.add(key)
+        self.read_keys.add(key)
         return super().get(key, default)
 
 
-def parse_row(instance: Any, format_name: str, role_map: RoleMap, columns: Columns) -> ParsedRow:
+def parse_row(
+    instance: JsonValue | Mapping[str, Any], format_name: str, role_map: RoleMap, columns: Columns
+) -> ParsedRow:
     """Parses a row. format_name: a key of FORMATS, or `auto`. Raises RowProblem, and its subclass LayoutProblem if
     other `columns` may help."""
     renamed = rename_columns(instance, columns)
     name = detect_format(renamed) if format_name == "auto" else format_name
-    form = FORMATS[name]
-    missing = [key for key in form.keys if key not in renamed]
+    spec = FORMATS[name]
+    missing = [key for key in spec.keys if key not in renamed]
     if missing:
         raise LayoutProblem(f"has no {missing[0]}, which format {name} needs.")
-    recorded = _Row(renamed)
-    row = _with_images(form.parse(recorded, role_map), renamed.get("images"))
-    if unread := sorted(columns.keys() - recorded.read - set(IMAGE_KEYS)):
+    tracked = _TrackedRow(renamed)
+    row = _attach_images(spec.parse(tracked, role_map), renamed.get("images"))
+    if unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS)):
         raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns have a format without {unread[0]}.")
-    texts = (*_ANSWERS, *_QUESTIONS) if row.kind == "conversation" else _ANSWERS  # an image needs no question
-    empty = [key for key in texts if key in recorded.read and not str(renamed.get(key, 0)).strip()]
-    unused = {key: renamed[key] for key in renamed.keys() - recorded.read - {"images"}}
+    assert isinstance(instance, dict)  # checked by `rename_columns`
+    required_keys: tuple[str, ...] = _COMPLETION_KEYS
+    if row.kind == "conversation":  # an image needs no prompt
+        required_keys += _PROMPT_KEYS
+    empty = [key for key in required_keys if key in tracked.read_keys and not str(renamed.get(key, 0)).strip()]
+    unused = {key: renamed[key] for key in renamed.keys() - tracked.read_keys - {"images"}}
     unused |= {key: instance[key] for key in (instance.keys() & columns.keys()) - get_mapped_columns(columns)}
     unused = {as_utf8(key): value for key, value in unused.items() if has_value(value)}
     return ParsedRow(
         row.kind,
         row.value,
-        ignored_keys=_ignored_keys(renamed),
+        ignored_keys=_find_ignored_keys(renamed),
         ignored_columns=tuple(sorted(unused)),
         empty="".join(empty[:1]),
         content_columns=_find_content(row, unused) if unused else (),
-        has_text_prompt=any(key in recorded.read and isinstance(renamed.get(key), str) for key in _QUESTIONS),
+        has_text_prompt=any(key in tracked.read_keys and isinstance(renamed.get(key), str) for key in _PROMPT_KEYS),
     )
 
 
@@ -197,17 +204,19 @@ def describe_column(name: str) -> str:
     return f"the column {name}"
 
 
-_ANSWERS = ("answer", "completion", "output", "response", "text")
-_QUESTIONS = ("prompt", "question")
+_COMPLETION_KEYS = ("answer", "completion", "output", "response", "text")
+_PROMPT_KEYS = ("prompt", "question")
 """Keys whose empty text is a missing value."""
 
 
-def _ignored_keys(instance: Mapping[str, Any]) -> tuple[str, ...]:
+def _find_ignored_keys(instance: Mapping[str, Any]) -> tuple[str, ...]:
     """Returns the keys of messages that have a value but are not used."""
     ignored: set[str] = set()
     for name in (*MESSAGE_COLUMNS, *TEXT_OR_MESSAGE_COLUMNS):
         messages = instance.get(name)
-        for message in messages if type(messages) is list else ():
+        if type(messages) is not list:
+            continue
+        for message in messages:
             if type(message) is dict and len(message) > 2:  # nearly all messages have only a role and a content
                 ignored |= {key for key in message.keys() - MESSAGE_KEYS if has_value(message[key])}
     return tuple(sorted(map(as_utf8, ignored)))
@@ -219,32 +228,32 @@ def _find_content(row: ParsedRow, unused: Mapping[str, Any]) -> tuple[str, ...]:
         return ()
     names = [name for name, value in unused.items() if is_content(name, value)]
     if names:
-        used = _used_texts(row)
+        used = _collect_used_texts(row)
         names = [name for name in names if not is_repeated(name, unused[name], used)]
-    if row.kind in ("conversation", "text2text"):  # without their label, bad answers would be trained
+    if row.kind in ("conversation", "text2text"):  # without their label, bad completions would be trained
         labels = [name for name in LABEL_COLUMNS if name in unused]
-        names += [name for name in labels if is_label(name, unused[name], _used_texts(row).answers)]
+        names += [name for name in labels if is_label(name, unused[name], _collect_used_texts(row).completions)]
     if row.kind != "text":  # articles and web pages are complete without their images
         media = [name for name, value in unused.items() if is_media(name, value)]
         names += [name for name in media if not (row.has_images and read_name(name).names_images)]
     return tuple(sorted(set(names)))
 
 
-def _used_texts(row: ParsedRow) -> UsedTexts:
+def _collect_used_texts(row: ParsedRow) -> UsedTexts:
     if row.kind == "text":
-        return UsedTexts([row.value], [row.value], is_plain=True)
+        return UsedTexts([row.text], [row.text], is_plain=True)
     if row.kind == "text2text":
-        return UsedTexts(row.value[:1], row.value[1:])
+        return UsedTexts(row.text_pair[:1], row.text_pair[1:])
     if row.kind in ("ranked", "scored"):
-        return UsedTexts([row.value["input"]], list(flatten_texts(row.value["outputs"])))
-    messages = [message for key in MESSAGE_LISTS for message in row.value.get(key, ())]
+        return UsedTexts([row.fields["input"]], list(flatten_texts(row.fields["outputs"])))
+    messages = [message for key in MESSAGE_LISTS for message in row.fields.get(key, ())]
     prompt = [message["content"] for message in messages if message["role"] != "assistant"]
-    answers = [message["content"] for message in messages if message["role"] == "assistant"]
+    completions = [message["content"] for message in messages if message["role"] == "assistant"]
     reasoning = [message["reasoning"] for message in messages if "reasoning" in message]
-    return UsedTexts(prompt, [*reasoning, *answers])
+    return UsedTexts(prompt, [*reasoning, *completions])
 
 
-def _with_images(row: ParsedRow, images: Any) -> ParsedRow:
+def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> ParsedRow:
     """Returns a conversation or preference with the images of its row, and rows without images unchanged.
 
     images: value of the key `images`, or None. Raises RowProblem for other rows with images.
@@ -252,11 +261,13 @@ def _with_images(row: ParsedRow, images: Any) -> ParsedRow:
     if images is None and not row.has_images:
         return row
     key = {"conversation": "messages", "preference": "prompt"}.get(row.kind)
-    answers = [*row.value["chosen"], *row.value["rejected"]] if row.kind == "preference" else []
-    if key is None or any("images" in message for message in answers):
+    completions = []
+    if row.kind == "preference":
+        completions = [*row.fields["chosen"], *row.fields["rejected"]]
+    if key is None or any("images" in message for message in completions):
         problem = "has images, which are supported only in conversations and in the prompts of preferences."
         raise RowProblem(problem, "Convert the row to one of these (objective.name=sft or dpo), or remove the images.")
-    value = {**row.value, key: place_images(row.value[key], images or [])}
+    value = {**row.fields, key: place_images(row.fields[key], images or [])}
     return ParsedRow("image_text" if row.kind == "conversation" else row.kind, value)
 
 
@@ -265,9 +276,9 @@ def detect_format(instance: Mapping[str, Any]) -> str:
 
     LMFlow's lists of outputs have the same keys as `text2text`.
     """
-    if name := _with_keys(tuple(instance)):
-        outputs = instance["output"] if name == "text2text" else None
-        if isinstance(outputs, list) and outputs:
+    if name := _match_keys(tuple(instance)):
+        outputs = instance.get("output")
+        if name == "text2text" and isinstance(outputs, list) and outputs:
             return "text_to_scored_textlist" if isinstance(outputs[0], dict) else "text_to_textlist"
         return name
     keys = ", ".join(sorted(map(str, instance))[:8]) or "none"
@@ -275,8 +286,8 @@ def detect_format(instance: Mapping[str, Any]) -> str:
 
 
 @lru_cache(maxsize=1024)
-def _with_keys(keys: tuple[str, ...]) -> str:
-    return next((name for name, form in FORMATS.items() if set(form.keys).issubset(keys)), "")
+def _match_keys(keys: tuple[str, ...]) -> str:
+    return next((name for name, spec in FORMATS.items() if set(spec.keys).issubset(keys)), "")
 
 
 def check_format(name: str, where: str) -> None:
@@ -285,74 +296,77 @@ def check_format(name: str, where: str) -> None:
         raise DataError(where, f"unknown format {name!r}.", suggest_name(name, ("auto", *FORMATS)))
 
 
-def _conversation(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    return ParsedRow("conversation", parse_conversation(instance, roles))
+def _parse_conversation_row(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
+    return ParsedRow("conversation", parse_conversation(instance, role_map))
 
 
-def _sharegpt(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    return _conversation_of(parse_messages(get_messages("conversations", instance), roles), instance)
+def _parse_sharegpt(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
+    return _build_conversation_row(parse_messages(get_messages("conversations", instance), role_map), instance)
 
 
-def _conversation_of(messages: list[Message], instance: Mapping[str, Any]) -> ParsedRow:
+def _build_conversation_row(messages: list[Message], instance: Mapping[str, Any]) -> ParsedRow:
     return ParsedRow("conversation", build_conversation(messages, instance))
 
 
-def _turn(question: str, answer: str) -> list[Message]:
-    return [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+def _build_single_turn(prompt: str, completion: str) -> list[Message]:
+    return [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
 
 
-def _alpaca(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    answer: Message = {"role": "assistant", "content": get_required_text(instance, "output")}
-    return _conversation_of([*parse_alpaca_prompt(instance, roles), answer], instance)
+def _parse_alpaca(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
+    assistant_turn: Message = {"role": "assistant", "content": get_required_text(instance, "output")}
+    return _build_conversation_row([*parse_alpaca_prompt(instance, role_map), assistant_turn], instance)
 
 
-def _pair(question: str, answer: str) -> Parser:
-    def parse(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-        for key in (question, answer):
+def _make_single_turn_parser(prompt_key: str, completion_key: str) -> Parser:
+    def parse(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
+        for key in (prompt_key, completion_key):
             if not isinstance(instance[key], str | None):
                 raise LayoutProblem(f"{key} is {describe_type(instance[key])}, not text.")
-        return _conversation_of(
-            _turn(get_required_text(instance, question), get_required_text(instance, answer)), instance
+        return _build_conversation_row(
+            _build_single_turn(get_required_text(instance, prompt_key), get_required_text(instance, completion_key)),
+            instance,
         )
 
     return parse
 
 
-def _prompt_completion(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
+def _parse_prompt_completion_row(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
     if isinstance(instance["prompt"], list | dict) or isinstance(instance["completion"], list | dict):
-        return ParsedRow("conversation", parse_prompt_completion(instance, roles))
+        return ParsedRow("conversation", parse_prompt_completion(instance, role_map))
     return ParsedRow("text2text", (get_required_text(instance, "prompt"), get_required_text(instance, "completion")))
 
 
-def _text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
+def _parse_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
     return ParsedRow("text", get_required_text(instance, "text"))
 
 
-def _text2text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
+def _parse_text2text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
     return ParsedRow("text2text", (get_required_text(instance, "input"), get_required_text(instance, "output")))
 
 
-def _of_kind(kind: str, parse_value: Callable[[Mapping[str, Any], RoleMap], dict[str, Any]]) -> Parser:
-    return lambda instance, roles: ParsedRow(kind, parse_value(instance, roles))
+def _make_parser(kind: str, parse_value: Callable[[Mapping[str, Any], RoleMap], dict[str, Any]]) -> Parser:
+    return lambda instance, role_map: ParsedRow(kind, parse_value(instance, role_map))
 
 
-_preference = _of_kind("preference", parse_preference)
-_message_pair = _of_kind("preference", parse_message_pair)
-_openai_pair = _of_kind("preference", parse_openai_pair)
-_kto = _of_kind("kto", parse_labeled)
-_ranked = _of_kind("ranked", parse_ranked)
-_scored = _of_kind("scored", parse_scored)
+_preference = _make_parser("preference", parse_preference)
+_message_pair = _make_parser("preference", parse_message_pair)
+_openai_pair = _make_parser("preference", parse_openai_pair)
+_kto = _make_parser("kto", parse_labeled)
+_ranked = _make_parser("ranked", parse_ranked)
+_scored = _make_parser("scored", parse_scored)
 
 
-def _tokens(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
+def _parse_tokens(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
     """Parses token ids and labels in the form that transformers' models use. Padding is removed.
 
     trained_text: text of the tokens with labels, with which the tokenizer is checked.
     """
     ids = instance["input_ids"]
     labels = instance.get("labels", instance["input_ids"])
-    padding = instance.get("attention_mask", [1] * len(ids) if isinstance(ids, list) else None)
-    for name, values in (("input_ids", ids), ("labels", labels), ("attention_mask", padding)):
+    if not isinstance(ids, list):
+        raise RowProblem("input_ids is not a list of integers.")
+    attention_mask = instance.get("attention_mask", [1] * len(ids))
+    for name, values in (("input_ids", ids), ("labels", labels), ("attention_mask", attention_mask)):
         if not isinstance(values, list) or not all(type(value) is int for value in values):
             raise RowProblem(f"{name} is not a list of integers.")
         if len(values) != len(ids):
@@ -362,50 +376,65 @@ def _tokens(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
             raise RowProblem(
                 f"has label {label} for token {token}.", f"A label must be equal to its token, or {IGNORE_INDEX}."
             )
-    kept = [position for position, counts in enumerate(padding) if counts]
-    kept_ids, kept_labels = ([values[position] for position in kept] for values in (ids, labels))
+    kept = [position for position, is_token in enumerate(attention_mask) if is_token]
+    kept_ids = [ids[position] for position in kept]
+    kept_labels = [labels[position] for position in kept]
     return ParsedRow("tokens", (kept_ids, kept_labels, get_optional_text(instance, "trained_text")))
 
 
-def _image_text(instance: Mapping[str, Any], roles: RoleMap) -> ParsedRow:
-    """Parses images with a caption, which is the answer to a message with the images."""
+def _parse_image_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
+    """Parses images with a caption, which becomes the assistant turn after a user turn with the images."""
     if "messages" in instance:
-        return _conversation(instance, roles)
+        return _parse_conversation_row(instance, role_map)
     if "conversations" in instance:
-        return _sharegpt(instance, roles)
+        return _parse_sharegpt(instance, role_map)
     if "text" not in instance:
         raise LayoutProblem("has no text.")
-    return _conversation_of(_turn("", get_required_text(instance, "text")), instance)
+    return _build_conversation_row(_build_single_turn("", get_required_text(instance, "text")), instance)
 
 
-FORMATS: dict[str, Format] = {
-    "paired_text_to_text": Format(("prompt", "chosen", "rejected"), _preference, "LMFlow: prompt, chosen, rejected"),
-    "preference": Format(("chosen", "rejected"), _preference, "chosen and rejected, texts or messages"),
-    "preference_messages": Format(
+FORMATS: dict[str, FormatSpec] = {
+    "paired_text_to_text": FormatSpec(
+        ("prompt", "chosen", "rejected"), _preference, "LMFlow: prompt, chosen, rejected"
+    ),
+    "preference": FormatSpec(("chosen", "rejected"), _preference, "chosen and rejected, texts or messages"),
+    "preference_messages": FormatSpec(
         ("chosen_messages", "rejected_messages"), _message_pair, "LLaMA-Factory: chosen_messages, rejected_messages"
     ),
-    "openai_preference": Format(
+    "openai_preference": FormatSpec(
         ("input", "preferred_output", "non_preferred_output"),
         _openai_pair,
         "OpenAI: input with messages and tools, preferred_output, non_preferred_output",
     ),
-    "kto": Format(("label", "completion"), _kto, "prompt, completion and a true or false label"),
-    "kto_messages": Format(("label", "messages"), _kto, "messages and a true or false label"),
-    "rejected_response": Format(("messages", "rejected_response"), _preference, "ms-swift: pairs with messages"),
-    "conversation": Format(("messages",), _conversation, "LMFlow or OpenAI: messages, system, tools"),
-    "sharegpt": Format(("conversations",), _sharegpt, "ShareGPT: conversations of from and value"),
-    "alpaca": Format(("instruction", "output"), _alpaca, "Alpaca: instruction, input, output, history, system"),
-    "prompt_completion": Format(
-        ("prompt", "completion"), _prompt_completion, "a text and its continuation, without a template; or messages"
+    "kto": FormatSpec(("label", "completion"), _kto, "prompt, completion and a true or false label"),
+    "kto_messages": FormatSpec(("label", "messages"), _kto, "messages and a true or false label"),
+    "rejected_response": FormatSpec(("messages", "rejected_response"), _preference, "ms-swift: pairs with messages"),
+    "conversation": FormatSpec(("messages",), _parse_conversation_row, "LMFlow or OpenAI: messages, system, tools"),
+    "sharegpt": FormatSpec(("conversations",), _parse_sharegpt, "ShareGPT: conversations of from and value"),
+    "alpaca": FormatSpec(
+        ("instruction", "output"), _parse_alpaca, "Alpaca: instruction, input, output, history, system"
     ),
-    "prompt_response": Format(("prompt", "response"), _pair("prompt", "response"), "one question, one answer"),
-    "question_answer": Format(("question", "answer"), _pair("question", "answer"), "one question, one answer"),
-    "text2text": Format(("input", "output"), _text2text, "LMFlow: a text and its continuation, without a template"),
-    "tokens": Format(("input_ids",), _tokens, "token ids of another tool: input_ids, labels, attention_mask"),
-    "image_text": Format(("images",), _image_text, "LMFlow: images with a text, or with messages"),
-    "text": Format(("text",), _text, "plain text, every token trained"),
-    "text_to_textlist": Format(("input", "output"), _ranked, "LMFlow: a text and several continuations, best first"),
-    "text_to_scored_textlist": Format(("input", "output"), _scored, "LMFlow: a text and scored continuations"),
+    "prompt_completion": FormatSpec(
+        ("prompt", "completion"),
+        _parse_prompt_completion_row,
+        "a text and its continuation, without a template; or messages",
+    ),
+    "prompt_response": FormatSpec(
+        ("prompt", "response"), _make_single_turn_parser("prompt", "response"), "one user turn, one assistant turn"
+    ),
+    "question_answer": FormatSpec(
+        ("question", "answer"), _make_single_turn_parser("question", "answer"), "one user turn, one assistant turn"
+    ),
+    "text2text": FormatSpec(
+        ("input", "output"), _parse_text2text, "LMFlow: a text and its continuation, without a template"
+    ),
+    "tokens": FormatSpec(("input_ids",), _parse_tokens, "token ids of another tool: input_ids, labels, attention_mask"),
+    "image_text": FormatSpec(("images",), _parse_image_text, "LMFlow: images with a text, or with messages"),
+    "text": FormatSpec(("text",), _parse_text, "plain text, every token trained"),
+    "text_to_textlist": FormatSpec(
+        ("input", "output"), _ranked, "LMFlow: a text and several continuations, best first"
+    ),
+    "text_to_scored_textlist": FormatSpec(("input", "output"), _scored, "LMFlow: a text and scored continuations"),
 }
 """Formats in the order of detection: the most specific keys first. The last two have the keys of `text2text`;
 `detect_format` distinguishes them."""

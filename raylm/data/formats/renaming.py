@@ -4,6 +4,8 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.data.formats.content import is_messages, parse_container
 from raylm.data.formats.images import PLACEHOLDER
 from raylm.data.schema import LayoutProblem, RowProblem, describe_type, parse_if_json
@@ -17,23 +19,31 @@ TEXT_OR_MESSAGE_COLUMNS = ("prompt", "completion", "chosen", "rejected", "prefer
 _NO_TEXT_KEYS = (*IMAGE_KEYS, "history", "tools", "functions", "label")
 
 
-def rename_columns(instance: Any, columns: Columns) -> dict[str, Any]:
+def rename_columns(instance: JsonValue | Mapping[str, Any], columns: Columns) -> dict[str, Any]:
     """Returns a row with the keys of the format. Lists that are stored as JSON text are parsed. Raises RowProblem."""
     if not isinstance(instance, dict):
         raise RowProblem(f"is {describe_type(instance)}, not an object.")
-    instance = _with_columns(instance, columns) if columns else instance
-    if "images" in instance or "image" in instance:
-        instance = _with_image_list(instance)
-    lists = {key: _parse_list(key, text) for key, text in instance.items() if type(text) is str and text[:1] == "["}
-    return {**instance, **lists} if lists else instance
+    row = instance
+    if columns:
+        row = _apply_columns(row, columns)
+    if "images" in row or "image" in row:
+        row = _collect_images(row)
+    lists = {key: _parse_list(key, text) for key, text in row.items() if type(text) is str and text[:1] == "["}
+    return {**row, **lists} if lists else row
 
 
 def get_mapped_columns(columns: Columns) -> set[str]:
     """Returns the columns of the data that `columns` names."""
-    return {name for names in columns.values() for name in ([names] if isinstance(names, str) else names)}
+    mapped: set[str] = set()
+    for names in columns.values():
+        if isinstance(names, str):
+            mapped.add(names)
+        else:
+            mapped.update(names)
+    return mapped
 
 
-def _with_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:
+def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:
     mapped = get_mapped_columns(columns)
     row = {key: value for key, value in instance.items() if key not in mapped}
     for key, names in columns.items():
@@ -46,42 +56,49 @@ def _with_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:
     return row
 
 
-def _join(key: str, values: Sequence[Any]) -> Any:
+def _join(key: str, values: Sequence[JsonValue]) -> JsonValue:
     """Returns the values of several columns as one: lists of messages are concatenated, and other values become
     paragraphs of a text."""
     if key in _NO_TEXT_KEYS and len(values) == 1:
         return values[0]
     containers = [parse_container(value) for value in values]
     if not any(map(is_messages, containers)):
-        return "\n\n".join(map(_as_text, values))
+        return "\n\n".join(map(_format_text, values))
     if len(containers) == 1:
         return containers[0]
-    if not all(isinstance(container, list) for container in containers):
-        raise LayoutProblem(f"has messages and other values in the columns of {key}, which cannot be joined.")
-    return [message for container in containers for message in container]
+    messages: list[JsonValue] = []
+    for container in containers:
+        if not isinstance(container, list):
+            raise LayoutProblem(f"has messages and other values in the columns of {key}, which cannot be joined.")
+        messages += container
+    return messages
 
 
-def _as_text(value: Any) -> str:
+def _format_text(value: JsonValue) -> str:
     if isinstance(value, list):
-        return "\n".join(map(_as_text, value))
+        return "\n".join(map(_format_text, value))
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _with_image_list(instance: Mapping[str, Any]) -> dict[str, Any]:
+def _collect_images(instance: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a row with all its images in the list `images`. Removes the key if the row has none and no position for
     one, as rows without images in a dataset with images."""
     images = instance.get("images") or instance.get("image")
     row = {key: value for key, value in instance.items() if key not in IMAGE_KEYS}
     if isinstance(images, str) and images[:1] == "[":
         images = parse_if_json(images)
-    if not images:
-        return {**row, "images": []} if PLACEHOLDER in str(row) else row
-    return {**row, "images": images if isinstance(images, list) else [images]}
+    if isinstance(images, list) and images:
+        row["images"] = images
+    elif images:
+        row["images"] = [images]
+    elif PLACEHOLDER in str(row):
+        row["images"] = []
+    return row
 
 
-def _parse_list(key: str, text: str) -> Any:
-    """Returns the list that a JSON text contains, or the text if it has to stay text. Prompts and answers are parsed
-    only if they are lists of messages."""
+def _parse_list(key: str, text: str) -> JsonValue:
+    """Returns the list that a JSON text contains, or the text if it has to stay text. Prompts and completions are
+    parsed only if they are lists of messages."""
     if key in (*MESSAGE_COLUMNS, "history"):
         return parse_if_json(text)
     if key in TEXT_OR_MESSAGE_COLUMNS:

@@ -15,6 +15,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.config.data import SourceConfig
 from raylm.data.formats.columns import Rows, suggest_columns
 from raylm.data.formats.content import PromptUse, has_value, is_content, is_frequent, is_messages, parse_container
@@ -35,8 +37,8 @@ _NUM_EXAMPLES = 50
 """Number of first rows that are examples, and maximum number of later rows that are, because they have other
 columns."""
 _UNQUOTED = re.compile(r"[\w./]([\w ./-]*[\w./-])?")
-_NO_ADVICE = "Name its columns with `columns`, or convert the rows to a format that has a place for all their parts."
-_OTHERWISE = "Otherwise, use `columns`, or convert the rows to a format that has a place for all their parts."
+_NO_ADVICE = "Name its columns with `columns`, or convert the rows to a format that supports all their parts."
+_OTHERWISE = "Otherwise, use `columns`, or convert the rows to a format that supports all their parts."
 _SEE_FORMATS = "`raylm data templates` lists the formats."
 
 
@@ -44,8 +46,9 @@ _SEE_FORMATS = "`raylm data templates` lists the formats."
 class UnusedContent:
     """Columns with content that the detected format of a file does not use.
 
-    index, line: of the first row with such content. num_rows: number of rows with content in one of the columns, among
-    those that were read. prompts: set if the rows are used as prompts.
+    index, line: position of the first row with such content.
+    num_rows: number of rows with content in one of the columns, among those that were read.
+    prompt_use: set if the rows are used as prompts.
     """
 
     file: SourceFile
@@ -53,7 +56,7 @@ class UnusedContent:
     index: int
     line: int
     num_rows: int
-    prompts: PromptUse | None = None
+    prompt_use: PromptUse | None = None
 
     def to_error(self, texts: Sequence[str] = ()) -> DataError:
         """Returns the error that stops a run. texts: all rows as JSON, if they are not from a file."""
@@ -64,17 +67,17 @@ class UnusedContent:
         else:
             first_rows = list(_load_rows(texts[self.index : self.index + 1]))
             examples = _choose_examples(_load_rows(texts))
-        detect = detect_prompt_format if self.prompts else detect_format
+        detect = detect_prompt_format if self.prompt_use else detect_format
         format_name = next((detect(rename_columns(row, self.file.columns)) for row in first_rows), "NAME")
         names = join_names(self.columns)
         subject = f"the column {names}, which has" if len(self.columns) == 1 else f"the columns {names}, which have"
-        problem = (
-            f"the detected format {format_name} does not use {subject} content ({format_count(self.num_rows, 'row')})."
-        )
-        setting = _suggest_setting(examples, self.file.dataset, self.prompts)
-        ignore = f"set `format: {format_name}` for this dataset" if self.file.dataset else "remove it from the rows"
-        ignore = f"If this content is not meant for {'the prompt' if self.prompts else 'training'}, {ignore}."
-        if self.prompts and self.prompts.has_kwargs:
+        num_rows = format_count(self.num_rows, "row")
+        problem = f"the detected format {format_name} does not use {subject} content ({num_rows})."
+        setting = _suggest_setting(examples, self.file.dataset, self.prompt_use)
+        purpose = "the prompt" if self.prompt_use else "training"
+        action = f"set `format: {format_name}` for this dataset" if self.file.dataset else "remove it from the rows"
+        ignore = f"If this content is not meant for {purpose}, {action}."
+        if self.prompt_use and self.prompt_use.has_kwargs:
             ignore += " If only a reward function needs a column, name it as an argument."
         remedy = f"{setting} {ignore}" if setting else f"{ignore} {_OTHERWISE}"
         return DataError(format_position(self.file.path, self.index, self.line), problem, remedy)
@@ -83,9 +86,9 @@ class UnusedContent:
 class ContentCounter:
     """Counts in how many rows of a file each unused column has content."""
 
-    def __init__(self, file: SourceFile, prompts: PromptUse | None = None) -> None:
+    def __init__(self, file: SourceFile, prompt_use: PromptUse | None = None) -> None:
         self._file = file
-        self._prompts = prompts
+        self._prompt_use = prompt_use
         self._num_with_value: Counter[str] = Counter()
         self._num_with_content: Counter[str] = Counter()
         self._first_rows: dict[str, tuple[int, int]] = {}
@@ -104,88 +107,93 @@ class ContentCounter:
         if not names:
             return None
         index, line = self._first_rows[names[0]]
-        return UnusedContent(self._file, names, index, line, max(counts[name] for name in names), self._prompts)
+        return UnusedContent(self._file, names, index, line, max(counts[name] for name in names), self._prompt_use)
 
 
 def add_advice(
-    problem: LayoutProblem, row: Mapping[str, Any], file: SourceFile | None, prompts: PromptUse | None = None
+    problem: LayoutProblem, row: Mapping[str, Any], file: SourceFile | None, prompt_use: PromptUse | None = None
 ) -> LayoutProblem:
-    """Returns the problem of a row with the `columns` that its dataset needs. prompts: set if it needs no answer."""
+    """Returns the problem of a row with the `columns` that its dataset needs. prompt_use: set if it needs no
+    completion."""
     if file and file.dataset:
         modified_ns = 0 if get_scheme(file.path) else Path(file.path).stat().st_mtime_ns
-        setting = _suggest_for_dataset(file.dataset.model_dump_json(), type(file.dataset), modified_ns, prompts)
+        setting = _suggest_for_dataset(file.dataset.model_dump_json(), type(file.dataset), modified_ns, prompt_use)
     else:
-        setting = _suggest_setting([row], None, prompts)
+        setting = _suggest_setting([row], None, prompt_use)
     return LayoutProblem(problem.problem, f"{setting or _NO_ADVICE} {_SEE_FORMATS}")
 
 
 @lru_cache(maxsize=64)
-def _suggest_for_dataset(text: str, kind: type[SourceConfig], modified_ns: int, prompts: PromptUse | None) -> str:
-    """Caches the advice, because all rows of a file can have the same problem. text: the dataset as JSON."""
-    dataset = kind.model_validate_json(text)
-    return _suggest_setting(_read_examples(dataset), dataset, prompts)
+def _suggest_for_dataset(
+    dataset_json: str, config_class: type[SourceConfig], modified_ns: int, prompt_use: PromptUse | None
+) -> str:
+    """Caches the advice, because all rows of a file can have the same problem. modified_ns: part of the cache key."""
+    dataset = config_class.model_validate_json(dataset_json)
+    return _suggest_setting(_read_examples(dataset), dataset, prompt_use)
 
 
-def _suggest_setting(examples: Rows, dataset: SourceConfig | None, prompts: PromptUse | None) -> str:
+def _suggest_setting(examples: Rows, dataset: SourceConfig | None, prompt_use: PromptUse | None) -> str:
     """Returns a sentence with the setting that uses all content of the examples, or "" if none was found."""
-    neutral = _neutral_columns(dataset.columns if dataset else {})
-    columns = {**suggest_columns(examples, prompts), **neutral}
+    neutral = _select_neutral_columns(dataset.columns if dataset else {})
+    columns = {**suggest_columns(examples, prompt_use), **neutral}
     if columns == neutral:
         return ""
     # A column that is left over, such as `text`, can have the name of a key of another format.
     format_names = ("auto", *FORMATS) if dataset else ("auto",)
-    format_name = next((name for name in format_names if _uses_all_content(examples, name, columns, prompts)), None)
+    format_name = next((name for name in format_names if _uses_all_content(examples, name, columns, prompt_use)), None)
     if format_name is None:
         return ""
     if dataset is None:
-        return f"Rename the keys of the rows as in `columns: {_as_yaml(columns)}` (new key: present key)."
+        return f"Rename the keys of the rows as in `columns: {_format_yaml(columns)}` (new key: present key)."
     setting = dataset.model_dump(mode="json", exclude_defaults=True, exclude={"format", "columns"})
-    setting["path"] = _short_path(dataset.path)
+    setting["path"] = _shorten_path(dataset.path)
     if format_name != "auto":
         setting["format"] = format_name
-    return f"To use all columns with content, write the dataset as `{_as_yaml({**setting, 'columns': columns})}`."
+    return f"To use all columns with content, write the dataset as `{_format_yaml({**setting, 'columns': columns})}`."
 
 
-def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompts: PromptUse | None) -> bool:
+def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompt_use: PromptUse | None) -> bool:
     counter = ContentCounter(SourceFile(""))
     num_valid = 0
     for example in examples:
         try:
-            row = _parse(example, format_name, columns, prompts)
+            row = _parse(example, format_name, columns, prompt_use)
         except LayoutProblem:
             return False
         except (RowProblem, RecursionError):
-            continue  # a fault of this row only, such as a missing answer
-        if prompts and not set(row.ignored_columns).isdisjoint(columns.keys() - NEUTRAL_KEYS):
+            continue  # a problem of this row only, such as a missing completion
+        if prompt_use and not set(row.ignored_columns).isdisjoint(columns.keys() - NEUTRAL_KEYS):
             return False
-        questions = [names for key, names in columns.items() if key in ("prompt", "instruction")]
-        if any(isinstance(names, tuple) and example.keys().isdisjoint(names) for names in questions):
-            return False  # the dataset mixes layouts, and the rows of this one would have no question
+        prompt_columns = [names for key, names in columns.items() if key in ("prompt", "instruction")]
+        if any(isinstance(names, tuple) and example.keys().isdisjoint(names) for names in prompt_columns):
+            return False  # the dataset mixes layouts, and the rows of this one would have no prompt
         num_valid += 1
-        needed = [name for name in row.content_columns if not (prompts and prompts.may_omit(name))]
+        needed = [name for name in row.content_columns if not (prompt_use and prompt_use.may_omit(name))]
         counter.add(0, 0, row.ignored_columns, needed)
     return num_valid > 0 and 2 * num_valid >= len(examples) and counter.find_unused_content() is None
 
 
-def _parse(row: Mapping[str, Any], format_name: str, columns: Columns, prompts: PromptUse | None) -> ParsedRow:
-    """Parses a row with any names of roles, for which there is separate advice."""
-    role_map = {name: guess_role(name) for name in _role_names(row) - {*ROLES, *ROLE_ALIASES, "function", "tool_call"}}
-    if prompts:
+def _parse(row: Mapping[str, Any], format_name: str, columns: Columns, prompt_use: PromptUse | None) -> ParsedRow:
+    """Parses a row and guesses its unknown roles, for which there is separate advice."""
+    role_map = {
+        name: guess_role(name) for name in _collect_role_names(row) - {*ROLES, *ROLE_ALIASES, "function", "tool_call"}
+    }
+    if prompt_use:
         return parse_prompt_row(rename_columns(row, columns), format_name, role_map)
     return parse_row(row, format_name, role_map, columns)
 
 
-def _role_names(row: Mapping[str, Any]) -> set[str]:
+def _collect_role_names(row: Mapping[str, Any]) -> set[str]:
     names: set[str] = set()
     for value in map(parse_container, row.values()):
         if isinstance(value, list) and is_messages(value):
             names |= {str(message.get("role", message.get("from"))) for message in value}
         elif isinstance(value, dict):
-            names |= _role_names({"messages": value.get("messages", [value])})
+            names |= _collect_role_names({"messages": value.get("messages", [value])})
     return names
 
 
-def _neutral_columns(columns: Columns) -> Columns:
+def _select_neutral_columns(columns: Columns) -> Columns:
     return {key: names for key, names in columns.items() if key in NEUTRAL_KEYS}
 
 
@@ -215,17 +223,18 @@ def _choose_examples(rows: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any
     return examples
 
 
-def _short_path(path: str) -> str:
+def _shorten_path(path: str) -> str:
     if not get_scheme(path) and Path(path).is_relative_to(Path.cwd()):
         return str(Path(path).relative_to(Path.cwd()))
     return format_path(path)
 
 
-def _as_yaml(value: Any) -> str:
+def _format_yaml(value: JsonValue | Mapping[str, Any] | tuple[str, ...]) -> str:
     """Returns a value as YAML in one line."""
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key}: {_as_yaml(inner)}" for key, inner in value.items()) + "}"
+        return "{" + ", ".join(f"{key}: {_format_yaml(inner)}" for key, inner in value.items()) + "}"
     if isinstance(value, tuple):
-        return "[" + ", ".join(map(_as_yaml, value)) + "]"
-    is_plain = isinstance(value, str) and _UNQUOTED.fullmatch(value) and value.lower() != "null"
-    return value if is_plain else json.dumps(value, ensure_ascii=False)
+        return "[" + ", ".join(map(_format_yaml, value)) + "]"
+    if isinstance(value, str) and _UNQUOTED.fullmatch(value) and value.lower() != "null":
+        return value
+    return json.dumps(value, ensure_ascii=False)

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import msgspec
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
 from raylm.config.data import SourceConfig
@@ -26,7 +25,6 @@ from raylm.data.sources.records import (
     ChatRecord,
     FeedbackRecord,
     RecordedCompletion,
-    SingleAnswerRecord,
     format_timestamp,
     list_record_files,
     parse_line,
@@ -103,8 +101,6 @@ class RecordReader:
         self._since = format_timestamp(source.since) if source.since else ""
         self._until = format_timestamp(source.until) if source.until else "~"  # after all digits
         self._feedback: dict[CompletionKey, MergedFeedback] = {}
-        self._num_single_answers = Counter[CompletionKey]()
-        self._filtered_ids: set[str] = set()
         self._row_digests: set[bytes] = set()
 
     def rows(self) -> Iterator[RecordedRow]:
@@ -125,20 +121,14 @@ class RecordReader:
             raise RowProblem(message, "See docs/feedback.md.")
 
     def _read_feedback(self) -> None:
-        """Reads the feedback, in which later lines complete earlier ones, and the ids of earlier versions."""
+        """Reads the feedback, in which later lines complete earlier ones."""
         entries: list[FeedbackRecord] = []
         for line in read_lines(self._folder):
-            if not line.startswith(FEEDBACK_START) and b'"answers":[' in line:
+            if not line.startswith(FEEDBACK_START):
                 continue
             record = parse_line(line)
-            if record is None or record.time >= self._until:
-                continue
-            if isinstance(record, FeedbackRecord):
+            if isinstance(record, FeedbackRecord) and record.time < self._until:
                 entries.append(record)
-            elif isinstance(record, SingleAnswerRecord):
-                self._num_single_answers[record.id, record.completions[0].index, record.key] += 1
-                if not record.prompt_ids:
-                    self._filtered_ids.add(record.id)
         for entry in sorted(entries, key=lambda entry: entry.time):
             completion_key = (entry.feedback, entry.index, entry.key)  # only the key of the request can rate
             earlier = self._feedback.get(completion_key, MergedFeedback())
@@ -155,8 +145,6 @@ class RecordReader:
                 self.keys.add(record.key)
                 if record.num_dropped:
                     self.unused[record.dropped] += record.num_dropped
-                if record.id in self._filtered_ids:  # the other completions kept the tokens that the filter had removed
-                    record = msgspec.structs.replace(record, prompt_ids=())
                 yield record
 
     def _read_rows(self, record: ChatRecord) -> Iterator[RecordedRow]:
@@ -196,12 +184,10 @@ class RecordReader:
         feedback = self._feedback.get(completion_key)
         needs_feedback = source.format != "auto" or source.rating is not None
         exclusions = {
-            "not_stored": not read_flag(record.request, "store", default=True),  # earlier versions recorded "false"
             "excluded_key": record.key in source.exclude_keys,
             "other_time": not self._since <= record.time < self._until,
             "other_model": source.model not in (None, record.model),
             "no_feedback": needs_feedback and feedback is None,
-            "ambiguous_id": needs_feedback and self._num_single_answers[completion_key] > 1,
             "other_rating": feedback is not None and source.rating not in (None, feedback.rating or -1),
         }
         return next((reason for reason, applies in exclusions.items() if applies), "")
@@ -388,8 +374,6 @@ def _build_corrected_turn(prompt: _RecordedPrompt, correction: str) -> Message:
 def _build_served_turn(record: ChatRecord, completion: RecordedCompletion, prompt: _RecordedPrompt) -> Message:
     """Returns the message that the model has written. Raises UnusedRow."""
     request = record.request
-    if isinstance(record, SingleAnswerRecord) and _may_be_tool_call(request, completion.content):
-        raise UnusedRow("unparsed_tool_call", "has a tool call that was stored as text.")
     message = prompt.complete(_strip_echo(request, completion.content))
     if completion.reasoning:
         message["reasoning"] = completion.reasoning
@@ -428,13 +412,6 @@ def _strip_echo(request: Mapping[str, Any], text: str) -> str:
         return text
     [last] = parse_messages(request["messages"][-1:], {})
     return text.removeprefix(last["content"]) if last["role"] == "assistant" else text
-
-
-def _may_be_tool_call(request: Mapping[str, Any], text: str) -> bool:
-    choice = request.get("tool_choice") or "auto"
-    if not request.get("tools") or choice == "none":
-        return False
-    return choice != "auto" or any(tool["function"]["name"] in text for tool in request["tools"])
 
 
 def _has_media(messages: list[JsonValue]) -> bool:

@@ -30,18 +30,18 @@ from raylm.utils.filesystem import (
 HUB_SCHEME = "hf"
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
 _SAMPLE_BYTES = 65536
-_UNPACKED_BYTES = 2**20
+_DECOMPRESSED_BUFFER_BYTES = 2**20
 
 
 def get_suffix(path: str) -> str:
-    """Returns the ending without compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
+    """Returns the file extension without that of the compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
     suffixes = [suffix.lower() for suffix in Path(get_object_key(path)).suffixes]
     return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
 
 
-def expand_path(path: str, endings: tuple[str, ...], setting: str) -> list[str]:
-    """Returns the files of a path: the file itself, the files in a folder (recursive, sorted, with one of the endings),
-    or the matches of a pattern.
+def expand_path(path: str, suffixes: tuple[str, ...], setting: str) -> list[str]:
+    """Returns the files of a path: the file itself, the files in a folder (recursive, sorted, with one of the
+    suffixes), or the matches of a pattern.
 
     Hidden files are omitted. Raises DataError, which mentions the setting, if there are no files.
     """
@@ -50,16 +50,19 @@ def expand_path(path: str, endings: tuple[str, ...], setting: str) -> list[str]:
         return [path]
     if scheme and scheme not in ARROW_SCHEMES:
         known = ", ".join(f"{name}://" for name in (HUB_SCHEME, *ARROW_SCHEMES, *WEB_SCHEMES))
-        raise DataError(format_path(path), f"addresses with {scheme}:// are not supported.", f"Supported: {known}.")
+        raise DataError(format_path(path), f"URLs with {scheme}:// are not supported.", f"Supported: {known}.")
     try:
         with as_os_error():
-            files = _expand_remote(path, endings) if scheme else _expand_local(path, endings)
+            if scheme:
+                files = _expand_remote(path, suffixes)
+            else:
+                files = _expand_local(path, suffixes)
     except (OSError, ValueError) as error:  # ValueError: a pattern such as a**.json
         raise DataError(
-            format_path(path), f"cannot be listed: {describe_io_error(error)}.", "Check the address and credentials."
+            format_path(path), f"cannot be listed: {describe_io_error(error)}.", "Check the URL and credentials."
         ) from None
     if not files:
-        kinds = f"dataset files ({', '.join(endings)})"
+        kinds = f"dataset files ({', '.join(suffixes)})"
         if scheme:
             problem = f"there is no such object, and no folder with {kinds}"
         elif Path(path).expanduser().is_dir():
@@ -70,10 +73,10 @@ def expand_path(path: str, endings: tuple[str, ...], setting: str) -> list[str]:
     return files
 
 
-def _expand_local(path: str, endings: tuple[str, ...]) -> list[str]:
+def _expand_local(path: str, suffixes: tuple[str, ...]) -> list[str]:
     local = Path(path).expanduser()
     if local.is_dir():
-        files = sorted(file for file in local.rglob("*") if _is_wanted(str(file.relative_to(local)), endings))
+        files = sorted(file for file in local.rglob("*") if _is_dataset_file(str(file.relative_to(local)), suffixes))
     elif local.exists():
         files = [local]
     else:
@@ -81,26 +84,26 @@ def _expand_local(path: str, endings: tuple[str, ...]) -> list[str]:
     return [str(file.resolve()) for file in files if file.is_file()]
 
 
-def _expand_remote(path: str, endings: tuple[str, ...]) -> list[str]:
+def _expand_remote(path: str, suffixes: tuple[str, ...]) -> list[str]:
     from fsspec.utils import glob_translate
     from pyarrow import fs
 
-    system, inner = resolve_filesystem(path)
-    if system.get_file_info(inner).type == fs.FileType.File:
+    filesystem, inner_path = resolve_filesystem(path)
+    if filesystem.get_file_info(inner_path).type == fs.FileType.File:
         return [path]
-    folder = re.split(r"[^/]*[*\[]", inner, maxsplit=1)[0].rstrip("/")  # the part before the first wildcard
-    entries = system.get_file_info(fs.FileSelector(folder, recursive=True, allow_not_found=True))
+    folder = re.split(r"[^/]*[*\[]", inner_path, maxsplit=1)[0].rstrip("/")  # the part before the first wildcard
+    entries = filesystem.get_file_info(fs.FileSelector(folder, recursive=True, allow_not_found=True))
     names = sorted(entry.path for entry in entries if entry.type == fs.FileType.File)
-    if folder == inner:
-        names = [name for name in names if _is_wanted(name[len(folder) + 1 :], endings)]
+    if folder == inner_path:
+        names = [name for name in names if _is_dataset_file(name[len(folder) + 1 :], suffixes)]
     else:
-        matches = re.compile(glob_translate(inner)).match
+        matches = re.compile(glob_translate(inner_path)).match
         names = [name for name in names if matches(name) and "/." not in name[len(folder) :]]
     return [with_key(path, name.partition("/")[2]) for name in names]
 
 
-def _is_wanted(relative: str, endings: tuple[str, ...]) -> bool:
-    return get_suffix(relative) in endings and not any(part.startswith((".", "_")) for part in Path(relative).parts)
+def _is_dataset_file(relative: str, suffixes: tuple[str, ...]) -> bool:
+    return get_suffix(relative) in suffixes and not any(part.startswith((".", "_")) for part in Path(relative).parts)
 
 
 def open_bytes(path: str) -> io.BufferedReader:
@@ -116,7 +119,9 @@ def open_bytes(path: str) -> io.BufferedReader:
         stream.close()
         raise
     compression = COMPRESSIONS.get(Path(get_object_key(path)).suffix.lower())
-    return io.BufferedReader(pa.CompressedInputStream(stream, compression), _UNPACKED_BYTES) if compression else stream
+    if not compression:
+        return stream
+    return io.BufferedReader(pa.CompressedInputStream(stream, compression), _DECOMPRESSED_BUFFER_BYTES)
 
 
 def check_readable(path: str) -> None:
@@ -150,7 +155,7 @@ def fingerprint_file(path: str) -> str:
             return read_version(path)
         except OSError as error:
             raise DataError(
-                format_path(path), f"cannot be read: {describe_io_error(error)}.", "Check the address."
+                format_path(path), f"cannot be read: {describe_io_error(error)}.", "Check the URL."
             ) from None
     status = Path(path).stat()
     digest = hashlib.sha256()
@@ -161,6 +166,6 @@ def fingerprint_file(path: str) -> str:
     return f"{status.st_size}:{status.st_mtime_ns}:{digest.hexdigest()}"
 
 
-def strip_time(version: str) -> str:
-    """Returns a `fingerprint_file` without the modification time of a local file, so that a copy has the same one."""
-    return re.sub(r"^(\d+):\d+:([0-9a-f]{64})$", r"\1:\2", version)
+def strip_time(fingerprint: str) -> str:
+    """Removes the modification time from the fingerprint of a local file, so that a copy has the same fingerprint."""
+    return re.sub(r"^(\d+):\d+:([0-9a-f]{64})$", r"\1:\2", fingerprint)

@@ -11,9 +11,11 @@ import io
 import itertools
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from pydantic import JsonValue
 
 from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import LMFLOW_TYPES
@@ -23,6 +25,9 @@ from raylm.data.sources.files import get_suffix, open_bytes
 from raylm.errors import first_line, suggest_name
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, get_scheme, open_random_access
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 MAX_ROW_BYTES = 64 * 2**20
 _PARQUET_ROWS = 16
@@ -34,16 +39,21 @@ _MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]|\\.)*"|[\w.+-]+)\s*'
 _LMFLOW = re.compile(rf'\s*\{{(?:{_MEMBER},)*\s*"instances"\s*:\s*\[')
 _LMFLOW_TYPE = re.compile(r'"type"\s*:\s*"([^"]*)"')
 _LMFLOW_END = re.compile(rf"\]\s*(?:,{_MEMBER})*\}}")
-_LIST, _LIST_END, _END, _VISIBLE = map(re.compile, (r"\s*\[", r"\]", r"\Z", r"\S"))
+_LIST = re.compile(r"\s*\[")
+_LIST_END = re.compile(r"\]")
+_END = re.compile(r"\Z")
+_VISIBLE = re.compile(r"\S")
 
 
 @dataclass(frozen=True, slots=True)
 class RawRow:
     """A row of a file.
 
-    index: from 0; -1 for a problem of the whole file. line: from 1; 0 for files without lines. text: the row as JSON;
-    None if there is a problem. format: format of the rows according to the file, or "". unread: the disk or the network
-    failed, so reading the file again may succeed.
+    index: from 0; -1 for a problem of the whole file.
+    line: from 1; 0 for files without lines.
+    text: the row as JSON; None if there is a problem.
+    format: format of the rows according to the file, or "".
+    unread: whether the disk or the network failed, so that reading the file again may succeed.
     """
 
     index: int
@@ -56,7 +66,7 @@ class RawRow:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """Options of a hub dataset. recorded: the configuration of a folder of recorded answers, with its filters."""
+    """Options of a hub dataset. recorded: the configuration of a folder of recorded chats, with its filters."""
 
     config: str | None = None
     split: str = "train"
@@ -77,12 +87,12 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
             elif reader := READERS.get(get_suffix(path)):
                 yield from reader(path)
             else:
-                raise RowProblem(f"has no known ending ({', '.join(READERS)}).", "Rename or convert it.")
+                raise RowProblem(f"has no known file extension ({', '.join(READERS)}).", "Rename or convert it.")
     except RowProblem as problem:
         yield RawRow(-1, 0, None, str(problem))
     except UnicodeDecodeError as error:
-        how = " In Excel, this is the file type CSV UTF-8." if get_suffix(path) == ".csv" else ""
-        yield RawRow(-1, 0, None, f"is not UTF-8 text (byte {error.start}). Save it as UTF-8.{how}")
+        hint = " In Excel, this is the file type CSV UTF-8." if get_suffix(path) == ".csv" else ""
+        yield RawRow(-1, 0, None, f"is not UTF-8 text (byte {error.start}). Save it as UTF-8.{hint}")
     except OSError as error:  # errors of damaged content have no errno
         unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
         yield RawRow(-1, 0, None, f"cannot be read: {describe_io_error(error)}.", unread=unread)
@@ -96,7 +106,9 @@ def format_position(path: str, index: int, line: int) -> str:
         return path
     if line <= 0:
         return f"{path}: row {index}"
-    return f"{path}: instance {index} (line {line})" if get_suffix(path) == ".json" else f"{path}: line {line}"
+    if get_suffix(path) == ".json":
+        return f"{path}: instance {index} (line {line})"
+    return f"{path}: line {line}"
 
 
 def _read_lines(path: str) -> Iterator[RawRow]:
@@ -110,7 +122,7 @@ def _read_lines(path: str) -> Iterator[RawRow]:
             text = None
             problem = ""
             if len(raw) > MAX_ROW_BYTES:
-                problem = _too_long()
+                problem = _describe_long_row()
                 while raw and not raw.endswith(b"\n"):
                     raw = stream.readline(MAX_ROW_BYTES)
             else:
@@ -129,40 +141,40 @@ def _read_json(path: str) -> Iterator[RawRow]:
         text = stream.read().decode("utf-8-sig")
     try:
         if lmflow := _LMFLOW.match(text):
-            kind = _LMFLOW_TYPE.search(lmflow[0])
-            if kind is None:
+            lmflow_type = _LMFLOW_TYPE.search(lmflow[0])
+            if lmflow_type is None:
                 raise RowProblem("has instances before type.", "Put type first, as LMFlow does.")
-            if kind[1] not in LMFLOW_TYPES:
-                raise RowProblem(f"unknown type {kind[1]!r}.", suggest_name(kind[1], LMFLOW_TYPES))
-            yield from _json_rows(text, lmflow.end(), _LMFLOW_END, LMFLOW_TYPES[kind[1]])
+            if lmflow_type[1] not in LMFLOW_TYPES:
+                raise RowProblem(f"unknown type {lmflow_type[1]!r}.", suggest_name(lmflow_type[1], LMFLOW_TYPES))
+            yield from _read_json_values(text, lmflow.end(), _LMFLOW_END, LMFLOW_TYPES[lmflow_type[1]])
         elif start := _LIST.match(text):
-            yield from _json_rows(text, start.end(), _LIST_END, "")
+            yield from _read_json_values(text, start.end(), _LIST_END, "")
         else:
-            yield from _json_rows(text, 0, _END, "")
+            yield from _read_json_values(text, 0, _END, "")
     except json.JSONDecodeError as error:
         problem = f"line {error.lineno}, column {error.colno}: not valid JSON: {error.msg}."
         raise RowProblem(problem) from None
 
 
-def _json_rows(text: str, start: int, end: re.Pattern[str], form: str) -> Iterator[RawRow]:
+def _read_json_values(text: str, start: int, end: re.Pattern[str], declared_format: str) -> Iterator[RawRow]:
     """Yields the JSON values from `start` up to `end`. Raises RowProblem and JSONDecodeError."""
-    at = _skip_space(text, start)
+    offset = _skip_space(text, start)
     line = 1
-    counted = 0
+    counted_offset = 0
     for index in itertools.count():
-        if closed := end.match(text, at):
-            at = _skip_space(text, closed.end())
-            if at < len(text):
-                raise json.JSONDecodeError("unexpected text after the last row", text, at)
+        if closed := end.match(text, offset):
+            offset = _skip_space(text, closed.end())
+            if offset < len(text):
+                raise json.JSONDecodeError("unexpected text after the last row", text, offset)
             return
         if index and end is not _END:
-            if text[at : at + 1] != ",":
-                raise json.JSONDecodeError("expected a comma or the end of the list", text, at)
-            at = _skip_space(text, at + 1)
-        line = line + text.count("\n", counted, at)
-        counted = at
+            if text[offset : offset + 1] != ",":
+                raise json.JSONDecodeError("expected a comma or the end of the list", text, offset)
+            offset = _skip_space(text, offset + 1)
+        line = line + text.count("\n", counted_offset, offset)
+        counted_offset = offset
         try:
-            value, stop = DECODER.raw_decode(text, at)
+            value, stop = DECODER.raw_decode(text, offset)
         except json.JSONDecodeError:
             raise
         except Exception as error:
@@ -170,26 +182,30 @@ def _json_rows(text: str, start: int, end: re.Pattern[str], form: str) -> Iterat
         if end is _END and index == 0 and (not isinstance(value, dict) or "instances" in value):
             problem = "is neither a list of rows nor an LMFlow dataset."
             raise RowProblem(problem, 'Expected {"type": "conversation", "instances": […]}.')
-        is_long = stop - at > MAX_ROW_BYTES
-        yield RawRow(index, line, None if is_long else text[at:stop], _too_long() if is_long else "", form)
-        at = _skip_space(text, stop)
+        if stop - offset > MAX_ROW_BYTES:
+            yield RawRow(index, line, None, _describe_long_row(), declared_format)
+        else:
+            yield RawRow(index, line, text[offset:stop], "", declared_format)
+        offset = _skip_space(text, stop)
 
 
-def _skip_space(text: str, at: int) -> int:
-    found = _VISIBLE.search(text, at)
-    return found.start() if found else len(text)
+def _skip_space(text: str, offset: int) -> int:
+    match = _VISIBLE.search(text, offset)
+    return match.start() if match else len(text)
 
 
-def _read_table(path: str) -> Iterator[RawRow]:
+def _read_csv(path: str) -> Iterator[RawRow]:
     """Yields the rows of a CSV or TSV file with column names. Spreadsheets separate the columns of a CSV file with
     commas, semicolons or tabs: the separator is the one that gives the first line the most columns."""
     csv.field_size_limit(MAX_ROW_BYTES)
     with open_bytes(path) as stream:
         text = io.TextIOWrapper(stream, encoding="utf-8-sig", newline="")
-        first = text.readline()
+        header = text.readline()
         separators = "\t" if get_suffix(path) == ".tsv" else ",;\t"
-        separator = max(separators, key=lambda sign: len(next(csv.reader([first[:_HEADER_CHARS]], delimiter=sign), [])))
-        rows = csv.reader(itertools.chain([first], text), delimiter=separator, strict=True)
+        separator = max(
+            separators, key=lambda candidate: len(next(csv.reader([header[:_HEADER_CHARS]], delimiter=candidate), []))
+        )
+        rows = csv.reader(itertools.chain([header], text), delimiter=separator, strict=True)
         try:
             names = next(rows, [])
             if len(set(names)) != len(names):
@@ -198,9 +214,10 @@ def _read_table(path: str) -> Iterator[RawRow]:
             line = rows.line_num + 1
             for values in rows:
                 if values:
-                    problem = "" if len(values) == len(names) else f"has {len(values)} values for {len(names)} columns."
-                    row = json.dumps(dict(zip(names, values, strict=False)), ensure_ascii=False)
-                    yield RawRow(index, line, None if problem else row, problem)
+                    if len(values) == len(names):
+                        yield RawRow(index, line, json.dumps(dict(zip(names, values, strict=True)), ensure_ascii=False))
+                    else:
+                        yield RawRow(index, line, None, f"has {len(values)} values for {len(names)} columns.")
                     index += 1
                 line = rows.line_num + 1
         except csv.Error as error:
@@ -210,17 +227,20 @@ def _read_table(path: str) -> Iterator[RawRow]:
 def _read_text(path: str) -> Iterator[RawRow]:
     """Yields each line that is not blank as a text."""
     for row in _read_lines(path):
-        yield row if row.text is None else RawRow(row.index, row.line, json.dumps({"text": row.text}))
+        if row.text is None:
+            yield row
+        else:
+            yield RawRow(row.index, row.line, json.dumps({"text": row.text}))
 
 
 def _read_parquet(path: str) -> Iterator[RawRow]:
     import pyarrow.parquet as pq
 
     with open_random_access(path) as stream:
-        _refuse_pointer(stream)
+        _reject_lfs_pointer(stream)
         # With a buffer, Arrow reads one page at a time instead of a complete row group.
         file = pq.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
-        yield from _arrow_rows(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
+        yield from _read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
 
 
 def _read_arrow(path: str) -> Iterator[RawRow]:
@@ -229,68 +249,68 @@ def _read_arrow(path: str) -> Iterator[RawRow]:
     import pyarrow as pa
 
     with open_random_access(path) as stream:
-        _refuse_pointer(stream)
+        _reject_lfs_pointer(stream)
         try:
             batches = iter(pa.ipc.open_stream(stream))
         except pa.ArrowInvalid:
             stream.seek(0)
             file = pa.ipc.open_file(stream)
             batches = map(file.get_batch, range(file.num_record_batches))
-        yield from _arrow_rows(batches)
+        yield from _read_record_batches(batches)
 
 
-def _refuse_pointer(stream: BinaryIO) -> None:
+def _reject_lfs_pointer(stream: BinaryIO) -> None:
     """Raises RowProblem if a file with random access is a Git LFS pointer."""
     if is_lfs_pointer(stream.read(len(LFS_START))):
         raise RowProblem(*LFS_POINTER)
     stream.seek(0)
 
 
-def _arrow_rows(batches: Any) -> Iterator[RawRow]:
+def _read_record_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator[RawRow]:
     numbers = itertools.count()
     for batch in batches:
         size = 64 if batch.nbytes <= MAX_ROW_BYTES else 1
         for start in range(0, batch.num_rows, size):
             part = batch.slice(start, size)
             if size == 1 and part.nbytes > MAX_ROW_BYTES:
-                yield RawRow(next(numbers), 0, None, _too_long())
+                yield RawRow(next(numbers), 0, None, _describe_long_row())
             else:
-                yield from map(_as_json, part.to_pylist(), numbers)
+                yield from map(_to_raw_row, part.to_pylist(), numbers)
 
 
-def _as_json(row: dict[str, Any], index: int) -> RawRow:
+def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:
     """Returns a row of a columnar file as JSON. Structs contain null for each key that a row lacks; these keys are
     removed."""
     try:
         text = json.dumps(
-            {key: _without_nulls(value) for key, value in row.items()},
+            {key: _drop_nulls(value) for key, value in row.items()},
             ensure_ascii=False,
             allow_nan=False,
-            default=_as_data_url,
+            default=_encode_image_bytes,
         )
     except (TypeError, ValueError) as error:
         return RawRow(index, 0, None, f"contains a value that JSON does not support: {error}.")
     if len(text) > MAX_ROW_BYTES:
-        return RawRow(index, 0, None, _too_long())
+        return RawRow(index, 0, None, _describe_long_row())
     return RawRow(index, 0, text)
 
 
-def _as_data_url(value: Any) -> str:
+def _encode_image_bytes(value: object) -> str:
     """Returns the content of an image in a column as text. Raises TypeError for other values."""
     if isinstance(value, bytes):
         return f"data:;base64,{base64.b64encode(value).decode()}"
     raise TypeError(f"{type(value).__name__} {value!r:.40}")
 
 
-def _too_long() -> str:
+def _describe_long_row() -> str:
     return f"is longer than {MAX_ROW_BYTES // 2**20} MiB. Split or remove it."
 
 
-def _without_nulls(value: Any) -> Any:
+def _drop_nulls(value: JsonValue) -> JsonValue:
     if isinstance(value, dict):
-        return {key: _without_nulls(inner) for key, inner in value.items() if inner is not None or key == "content"}
+        return {key: _drop_nulls(inner) for key, inner in value.items() if inner is not None or key == "content"}
     if isinstance(value, list):
-        return [_without_nulls(inner) for inner in value]
+        return [_drop_nulls(inner) for inner in value]
     return value
 
 
@@ -308,7 +328,7 @@ def _read_hub(path: str, options: ReadOptions) -> Iterator[RawRow]:
             streaming=options.streaming and "[" not in options.split,
         )
         for index, row in enumerate(dataset):
-            yield _as_json(row, index)
+            yield _to_raw_row(row, index)
     except (FileNotFoundError, ConnectionError, ValueError, datasets.exceptions.DatasetsError) as error:
         raise RowProblem(f"cannot be loaded: {first_line(error)}") from None
 
@@ -319,8 +339,8 @@ READERS: dict[str, Callable[[str], Iterator[RawRow]]] = {
     ".ndjson": _read_lines,
     ".parquet": _read_parquet,
     ".arrow": _read_arrow,
-    ".csv": _read_table,
-    ".tsv": _read_table,
+    ".csv": _read_csv,
+    ".tsv": _read_csv,
     ".txt": _read_text,
 }
-"""Ending of a file -> function that reads it."""
+"""File extension -> function that reads it."""

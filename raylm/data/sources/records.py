@@ -35,7 +35,7 @@ class RecordedCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
     """One completion of a request, as the client received it.
 
     index: of the choice in the response.
-    answer: its content.
+    content: its text.
     tool_calls: in OpenAI's format.
     is_cut: whether it was truncated before the model ended it.
     completion_ids: the generated tokens.
@@ -85,11 +85,6 @@ class FeedbackRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     comment: str | None = None
 
 
-class SingleAnswerRecord(ChatRecord, frozen=True):
-    """A line of earlier versions, which wrote one for each completion, did not parse tool calls, and let clients choose
-    the id."""
-
-
 @dataclass(frozen=True, slots=True)
 class DeletedRecords:
     """Numbers of the lines that `delete_records` has deleted."""
@@ -121,10 +116,7 @@ def parse_line(line: bytes) -> ChatRecord | FeedbackRecord | None:
     try:
         if line.startswith(FEEDBACK_START):
             return msgspec.json.decode(line, type=FeedbackRecord)
-        values = msgspec.json.decode(line, type=dict[str, Any])
-        if "answers" in values:
-            return msgspec.convert(values, ChatRecord)
-        return msgspec.convert({**values, "answers": [values]}, SingleAnswerRecord)
+        return msgspec.json.decode(line, type=ChatRecord)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
 

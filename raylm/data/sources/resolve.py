@@ -1,6 +1,7 @@
 """Lists the files of the configured datasets, and how each is read."""
 
 import hashlib
+import json
 import logging
 import os
 import re
@@ -37,8 +38,12 @@ _COMMIT = re.compile(r"[0-9a-f]{40}")
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """A file of a dataset. source: index of the dataset in the configuration. dataset: its settings, for advice; None
-    for rows that are not read from a file."""
+    """A file of a dataset.
+
+    source: index of the dataset in the configuration.
+    format, columns, weight, template: settings of the dataset.
+    dataset: all its settings, for advice; None for rows that are not read from a file.
+    """
 
     path: str
     source: int = 0
@@ -54,7 +59,7 @@ class SourceFile:
         return self.format == "auto" and not declared_format and self.columns.keys() <= NEUTRAL_KEYS
 
     def get_row_settings(self) -> dict[str, Any]:
-        """Returns the values that determine the rows of the file, for digests."""
+        """Returns the values that determine the rows of the file, for fingerprints."""
         settings = asdict(replace(self, weight=1.0))
         del settings["dataset"]
         return settings
@@ -71,11 +76,18 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
         check_format(source.format, format_path(source.path))
         recorded = source if is_recorded(source) else None
         options = ReadOptions(source.config, source.split, source.revision, source.streaming, recorded)
-        form = "auto" if recorded else source.format  # each recorded row has its format
-        for path in [str(Path(source.path).expanduser().resolve())] if recorded else _paths(source.path, setting):
-            file = SourceFile(path, number, form, source.columns, source.weight, source.template, options, source)
+        if recorded:
+            format_name = "auto"  # each recorded row has its format
+            paths = [str(Path(source.path).expanduser().resolve())]
+        else:
+            format_name = source.format
+            paths = _list_paths(source.path, setting)
+        for path in paths:
+            file = SourceFile(
+                path, number, format_name, source.columns, source.weight, source.template, options, source
+            )
             files.append(file)
-    seen: set[tuple[str, Any]] = set()
+    seen: set[tuple[str, ReadOptions | None]] = set()
     for file in files:
         key = (file.path, file.options if get_scheme(file.path) == HUB_SCHEME else None)
         if key in seen:
@@ -93,7 +105,7 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
 
 
 def count_unused_records(files: Sequence[SourceFile]) -> dict[str, int]:
-    """Logs the answers in folders of recordings that give no row, by reason, and returns their numbers in all folders.
+    """Logs the recorded completions that give no row, by reason, and returns their numbers in all folders.
 
     Each command calls it once, because rows are read several times, in part, or by other processes.
     """
@@ -106,7 +118,7 @@ def count_unused_records(files: Sequence[SourceFile]) -> dict[str, int]:
             for _ in reader.rows():
                 pass
         if reader.unused:
-            logger.warning("%s: recorded answers that are not used: %s", file.path, describe_counts(reader.unused))
+            logger.warning("%s: recorded completions that are not used: %s", file.path, describe_counts(reader.unused))
         for name in sorted(set(file.options.recorded.exclude_keys) - reader.keys):
             logger.warning("%s: exclude_keys has %r, but no record has this key", file.path, name)
         total += reader.unused
@@ -145,7 +157,7 @@ def fingerprint_rows(file: SourceFile) -> str:
 
 
 def _find_hub_commit(file: SourceFile) -> str:
-    """Returns the commit of a hub dataset, because branches and tags move. Empty if the hub does not answer."""
+    """Returns the commit of a hub dataset, because branches and tags move. Empty if the hub does not respond."""
     from huggingface_hub import HfApi
 
     repository = file.path.removeprefix(f"{HUB_SCHEME}://")
@@ -171,7 +183,8 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
     raw_rows = (raw for file in files for raw in read_rows(file.path, file.options))
     for raw in islice(raw_rows, _MAX_SEARCHED_ROWS):
         row = parse_if_json(raw.text)
-        present.update(row if isinstance(row, dict) else ())
+        if isinstance(row, dict):
+            present.update(row)
         if present.issuperset(listed):
             return
     if not present:  # the problems of the rows are reported later
@@ -183,21 +196,19 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
     logger.warning("%s: the first %d rows have no column %r", format_path(source.path), _MAX_SEARCHED_ROWS, name)
 
 
-def _paths(path: str, setting: str) -> list[str]:
+def _list_paths(path: str, setting: str) -> list[str]:
     if get_scheme(path) == HUB_SCHEME:
         return [path]
     saved = Path(path).expanduser()
     if (saved / "state.json").is_file():  # written by datasets.save_to_disk
-        return _saved_dataset(saved)
+        return _list_saved_dataset(saved)
     paths = expand_path(path, tuple(READERS), setting)
     if (saved / "dataset_dict.json").is_file():
         raise DataError(path, "contains several splits.", "Set the path to the folder of one of them.")
     return paths
 
 
-def _saved_dataset(folder: Path) -> list[str]:
-    import json
-
+def _list_saved_dataset(folder: Path) -> list[str]:
     try:
         names = [entry["filename"] for entry in json.loads((folder / "state.json").read_text())["_data_files"]]
     except (OSError, ValueError, KeyError, TypeError):

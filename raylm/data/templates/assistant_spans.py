@@ -1,11 +1,12 @@
-"""Renders a conversation as the sequences that train its answers.
+"""Renders a conversation as the sequences that train its assistant turns, and finds the spans that carry loss.
 
-An answer is trained exactly as a server asks for it. The prompt is the rendering of all earlier messages with the
-generation prompt. The labels are the text that the model then has to produce, up to the token that ends its turn: the
-text that the template appends when it renders the answer as the last message.
+An assistant turn is trained exactly as the model generates it at inference. The prompt is the rendering of all earlier
+messages with the generation prompt. The labels are the text that the model then has to produce, up to the token that
+ends its turn: the text that the template appends when it renders the turn as the last message. So templates need no
+`{% generation %}` tags.
 
-If the next prompt starts with this prompt and answer, both answers share a sequence. Some templates rewrite earlier
-turns (they drop thinking, or end the last turn with another token); then a new sequence starts.
+If the next prompt starts with this prompt and turn, both turns share a sequence. Some templates rewrite earlier turns
+(they drop thinking, or end the last turn with another token); then a new sequence starts.
 """
 
 import contextlib
@@ -15,17 +16,17 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from raylm.data.schema import Message, RowProblem
+from raylm.data.schema import Message, RowProblem, Tool
 from raylm.data.templates.jinja import JinjaRenderer
 
 _MARK = "Vx5mark5xV"
 _OTHER = "\ue000"
-"""An answer that shares no beginning with real ones."""
+"""Content of an assistant turn that shares no prefix with real ones."""
 _TAG = re.compile(r"<[^<>\s]+>")
 _EMPTY_BLOCK = re.compile(r"<([^<>\s]+)>\s*</\1>\s*")
-"""An empty thinking block. Some prompts end with it to ask for an answer without thinking."""
+"""An empty thinking block. Some prompts end with it to ask for a completion without thinking."""
 _REOPENED = re.compile(r"^\s*</([^<>\s]+)>\s*<\1>")
-"""The end of an empty thinking block and the start of another one, at the beginning of an answer."""
+"""The end of an empty thinking block and the start of another one, at the beginning of an assistant turn."""
 PROBE_TOOL: dict[str, Any] = {
     "type": "function",
     "function": {
@@ -39,8 +40,10 @@ PROBE_TOOL: dict[str, Any] = {
 
 @dataclass(slots=True)
 class AssistantSpans:
-    """The text of a sequence. answers: (start, end, index of the message) of each trained answer; positions are in
-    characters."""
+    """The text of a sequence, and its assistant turns.
+
+    spans: (start, end, index of the message) of each trained assistant turn. Positions are in characters.
+    """
 
     text: str
     spans: list[tuple[int, int, int]] = field(default_factory=list)
@@ -48,10 +51,11 @@ class AssistantSpans:
 
 @dataclass(frozen=True, slots=True)
 class TurnEnding:
-    """The end of an answer.
+    """The end of an assistant turn.
 
-    token: the control token that ends it. extra, appended: the model's output is the rendering of the answer as the
-    last message, without `extra` and with `appended`.
+    token: the control token that ends it.
+    extra, appended: the model's output is the rendering of the turn as the last message, without `extra` and with
+    `appended`.
     """
 
     token: str
@@ -63,102 +67,105 @@ class AssistantTurnRenderer:
     """Renders the sequences of a conversation, with any chat template."""
 
     def __init__(self, render: JinjaRenderer, control_tokens: Sequence[str], eos_token: str) -> None:
-        """control_tokens: control tokens of the tokenizer. eos_token: ends answers if the template does not."""
+        """control_tokens: control tokens of the tokenizer. eos_token: ends assistant turns if the template does not."""
         self._render = render
         self._eos = eos_token
         self._control = re.compile("|".join(map(re.escape, control_tokens)) or r"(?!)")
 
     def render_sequences(
-        self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any]
+        self, messages: Sequence[Message], tools: Sequence[Tool] | None, options: Mapping[str, Any]
     ) -> list[AssistantSpans]:
-        """Returns the sequences of a conversation. Renders it two to four times per answer."""
+        """Returns the sequences of a conversation. Renders it two to four times per assistant turn."""
         sequences: list[AssistantSpans] = []
-        rest = ""
+        trailing_text = ""
         for position, message in enumerate(messages):
             if message["role"] != "assistant":
                 continue
             prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
-            answer, rest = self._render_turn(messages[: position + 1], tools, options, prompt)
+            turn_text, trailing_text = self._render_turn(messages[: position + 1], tools, options, prompt)
             if not sequences or not prompt.startswith(sequences[-1].text):
                 sequences.append(AssistantSpans(""))
-            sequences[-1].text = prompt + answer
-            sequences[-1].spans.append((len(prompt), len(prompt) + len(answer), position))
+            sequences[-1].text = prompt + turn_text
+            sequences[-1].spans.append((len(prompt), len(prompt) + len(turn_text), position))
         if sequences and messages[-1]["role"] == "assistant":
-            sequences[-1].text += rest
+            sequences[-1].text += trailing_text
         return sequences
 
     @cached_property
     def plain_ending(self) -> TurnEnding:
-        """The end of answers without tool calls."""
-        question: Message = {"role": "user", "content": "a"}
-        answered: list[Message] = [question, {"role": "assistant", "content": _MARK}]
+        """The end of assistant turns without tool calls."""
+        user_turn: Message = {"role": "user", "content": "a"}
+        messages: list[Message] = [user_turn, {"role": "assistant", "content": _MARK}]
         for tools in (None, [PROBE_TOOL]):  # some templates render only conversations with tools
             with contextlib.suppress(RowProblem):
-                return self._find_ending(answered, question, tools)
+                return self._find_ending(messages, user_turn, tools)
         return TurnEnding(self._eos, "", "")
 
     @cached_property
     def call_ending(self) -> TurnEnding:
-        """The end of answers with tool calls. Same as `plain_ending` if the template does not support tool calls."""
-        call: Any = {"type": "function", "id": "abcde1234", "function": {"name": "f", "arguments": {"x": _MARK}}}
-        asked: list[Message] = [
+        """The end of assistant turns with tool calls. Same as `plain_ending` if the template does not support tool
+        calls."""
+        call = {"type": "function", "id": "abcde1234", "function": {"name": "f", "arguments": {"x": _MARK}}}
+        messages: list[Message] = [
             {"role": "user", "content": "a"},
             {"role": "assistant", "content": "", "tool_calls": [call]},
         ]
         result: Message = {"role": "tool", "content": "b", "name": "f", "tool_call_id": "abcde1234"}
         try:
-            return self._find_ending(asked, result, [PROBE_TOOL])
+            return self._find_ending(messages, result, [PROBE_TOOL])
         except RowProblem:
             return self.plain_ending
 
     @cached_property
     def turn_pattern(self) -> re.Pattern[str] | None:
-        """Pattern that finds answers in a text that contains a conversation in the form of the template.
+        """Pattern that finds assistant turns in a text that contains a conversation in the form of the template.
 
-        Group 1 is an answer without its end token; group 2 is the end token, with which the next match may begin. None
-        if the template does not mark answers.
+        Group 1 is a turn without its end token; group 2 is the end token, with which the next match may begin. None
+        if the template does not mark assistant turns.
         """
-        question: Message = {"role": "user", "content": _MARK}
-        answer: Message = {"role": "assistant", "content": _MARK}
+        user_turn: Message = {"role": "user", "content": _MARK}
+        assistant_turn: Message = {"role": "assistant", "content": _MARK}
         try:
-            prompt = self._render([question], add_generation_prompt=True).rpartition(_MARK)[2]
-            _, before, after, _ = self._render([question, answer, question]).split(_MARK)
+            prompt = self._render([user_turn], add_generation_prompt=True).rpartition(_MARK)[2]
+            _, before, after, _ = self._render([user_turn, assistant_turn, user_turn]).split(_MARK)
         except (RowProblem, ValueError):
             return None
         header = before[: self._find_token_start(before, measure_common_prefix(prompt, before))]
         ends = self.get_end_tokens()
-        if not any(end in after for end in ends):  # answers within a conversation end with another token
+        if not any(end in after for end in ends):  # turns within a conversation end with another token
             ends += [token[0] for token in self._control.finditer(after)][:1]
         if not header.strip() or not ends:
             return None
-        stop = "|".join(map(re.escape, ends)) + (r"|\Z" if self._control.search(header) else "")
+        stop = "|".join(map(re.escape, ends))
+        if self._control.search(header):
+            stop += r"|\Z"
         return re.compile(f"{re.escape(header)}(.*?)(?=({stop}))", re.DOTALL)
 
     def get_end_tokens(self) -> list[str]:
-        """Returns the control tokens that end answers, without and with tool calls."""
+        """Returns the control tokens that end assistant turns, without and with tool calls."""
         return list(dict.fromkeys(end.token for end in (self.plain_ending, self.call_ending) if end.token))
 
-    def _find_ending(self, messages: list[Message], next_message: Message, tools: Any) -> TurnEnding:
-        """Determines the end of answers, by comparing the text after an answer at the end of a conversation and within
-        one.
+    def _find_ending(self, messages: list[Message], next_message: Message, tools: Sequence[Tool] | None) -> TurnEnding:
+        """Determines the end of assistant turns, by comparing the text after a turn at the end of a conversation and
+        within one.
 
-        Raises RowProblem if the template drops the answer.
+        Raises RowProblem if the template drops the turn.
         """
-        _, shown, last = self._render(messages, tools).rpartition(_MARK)
-        if not shown:
-            raise RowProblem("the chat template drops the answer.")
-        inner = self._render([*messages, next_message], tools).rpartition(_MARK)[2]
-        for text in (last[: measure_common_prefix(last, inner)], last):
+        _, mark, at_end = self._render(messages, tools).rpartition(_MARK)
+        if not mark:
+            raise RowProblem("the chat template drops the assistant turn.")
+        in_middle = self._render([*messages, next_message], tools).rpartition(_MARK)[2]
+        for text in (at_end[: measure_common_prefix(at_end, in_middle)], at_end):
             tokens = list(self._control.finditer(text))
             if tokens:
-                return TurnEnding(tokens[-1][0], last[tokens[-1].end() :], "")
-        following = self._control.match(inner, len(last)) if inner.startswith(last) else None
+                return TurnEnding(tokens[-1][0], at_end[tokens[-1].end() :], "")
+        following = self._control.match(in_middle, len(at_end)) if in_middle.startswith(at_end) else None
         if following:
             return TurnEnding(following[0], "", following[0])
-        return TurnEnding(self._eos, last[len(last.rstrip()) :], self._eos)
+        return TurnEnding(self._eos, at_end[len(at_end.rstrip()) :], self._eos)
 
     def _render_turn(
-        self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any], prompt: str
+        self, messages: Sequence[Message], tools: Sequence[Tool] | None, options: Mapping[str, Any], prompt: str
     ) -> tuple[str, str]:
         """Returns the text that the model has to produce after the prompt, and the text that the template adds after
         it."""
@@ -168,76 +175,82 @@ class AssistantTurnRenderer:
         else:
             text = self._render_mismatched_turn(messages, tools, options, prompt, rendered)
         ending = self.call_ending if messages[-1].get("tool_calls") else self.plain_ending
-        said = text.removesuffix(ending.extra)
-        return said + ending.appended, "" if ending.appended else text[len(said) :]
+        produced = text.removesuffix(ending.extra)
+        if ending.appended:
+            return produced + ending.appended, ""
+        return produced, text[len(produced) :]
 
     def _render_mismatched_turn(
-        self, messages: Sequence[Message], tools: Any, options: Mapping[str, Any], prompt: str, rendered: str
+        self,
+        messages: Sequence[Message],
+        tools: Sequence[Tool] | None,
+        options: Mapping[str, Any],
+        prompt: str,
+        rendered: str,
     ) -> str:
-        """Returns the answer if its rendering does not start with the prompt.
+        """Returns the text of the last assistant turn if its rendering does not start with the prompt.
 
-        Most such prompts open a thinking block, which is missing in the rendering of an answer without thinking: the
-        model then has to close the block. Other templates render earlier messages differently if an answer follows.
-        Comments name the templates that need a branch.
+        Most such prompts open a thinking block, which is missing in the rendering of a turn without thinking: the
+        model then has to close the block. Other templates render earlier messages differently if an assistant turn
+        follows. Comments name the templates that need a branch.
         """
-        *before, answer = messages
-        asked = self._render(before, tools, options)
-        header = prompt[measure_common_prefix(prompt, asked) :]
-        other: Message = {"role": "assistant", "content": _OTHER}
-        limit = measure_common_prefix(rendered, self._render([*before, other], tools, options))
-        start, matched = self._find_header(header, rendered, asked, limit)
+        *before, turn = messages
+        history = self._render(before, tools, options)
+        header = prompt[measure_common_prefix(prompt, history) :]
+        other_turn: Message = {"role": "assistant", "content": _OTHER}
+        limit = measure_common_prefix(rendered, self._render([*before, other_turn], tools, options))
+        start, matched = self._find_header(header, rendered, history, limit)
         opened = header[matched:]
         text = rendered[start:]
         if not opened.strip():  # other earlier messages: Mistral Nemo, Hermes, gpt-oss
             return text
         if block := _EMPTY_BLOCK.search(header):  # with enable_thinking=false: Qwen 3, GLM 4.6, Nemotron 3
             full = header[block.start() : matched] + text
-            if empty := _EMPTY_BLOCK.match(full):  # the text of the answer has the block too
+            if empty := _EMPTY_BLOCK.match(full):  # the text of the turn has the block too
                 return full[empty.end() :]
             if full.startswith(f"<{block[1]}>"):
                 if options:
                     raise RowProblem(
-                        "has thinking, but its prompt asks for an answer without thinking.",
+                        "has thinking, but its prompt asks for a completion without thinking.",
                         "Remove the thinking, or change data.chat_template_kwargs or the row's chat_template_kwargs.",
                     )
                 return full  # by default: Hunyuan 3
-        if not answer.get(
-            "reasoning"
-        ):  # shows how the template closes the block: Apriel, Command A, GLM 4.7, MiniMax M2
-            thinking: Message = {**answer, "reasoning": _MARK}
-            closing = self._render([*before, thinking], tools, options)[start:].removeprefix(opened)
+        if not turn.get("reasoning"):
+            # A turn with thinking shows how the template closes the block: Apriel, Command A, GLM 4.7, MiniMax M2
+            thinking_turn: Message = {**turn, "reasoning": _MARK}
+            closing = self._render([*before, thinking_turn], tools, options)[start:].removeprefix(opened)
             if closing.startswith(_MARK):
                 return _REOPENED.sub("", closing.removeprefix(_MARK))
         for size in range(min(len(opened), len(text)), 0, -1):
             if opened.endswith(text[:size]) and (size == len(opened) or _TAG.search(text[:size])):
-                return text[size:]  # prompt and answer close the block: DeepSeek V3.2
+                return text[size:]  # prompt and turn close the block: DeepSeek V3.2
         if tag := re.fullmatch(r"\s*<(\w+)>\s*", opened):  # cannot contain thinking: DeepSeek R1, RWKV, Laguna XS.2
-            return _close_tag(answer["content"], tag[1], text)
+            return _close_tag(turn["content"], tag[1], text)
         return text  # the prompt ends with other text: Gemma 4, Solar Open
 
-    def _find_header(self, header: str, rendered: str, asked: str, limit: int) -> tuple[int, int]:
-        """Returns where the answer starts in its rendering, and how much of the prompt's header precedes it there.
+    def _find_header(self, header: str, rendered: str, history: str, limit: int) -> tuple[int, int]:
+        """Returns where the assistant turn starts in its rendering, and how much of the prompt's header precedes it
+        there.
 
-        asked: rendering of the conversation before the answer, without a header. limit: position of the answer's own
-        text.
+        header: the generation prompt.
+        history: rendering of the conversation before the turn, without a header.
+        limit: position of the turn's own text.
         """
         if not header:  # Mistral Nemo
             return limit, 0
         first = self._control.search(header) or _TAG.search(header)
         anchor = header[: first.end()] if first else header
         earliest = max(
-            0, measure_common_prefix(rendered, asked) - len(anchor)
+            0, measure_common_prefix(rendered, history) - len(anchor)
         )  # both texts may continue with a control token
-        at = rendered.rfind(anchor, earliest, limit + len(anchor))
-        if at < 0:  # DeepSeek V3.2, RWKV
-            if not rendered.startswith(asked):
-                raise RowProblem("the chat template renders the answer without the header of its prompt.")
-            at = len(asked)
-        matched = measure_common_prefix(
-            header, rendered[at : max(at, limit)]
-        )  # the answer may begin as the header continues
+        header_start = rendered.rfind(anchor, earliest, limit + len(anchor))
+        if header_start < 0:  # DeepSeek V3.2, RWKV
+            if not rendered.startswith(history):
+                raise RowProblem("the chat template renders the assistant turn without its generation prompt.")
+            header_start = len(history)
+        matched = measure_common_prefix(header, rendered[header_start : max(header_start, limit)])
         matched = self._find_token_start(header, matched)
-        return at + matched, matched
+        return header_start + matched, matched
 
     def _find_token_start(self, text: str, index: int) -> int:
         """Returns the position, or the start of the control token or tag that contains it."""
@@ -248,16 +261,16 @@ class AssistantTurnRenderer:
 def measure_common_prefix(first: str, second: str) -> int:
     """Returns the length of the common prefix of two texts."""
     pairs = enumerate(zip(first, second, strict=False))
-    return next((index for index, (one, other) in pairs if one != other), min(len(first), len(second)))
+    return next((index for index, (left, right) in pairs if left != right), min(len(first), len(second)))
 
 
 def _close_tag(content: str, tag: str, text: str) -> str:
-    """Returns the answer after a prompt that opens <tag>, for templates that drop the answer's text in this tag."""
+    """Returns the turn after a prompt that opens <tag>, for templates that drop the turn's text in this tag."""
     closing = f"</{tag}>"
-    thinking, closes, said = content.rpartition(closing)
+    thinking, closes, final_answer = content.rpartition(closing)
     if not closes and text.lstrip().startswith(closing):  # the template has closed it: Laguna XS.2
         return f"\n{text.lstrip()}"
     if not closes:
         return f"\n{closing}\n\n{text}"
-    space = said[: len(said) - len(said.lstrip())]
+    space = final_answer[: len(final_answer) - len(final_answer.lstrip())]
     return thinking.removeprefix(f"<{tag}>").lstrip("\n") + closing + space + text.lstrip()

@@ -1,11 +1,11 @@
-"""A chat template, which converts conversations to the sequences that train their answers."""
+"""A chat template, which converts conversations to the sequences that train their assistant turns."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.data.schema import RowProblem
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
@@ -16,27 +16,34 @@ from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import list_control_tokens
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 
 class ChatTemplate:
     """A chat template, with the tokenizer that has its control tokens."""
 
     def __init__(
         self,
-        tokenizer: Any,
+        tokenizer: "PreTrainedTokenizerBase",
         name: str,
         jinja: str | None = None,
         options: Mapping[str, Any] = MappingProxyType({}),
         suggest: Callable[[str], str] = lambda marked: UNSUPPORTED,
     ) -> None:
-        """tokenizer: a transformers fast tokenizer. name: name of the template, for messages. jinja: source of the
-        template; None for the tokenizer's own. options: variables of the template, such as `enable_thinking`. suggest:
-        returns the remedy for a conversation that the template does not support, from the text of `mark_texts`."""
+        """tokenizer: a fast tokenizer.
+        name: name of the template, for messages.
+        jinja: source of the template; None for the tokenizer's own.
+        options: variables of the template, such as `enable_thinking`.
+        suggest: returns the remedy for a conversation that the template does not support. Its argument is the result
+        of `mark_texts` and the options, as JSON.
+        """
         self.name = name
         self._source = jinja
         self._options = dict(options)
         self._tokenizer = tokenizer
-        choose = tokenizer.get_chat_template
-        self._render = JinjaRenderer(lambda tools: choose(jinja, tools), tokenizer.special_tokens_map, name)
+        get_source = tokenizer.get_chat_template
+        self._render = JinjaRenderer(lambda tools: get_source(jinja, tools), tokenizer.special_tokens_map, name)
         self._turn_renderer = AssistantTurnRenderer(
             self._render, list_control_tokens(tokenizer), tokenizer.eos_token or ""
         )
@@ -45,7 +52,7 @@ class ChatTemplate:
         self._suggest_remedy = lru_cache(maxsize=512)(suggest)
 
     def render(self, conversation: Mapping[str, Any]) -> Rendering:
-        """Returns the sequences that train the answers of a conversation.
+        """Returns the sequences that train the assistant turns of a conversation.
 
         Raises RowProblem if the template rejects the conversation, or drops a message, thinking or a tool call.
         """
@@ -53,9 +60,9 @@ class ChatTemplate:
         tools = conversation.get("tools")
         options = self._options | conversation.get("chat_template_kwargs", {})
         marked = json.dumps([*mark_texts(messages, tools=bool(tools)), options])
-        part, drops_tools = self._cached_find_dropped(marked)
-        if part:
-            raise RowProblem(f"{self.name} drops {part}.", self._suggest_remedy(marked))
+        dropped_part, drops_tools = self._cached_find_dropped(marked)
+        if dropped_part:
+            raise RowProblem(f"{self.name} drops {dropped_part}.", self._suggest_remedy(marked))
         try:
             sequences = self._turn_renderer.render_sequences(messages, tools, options)
         except RowProblem as problem:
@@ -63,12 +70,12 @@ class ChatTemplate:
             raise RowProblem(problem.problem, remedy) from None
         dropped = "the list of tools" if drops_tools else ""
         if not _shows_thinking(messages, sequences, self.reasoning_markers):
-            dropped = "the thinking of an answer"
+            dropped = "the thinking of an assistant turn"
         if unknown := sorted(conversation.get("chat_template_kwargs", {}).keys() - self.variables):
             dropped = f"the variable {unknown[0]}"
-        return Rendering(
-            list(map(_split_into_segments, sequences)), dropped and f"{dropped}, which the chat template drops"
-        )
+        if dropped:
+            dropped += ", which the chat template drops"
+        return Rendering([_split_into_segments(sequence) for sequence in sequences], dropped)
 
     @cached_property
     def variables(self) -> frozenset[str]:
@@ -76,7 +83,9 @@ class ChatTemplate:
         from transformers.utils.chat_template_utils import _get_template_variables  # there is no public function
 
         self.get_end_tokens()  # raises ModelError if the template is not valid Jinja
-        sources = [] if self._source else [self._tokenizer.get_chat_template(tools=tools) for tools in (None, [""])]
+        if self._source:
+            return frozenset()
+        sources = [self._tokenizer.get_chat_template(tools=tools) for tools in (None, [""])]
         names = frozenset().union(*map(_get_template_variables, sources))
         return names - {"messages", "tools", "documents", "add_generation_prompt", *self._tokenizer.special_tokens_map}
 
@@ -91,26 +100,28 @@ class ChatTemplate:
         """Returns the segments of a text that contains a conversation in the form of this template; none for other
         texts.
 
-        The `turn` of a segment is the index of its answer.
+        The `turn` of a segment counts the assistant turns.
         """
         spans: list[tuple[int, int, int]] = []
         pattern = self._turn_renderer.turn_pattern
-        for match in pattern.finditer(text) if pattern else ():
+        if pattern is None:
+            return []
+        for match in pattern.finditer(text):
             start = match.start(1)
-            if spans and match.start() < spans[-1][1]:  # the same answer continues after its thinking
+            if spans and match.start() < spans[-1][1]:  # the same turn continues after its thinking
                 start = spans.pop()[0]
             spans.append((start, match.end(2), len(spans)))
         return _split_into_segments(AssistantSpans(text, spans)) if spans else []
 
     def is_rendered_prompt(self, text: str) -> bool:
-        """Returns whether a text has the markup of this template before a question, and ends with the markup before an
-        answer."""
+        """Returns whether a text has the markup of this template before a user turn, and ends with its generation
+        prompt."""
         return any(start in text and text.rstrip().endswith(end) for start, end in self._prompt_markups)
 
     @cached_property
     def _prompt_markups(self) -> set[tuple[str, str]]:
-        """The last characters before a question, which no system text changes, and the text after it: with and without
-        thinking."""
+        """The last characters before a user turn, which no system prompt changes, and the text after it: with and
+        without thinking."""
         markups = set()
         for options in ({}, {"enable_thinking": False}, {"enable_thinking": True}):
             with suppress(RowProblem):
@@ -135,12 +146,12 @@ class ChatTemplate:
             return "", False
 
     def render_prompt(self, conversation: Mapping[str, Any]) -> str:
-        """Returns the prompt for the next answer. Raises RowProblem."""
+        """Returns the prompt for the next assistant turn. Raises RowProblem."""
         options = self._options | conversation.get("chat_template_kwargs", {})
         return self._render(conversation["messages"], conversation.get("tools"), options, add_generation_prompt=True)
 
     def get_end_tokens(self) -> list[str]:
-        """Returns the control tokens that end answers."""
+        """Returns the control tokens that end assistant turns."""
         return self._turn_renderer.get_end_tokens()
 
     def to_jinja(self) -> str:
@@ -155,20 +166,20 @@ class ChatTemplate:
 
 def _split_into_segments(sequence: AssistantSpans) -> list[Segment]:
     segments = []
-    done = 0
-    for start, end, message in sequence.spans:
-        segments += [Segment(sequence.text[done:start], False), Segment(sequence.text[start:end], True, turn=message)]
-        done = end
-    return [segment for segment in (*segments, Segment(sequence.text[done:], False)) if segment.text]
+    offset = 0
+    for start, end, turn in sequence.spans:
+        segments += [Segment(sequence.text[offset:start], False), Segment(sequence.text[start:end], True, turn=turn)]
+        offset = end
+    return [segment for segment in (*segments, Segment(sequence.text[offset:], False)) if segment.text]
 
 
 def _shows_thinking(
     messages: Sequence[Mapping[str, Any]], sequences: Sequence[AssistantSpans], markers: Sequence[ReasoningMarkers]
 ) -> bool:
-    """Whether each answer is trained with the thinking in its text."""
+    """Whether each assistant turn is trained with the thinking in its text."""
     for sequence in sequences:
-        for start, end, message in sequence.spans:
-            thinking = split_reasoning(messages[message]["content"], markers).reasoning
+        for start, end, turn in sequence.spans:
+            thinking = split_reasoning(messages[turn]["content"], markers).reasoning
             if thinking and thinking not in sequence.text[start:end]:
                 return False
     return True

@@ -6,51 +6,53 @@ each pattern of roles.
 
 import re
 from collections.abc import Sequence
-from typing import Any
 
-from raylm.data.schema import Message
+from raylm.data.schema import Message, Tool
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans
 
 _MARK = re.compile(r"Vx\d+([cra])5xV")
 _NAMES = {
-    "system": "the system text",
+    "system": "the system prompt",
     "user": "the text of a message",
-    "assistant": "the text of an answer",
+    "assistant": "the text of an assistant turn",
     "tool": "the result of a tool",
-    "r": "the thinking of an answer",
+    "r": "the thinking of an assistant turn",
     "a": "a tool call",
 }
 
 
-def mark_texts(messages: Sequence[Message], *, tools: bool) -> tuple[list[Message], list[Any]]:
+def mark_texts(messages: Sequence[Message], *, tools: bool) -> tuple[list[Message], list[Tool]]:
     """Returns the conversation and its tools, with a mark in place of each content, thinking and argument."""
     marked: list[Message] = []
-    calls = 0
+    total_calls = 0
     for position, message in enumerate(messages):
-        one: Message = {"role": message["role"], "content": f"Vx{position}c5xV" if message["content"].strip() else ""}
+        content = f"Vx{position}c5xV" if message["content"].strip() else ""
+        marked_message: Message = {"role": message["role"], "content": content}
         if message.get("reasoning"):
-            one["reasoning"] = f"Vx{position}r5xV"
+            marked_message["reasoning"] = f"Vx{position}r5xV"
         if num_calls := len(message.get("tool_calls") or ()):
             function = {"name": "f", "arguments": {"x": f"Vx{position}a5xV"}}
-            ids = [f"call{number:05}" for number in range(calls, calls + num_calls)]
-            one["tool_calls"] = [{"type": "function", "id": call, "function": function} for call in ids]
-            calls += num_calls
+            ids = [f"call{number:05}" for number in range(total_calls, total_calls + num_calls)]
+            marked_message["tool_calls"] = [{"type": "function", "id": call, "function": function} for call in ids]
+            total_calls += num_calls
         if message["role"] == "tool":
-            one |= {"name": "f", "tool_call_id": f"call{max(calls - 1, 0):05}"}
-        marked.append(one)
+            marked_message |= {"name": "f", "tool_call_id": f"call{max(total_calls - 1, 0):05}"}
+        marked.append(marked_message)
     return marked, [PROBE_TOOL] if tools else []
 
 
 def find_dropped(marked: Sequence[Message], sequences: Sequence[AssistantSpans]) -> str:
     """Returns a description of the first part of a marked conversation that the template drops, or an empty string.
 
-    An answer must be in the text that trains it, other messages in the last sequence. Messages after the last answer
-    are ignored.
+    An assistant turn must be in its own span, other messages in the last sequence. Messages after the last assistant
+    turn are ignored.
     """
     trained = {message: sequence.text[start:end] for sequence in sequences for start, end, message in sequence.spans}
+    last_text = sequences[-1].text if sequences else ""
     for position, message in enumerate(marked[: max(trained, default=-1) + 1]):
-        text = trained.get(position, sequences[-1].text if sequences else "")
+        text = trained.get(position, last_text)
         for mark in _MARK.finditer(str(message)):
             if mark[0] not in text:
-                return _NAMES[message["role"] if mark[1] == "c" else mark[1]]
+                is_content = mark[1] == "c"
+                return _NAMES[message["role"]] if is_content else _NAMES[mark[1]]
     return ""

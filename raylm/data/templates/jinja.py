@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import date
 from typing import Any
 
-from raylm.data.schema import IMAGE_MARK, Message, RowProblem
+from raylm.data.schema import IMAGE_MARK, Message, RowProblem, Tool
 from raylm.errors import ModelError, first_line
 
 UNSUPPORTED = "Change the row, or choose another template (`raylm data templates` lists the presets)."
@@ -14,64 +14,74 @@ UNSUPPORTED = "Change the row, or choose another template (`raylm data templates
 class JinjaRenderer:
     """A compiled chat template. It is faster than `apply_chat_template`, which compiles the template at each call."""
 
-    def __init__(self, choose: Callable[[Any], str], special_tokens: Mapping[str, Any], name: str) -> None:
-        """choose: returns the template for a list of tools, or for None. name: name of the template, for messages."""
+    def __init__(
+        self, get_source: Callable[[list[Tool] | None], str], special_tokens: Mapping[str, str], name: str
+    ) -> None:
+        """get_source: returns the template for a list of tools, or for None. name: name of the template, for
+        messages."""
         from transformers.utils.chat_template_utils import (
             _compile_jinja_template,  # there is no public function for the sandbox
         )
 
-        self._choose = choose
+        self._get_source = get_source
         self._compile = _compile_jinja_template
         self._name = name
-        self._names = {"documents": None, **special_tokens}
-        self._drops: dict[str, bool] = {}
+        self._base_variables = {"documents": None, **special_tokens}
+        self._needs_parts_cache: dict[str, bool] = {}
 
     def __call__(
         self,
         messages: Sequence[Message],
-        tools: Sequence[Any] | None = None,
+        tools: Sequence[Tool] | None = None,
         options: Mapping[str, Any] | None = None,
         *,
         add_generation_prompt: bool = False,
     ) -> str:
-        """Returns the text of a conversation, or the prompt for the next answer if `add_generation_prompt` is true.
+        """Returns the text of a conversation, or the prompt for the next assistant turn if `add_generation_prompt` is
+        true.
 
         options: variables of the template, such as `enable_thinking`, and the date that its function `strftime_now`
         shows, such as 2026-12-24 (default: today). Raises RowProblem if the template rejects the conversation, fails,
         or violates the sandbox, and ModelError if it is not valid Jinja.
         """
-        shown = [_as_served(message) for message in messages]
+        served = [_convert_for_template(message) for message in messages]
         if messages and messages[-1].get("reasoning"):  # vLLM sets this key only for the last message
-            shown[-1]["thinking"] = messages[-1]["reasoning"]
-        listed = list(tools) if tools else None
-        source = self._choose(listed)
+            served[-1]["thinking"] = messages[-1]["reasoning"]
+        tool_list = list(tools) if tools else None
+        source = self._get_source(tool_list)
         if "image" in source:
-            shown = [
-                {**message, "content": _as_parts(message["content"])}
-                if isinstance(message["content"], str)
-                and (IMAGE_MARK in message["content"] or (message["role"] != "tool" and self._drops_text(source)))
-                else message
-                for message in shown
-            ]
-        names = {"messages": shown, "tools": listed, "add_generation_prompt": add_generation_prompt, **(options or {})}
-        if "strftime_now" in names:
-            names["strftime_now"] = date.fromisoformat(names["strftime_now"]).strftime
-        return self._fill(source, names)
+            for message in served:
+                content = message["content"]
+                if not isinstance(content, str):
+                    continue
+                if IMAGE_MARK in content or (message["role"] != "tool" and self._needs_content_parts(source)):
+                    message["content"] = _split_content_parts(content)
+        variables = {
+            "messages": served,
+            "tools": tool_list,
+            "add_generation_prompt": add_generation_prompt,
+            **(options or {}),
+        }
+        if "strftime_now" in variables:
+            variables["strftime_now"] = date.fromisoformat(variables["strftime_now"]).strftime
+        return self._render_source(source, variables)
 
-    def _drops_text(self, source: str) -> bool:
+    def _needs_content_parts(self, source: str) -> bool:
         """Whether the template shows the content of messages only if it is a list of parts, as some templates of
         vision-language models do."""
-        if source not in self._drops:
+        if source not in self._needs_parts_cache:
             content = "Vx0p5xV"
             messages = [{"role": "user", "content": content}]
-            names = {"tools": None, "add_generation_prompt": False}
+            variables = {"tools": None, "add_generation_prompt": False}
             try:
-                self._drops[source] = content not in self._fill(source, {"messages": messages, **names})
+                self._needs_parts_cache[source] = content not in self._render_source(
+                    source, {"messages": messages, **variables}
+                )
             except RowProblem:
-                self._drops[source] = True
-        return self._drops[source]
+                self._needs_parts_cache[source] = True
+        return self._needs_parts_cache[source]
 
-    def _fill(self, source: str, names: Mapping[str, Any]) -> str:
+    def _render_source(self, source: str, variables: Mapping[str, Any]) -> str:
         import jinja2
 
         try:
@@ -80,7 +90,7 @@ class JinjaRenderer:
             raise ModelError(self._name, f"is not valid Jinja: {error}.", "Fix it, or set data.template.") from None
         environment = template.environment
         context = environment.context_class(
-            environment, {**environment.globals, **self._names, **names}, template.name, template.blocks
+            environment, {**environment.globals, **self._base_variables, **variables}, template.name, template.blocks
         )
         try:
             return "".join(template.root_render_func(context))
@@ -92,15 +102,15 @@ class JinjaRenderer:
             raise RowProblem(f"{self._name} fails: {type(error).__name__}: {first_line(error)}.") from None
 
 
-def _as_served(message: Mapping[str, Any]) -> dict[str, Any]:
+def _convert_for_template(message: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the message in the form in which vLLM passes it to templates: with its thinking under two keys."""
-    shown = {key: value for key, value in message.items() if key not in ("train", "images", "prefill", "is_cut")}
+    served = {key: value for key, value in message.items() if key not in ("train", "images", "prefill", "is_cut")}
     if thinking := message.get("reasoning"):
-        shown["reasoning_content"] = thinking
-    return shown
+        served["reasoning_content"] = thinking
+    return served
 
 
-def _as_parts(content: str) -> list[dict[str, str]]:
+def _split_content_parts(content: str) -> list[dict[str, str]]:
     first, *others = content.split(IMAGE_MARK)
     parts = [{"type": "text", "text": first}]
     for text in others:

@@ -1,4 +1,4 @@
-"""Answers that the model has written only in part: after a prefill, or up to a limit of tokens."""
+"""Assistant turns that the model has generated only in part: after a prefill, or up to a token limit."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -16,18 +16,18 @@ def mark_partial_turn(sequence: list[Segment], messages: Sequence[Message], ends
     positions = [position for position, segment in enumerate(sequence) if segment.turn == len(messages) - 1]
     if not positions:
         return sequence
-    answer = sequence[positions[0] : positions[-1] + 1]
+    turn = sequence[positions[0] : positions[-1] + 1]
     after = sequence[positions[-1] + 1 :]
     if message.get("is_cut"):
-        end = next((end for end in ends if answer[-1].text.endswith(end)), "")
-        answer[-1] = replace(answer[-1], text=answer[-1].text.removesuffix(end))
+        end = next((end for end in ends if turn[-1].text.endswith(end)), "")
+        turn[-1] = replace(turn[-1], text=turn[-1].text.removesuffix(end))
         after = []
-    answer = _without_loss(answer, _find_end_of_prefill("".join(segment.text for segment in answer), message))
-    return [segment for segment in (*sequence[: positions[0]], *answer, *after) if segment.text]
+    turn = _mask_prefix(turn, _find_end_of_prefill("".join(segment.text for segment in turn), message))
+    return [segment for segment in (*sequence[: positions[0]], *turn, *after) if segment.text]
 
 
 def _find_end_of_prefill(rendered: str, message: Message) -> int:
-    """Returns a position in the rendered answer. Templates can trim the content, and write other text before it."""
+    """Returns a position in the rendered turn. Templates can trim the content, and write other text before it."""
     prefill = message.get("prefill", "").strip()
     if not prefill:
         return 0
@@ -39,7 +39,7 @@ def _find_end_of_prefill(rendered: str, message: Message) -> int:
     return start + len(prefill)
 
 
-def _without_loss(segments: Sequence[Segment], num_characters: int) -> list[Segment]:
+def _mask_prefix(segments: Sequence[Segment], num_characters: int) -> list[Segment]:
     """Returns the segments without loss on their first characters."""
     result = []
     for segment in segments:

@@ -19,7 +19,7 @@ WithContent = Annotated[str, Field(pattern=r"\{content\}")]
 
 
 class TemplateList(BaseConfig):
-    """Text around the tools of a conversation (`{tool}`, as JSON), the tool calls of an answer (`{name}`,
+    """Text around the tools of a conversation (`{tool}`, as JSON), the tool calls of an assistant turn (`{name}`,
     `{arguments}`), or consecutive tool results (`{content}`)."""
 
     each: str
@@ -27,9 +27,9 @@ class TemplateList(BaseConfig):
     between: str = ""
     after: str = ""
     after_system: str = ""
-    """Text between the system text, if any, and the tools."""
+    """Text between the system prompt, if any, and the tools."""
     after_content: str = ""
-    """Text between the content of an answer, if any, and its tool calls."""
+    """Text between the content of an assistant turn, if any, and its tool calls."""
 
 
 class Preset(BaseConfig):
@@ -42,20 +42,20 @@ class Preset(BaseConfig):
 
     user: WithContent
     header: str
-    """Text before an answer. Prompts end with it, without trailing spaces, which a tokenizer would join to the first
-    word."""
+    """Text before an assistant turn (the generation prompt). Prompts end with it, without trailing spaces, which a
+    tokenizer would join to the first word."""
     end: str = ""
-    """Text that ends an answer. It carries loss."""
+    """Text that ends an assistant turn. It carries loss."""
     after: str = ""
     last_end: str | None = None
-    """Replaces `end` for the last answer; `last_after` replaces `after`."""
+    """Replaces `end` for the last assistant turn; `last_after` replaces `after`."""
     last_after: str | None = None
     header_after_result: str | None = None
     """Replaces `header` after a tool result."""
     system: WithContent | None = None
     """Text with the system message. None: conversations with a system message are rejected."""
     system_in_user: bool = False
-    """Put the system text into the first user turn."""
+    """Put the system prompt into the first user turn."""
     default_system: str = ""
     always_system: bool = False
     """Write `system` even without a system message."""
@@ -68,12 +68,12 @@ class Preset(BaseConfig):
     alternate: bool = False
     """Reject conversations in which user and assistant do not alternate."""
     reasoning: Literal["none", "dropped", "last_turn"] = "none"
-    """Thinking: `dropped` removes it from every answer, `last_turn` keeps it only in answers to the last user
+    """Thinking: `dropped` removes it from every assistant turn, `last_turn` keeps it only after the last user
     message."""
 
     @model_validator(mode="before")
     @classmethod
-    def _complete(cls, parts: Any) -> Any:
+    def _complete(cls, parts: dict[str, Any]) -> dict[str, Any]:
         if "base" in parts:
             parts = get_preset(parts["base"]).model_dump(exclude_unset=True) | parts
         if "prompt" in parts:

@@ -1,6 +1,6 @@
 # LMFlow's templates (src/lmflow/utils/conversation_template), and qwen3 from Qwen/Qwen3-8B. presets.py describes the keys.
-# Intended differences from LMFlow: the header of an answer carries no loss, answers with one tool call end in the same way as
-# those with two, and an unsupported system text or tool is an error instead of a warning.
+# Intended differences from LMFlow: the header of an assistant turn carries no loss, turns with one tool call end in the same way as
+# those with two, and an unsupported system prompt or tool is an error instead of a warning.
 
 chatglm3:
   start: "[gMASK]sop"

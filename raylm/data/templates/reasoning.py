@@ -1,25 +1,30 @@
-"""Splits a completion into the model's thinking and its answer.
+"""Splits a completion into the model's thinking (its reasoning) and its final answer. "Answer" means the latter here.
 
 The markers come from the model's chat template (reasoning_probe.py). The usual markers of this file apply in addition,
-because some templates do not show thinking, and the template of a server or of a file of answers is unknown. vLLM's
+because some templates do not show thinking, and the template of a server or of a file of completions is unknown. vLLM's
 reasoning parsers are no alternative: each is for one family, and the user has to name it.
 """
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.data.templates.special_tokens import list_control_tokens
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+    from vllm.outputs import CompletionOutput
 
 
 @dataclass(frozen=True, slots=True)
 class ReasoningMarkers:
     """The text that a model writes around its thinking and its answer, without white space at the ends.
 
-    opening, closing: before and after the thinking. separator: all text between thinking and answer, if it is more than
-    `closing`, such as the header of the answer's channel. answer_start: before an answer without thinking. answer_end:
-    after an answer, before the token that ends the turn.
+    opening, closing: before and after the thinking.
+    separator: all text between thinking and answer, if it is more than `closing`, such as the header of a channel.
+    answer_start: before an answer without thinking.
+    answer_end: after an answer, before the token that ends the turn.
     """
 
     opening: str
@@ -33,9 +38,9 @@ class ReasoningMarkers:
 class ParsedCompletion:
     """A completion and its parts.
 
-    text: the full completion with its markers, including an opening marker that ends the prompt. reasoning: the
-    thinking without markers; None if there is none. answer: the text after the thinking; empty if the thinking never
-    ends.
+    text: the full completion with its markers, including an opening marker that ends the prompt.
+    reasoning: the thinking without markers; None if there is none.
+    answer: the final answer, which is the text after the thinking; empty if the thinking never ends.
     """
 
     text: str
@@ -79,23 +84,24 @@ _PROMPT_END_TOKENS = 64
 def split_reasoning(text: str, markers: Sequence[ReasoningMarkers] = ()) -> ParsedCompletion:
     """Returns the thinking and the answer of a completion. A text without markers is the answer, unchanged.
 
-    markers: those of the model's templates (`table.reasoning_markers`), if they are known. The answer follows the last
-    end of thinking, also if the opening marker is missing. An opening marker within a line does not start thinking.
+    markers: those of the model's templates (`resolve.find_reasoning_markers`), if they are known. The answer follows
+    the last end of thinking, also if the opening marker is missing. An opening marker within a line does not start
+    thinking.
     """
-    used = _select_markers(text, markers)
-    if used is None:
+    selected = _select_markers(text, markers)
+    if selected is None:
         return ParsedCompletion(text, None, text)
-    thinking, separator, answer = text.rpartition(used.separator or used.closing)
-    if opening := _find_opening(answer, used):  # the thinking never ends, or something other than an answer follows
-        last_part, _, after = answer[opening.end() :].partition(used.closing)
+    thinking, separator, answer = text.rpartition(selected.separator or selected.closing)
+    if opening := _find_opening(answer, selected):  # the thinking never ends, or something other than an answer follows
+        last_part, _, after = answer[opening.end() :].partition(selected.closing)
         thinking += separator + answer[: opening.end()] + last_part
         answer = after
-    answer = answer.lstrip().removeprefix(used.answer_start).lstrip()
-    if used.answer_end and used.answer_end in answer:
-        answer = answer.rpartition(used.answer_end)[0].rstrip()
+    answer = answer.lstrip().removeprefix(selected.answer_start).lstrip()
+    if selected.answer_end and selected.answer_end in answer:
+        answer = answer.rpartition(selected.answer_end)[0].rstrip()
     if not (separator or opening):
         return ParsedCompletion(answer, None, answer)
-    return ParsedCompletion(text, thinking.strip().removeprefix(used.opening).strip(), answer)
+    return ParsedCompletion(text, thinking.strip().removeprefix(selected.opening).strip(), answer)
 
 
 def parse_server_completion(content: str, reasoning: str | None, *, is_truncated: bool) -> ParsedCompletion:
@@ -112,23 +118,26 @@ def parse_server_completion(content: str, reasoning: str | None, *, is_truncated
             f"<think>\n{reasoning.strip()}\n</think>\n\n{content.lstrip()}", reasoning, content.lstrip()
         )
     completion = split_reasoning(content)
-    used = _select_markers(content, ())
-    if used and completion.reasoning is not None and used.opening not in content:
-        return split_reasoning(f"{used.opening}\n{content}")
+    selected = _select_markers(content, ())
+    if selected and completion.reasoning is not None and selected.opening not in content:
+        return split_reasoning(f"{selected.opening}\n{content}")
     return completion
 
 
 def close_reasoning(prompt: str, markers: Sequence[ReasoningMarkers] = ()) -> str:
     """Returns a prompt after which the answer follows at once: thinking that the prompt opens is closed."""
-    opened = _opened_markers(prompt, markers)
+    opened = _find_opened_markers(prompt, markers)
     if opened is None:
         return prompt
     separator = opened.separator or opened.closing + opened.answer_start
-    return f"{prompt}\n{separator}\n\n" if prompt.endswith("\n") else prompt + separator
+    if prompt.endswith("\n"):
+        return f"{prompt}\n{separator}\n\n"
+    return prompt + separator
 
 
 def build_completion_fields(text: str, completion: ParsedCompletion) -> dict[str, str]:
-    """Returns the keys of a completion in a file of answers (docs/generate.md). text: as the engine has returned it."""
+    """Returns the keys of a completion in the output of `raylm generate` (docs/generate.md). text: as the engine has
+    returned it."""
     variants = {"full_completion": completion.text, "final_answer": completion.answer}
     return {"completion": text} | {key: variant for key, variant in variants.items() if variant != text}
 
@@ -148,14 +157,14 @@ class CompletionReader:
     The text of an engine is not enough: it lacks markers that are control tokens, and a marker that ends the prompt.
     """
 
-    def __init__(self, tokenizer: Any, markers: Sequence[ReasoningMarkers] = ()) -> None:
-        """tokenizer: a transformers fast tokenizer. markers: see `split_reasoning`."""
+    def __init__(self, tokenizer: "PreTrainedTokenizerBase", markers: Sequence[ReasoningMarkers] = ()) -> None:
+        """tokenizer: a fast tokenizer. markers: see `split_reasoning`."""
         self._tokenizer = tokenizer
         self._markers = markers
         self._control = {tokenizer.convert_tokens_to_ids(token): token for token in list_control_tokens(tokenizer)}
 
-    def read_output(self, prompt_ids: Sequence[int], output: Any) -> ParsedCompletion:
-        """Returns the completion in an output of an engine. output: vLLM's CompletionOutput, finished."""
+    def read_output(self, prompt_ids: Sequence[int], output: "CompletionOutput") -> ParsedCompletion:
+        """Returns the completion in a finished output of vLLM."""
         stop = output.stop_reason if isinstance(output.stop_reason, str) else ""
         return self.read(prompt_ids, output.token_ids, output.text, stop=stop)
 
@@ -172,14 +181,15 @@ class CompletionReader:
         text: the decoded `token_ids`, with or without control tokens. stop: the stop string at which `text` was cut.
         """
         prompt_end = self._decode(prompt_ids[-_PROMPT_END_TOKENS:])
-        opened = _opened_markers(prompt_end, self._markers)
+        opened = _find_opened_markers(prompt_end, self._markers)
         opening = prompt_end[prompt_end.rindex(opened.opening) :] if opened else ""
         ids = list(token_ids)
         if ids and ids[-1] in self._control:  # the end of the turn
             ids.pop()
         control = {self._control[token] for token in ids if token in self._control}
-        if control and (used := _select_markers(opening + self._decode(ids), self._markers)):
-            needed = {token for token in control if token in " ".join(astuple(used))}
+        selected = _select_markers(opening + self._decode(ids), self._markers) if control else None
+        if selected:
+            needed = {token for token in control if token in " ".join(astuple(selected))}
             if not all(token in text for token in needed):
                 kept = [token for token in ids if token not in self._control or self._control[token] in needed]
                 text = self._decode(kept)
@@ -191,7 +201,7 @@ class CompletionReader:
         return str(self._tokenizer.decode(list(ids), skip_special_tokens=False, clean_up_tokenization_spaces=False))
 
 
-def _candidates(text: str, markers: Sequence[ReasoningMarkers]) -> Iterator[ReasoningMarkers]:
+def _iterate_candidates(text: str, markers: Sequence[ReasoningMarkers]) -> Iterator[ReasoningMarkers]:
     yield from markers
     yield from _USUAL_MARKERS
     if APRIEL_MARKERS.closing in text:
@@ -200,26 +210,26 @@ def _candidates(text: str, markers: Sequence[ReasoningMarkers]) -> Iterator[Reas
         yield ReasoningMarkers(f"<{name}>", f"</{name}>")
 
 
-def _opened_markers(prompt: str, markers: Sequence[ReasoningMarkers]) -> ReasoningMarkers | None:
+def _find_opened_markers(prompt: str, markers: Sequence[ReasoningMarkers]) -> ReasoningMarkers | None:
     """Returns the markers of the thinking that a prompt opens at its end."""
     end = prompt.rstrip()
-    candidates = _candidates(end.rpartition("\n")[2], markers)
-    return next((option for option in candidates if option.opening and end.endswith(option.opening)), None)
+    candidates = _iterate_candidates(end.rpartition("\n")[2], markers)
+    return next((candidate for candidate in candidates if candidate.opening and end.endswith(candidate.opening)), None)
 
 
 def _select_markers(text: str, markers: Sequence[ReasoningMarkers]) -> ReasoningMarkers | None:
     """Returns the markers that a completion uses. Those with which it begins come first, because thinking and answer
     can quote others."""
     start = text.lstrip()
-    candidates = list(_candidates(text, markers))
-    matching = [option for option in candidates if option.opening and start.startswith(option.opening)]
-    matching = matching or [option for option in candidates if _has_markers(text, option)]
+    candidates = list(_iterate_candidates(text, markers))
+    matching = [candidate for candidate in candidates if candidate.opening and start.startswith(candidate.opening)]
+    matching = matching or [candidate for candidate in candidates if _has_markers(text, candidate)]
     if not matching:
         return None
     if matching[0] in markers:
         return matching[0]
-    variants = [option for option in matching if option.opening == matching[0].opening]
-    return next((option for option in variants if option.answer_start in text), matching[0])
+    variants = [candidate for candidate in matching if candidate.opening == matching[0].opening]
+    return next((candidate for candidate in variants if candidate.answer_start in text), matching[0])
 
 
 def _has_markers(text: str, markers: ReasoningMarkers) -> bool:

@@ -1,4 +1,4 @@
-"""Finds the markers of thinking in a chat template, by rendering an answer with and without thinking.
+"""Finds the markers of thinking in a chat template, by rendering an assistant turn with and without thinking.
 
 Comments name the templates that need a branch.
 """
@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raylm.data.schema import RowProblem
+from raylm.data.schema import Message, RowProblem, Tool
 from raylm.data.templates.assistant_spans import PROBE_TOOL, measure_common_prefix
 from raylm.data.templates.jinja import JinjaRenderer
 from raylm.data.templates.reasoning import APRIEL_MARKERS, ReasoningMarkers
 
-_QUESTION = "Vx0q5xV"
+_USER_TEXT = "Vx0q5xV"
 _THINKING = "Vx1r5xV"
 _ANSWER = "Vx1c5xV"
 _UNKNOWN_VALUE = "Vx1u5xV"
@@ -23,7 +23,7 @@ _TAG = r"<[^<>\s]+>|\[/?[A-Z_ ]+\]"
 _ENABLE_THINKING = {"enable_thinking": True, "thinking": True}
 _CALL = {"type": "function", "id": "abcde1234", "function": {"name": "f", "arguments": {"x": "y"}}}
 _PARTS = [{"type": "thinking", "thinking": _THINKING, "other": _UNKNOWN_VALUE}, {"type": "text", "text": _ANSWER}]
-_THINKING_ANSWERS: tuple[dict[str, Any], ...] = (
+_THINKING_TURNS: tuple[dict[str, Any], ...] = (
     {"role": "assistant", "content": _ANSWER, "reasoning": _THINKING},
     {"role": "assistant", "content": _PARTS},  # Ministral
     {"role": "assistant", "content": "", "reasoning": _THINKING, "tool_calls": [_CALL]},  # Gemma 4, Kimi K2
@@ -36,14 +36,15 @@ def find_markers(
     """Returns the markers of a template, or None if it shows no thinking.
 
     options: variables of the template. Thinking is also enabled for the search, because rows can enable it.
-    control_tokens: of the tokenizer. end_token: the control token that ends an answer.
+    control_tokens: the control tokens of the tokenizer.
+    end_token: the control token that ends an assistant turn.
     """
     tags = re.compile("|".join([*map(re.escape, control_tokens), _TAG]))
     probes = [_Probe(render, variables, tags, end_token) for variables in (options, {**options, **_ENABLE_THINKING})]
-    for answer in _THINKING_ANSWERS:
+    for turn in _THINKING_TURNS:
         for probe in probes:
             with contextlib.suppress(RowProblem):
-                if markers := probe.read_answer(answer):
+                if markers := probe.read_turn(turn):
                     return markers
     for probe in probes:
         with contextlib.suppress(RowProblem):
@@ -54,30 +55,30 @@ def find_markers(
 
 @dataclass(frozen=True, slots=True)
 class _Probe:
-    """Renders answers to one question. Its methods raise RowProblem if the template rejects them."""
+    """Renders assistant turns after one user turn. Its methods raise RowProblem if the template rejects them."""
 
     render: JinjaRenderer
     options: Mapping[str, Any]
     tags: re.Pattern[str]
     end_token: str
 
-    def read_answer(self, answer: Mapping[str, Any]) -> ReasoningMarkers | None:
-        """Returns the markers around the thinking of an answer, or None if the template does not mark it."""
-        tools = [PROBE_TOOL] if "tool_calls" in answer else None
-        rendered = self._after_question([answer], tools)
-        before, shown, after_thinking = rendered.partition(_THINKING)
+    def read_turn(self, turn: Mapping[str, Any]) -> ReasoningMarkers | None:
+        """Returns the markers around the thinking of an assistant turn, or None if the template does not mark it."""
+        tools = [PROBE_TOOL] if "tool_calls" in turn else None
+        rendered = self._render_after_user_text([turn], tools)
+        before, has_thinking, after_thinking = rendered.partition(_THINKING)
         between, has_answer, after = after_thinking.partition(_ANSWER)
-        if not shown or _UNKNOWN_VALUE in rendered or not between.strip() or not (has_answer or tools):
+        if not has_thinking or _UNKNOWN_VALUE in rendered or not between.strip() or not (has_answer or tools):
             return None
-        prompt = self._after_question([], tools)
-        before_plain = self._before_plain_answer(tools)
-        header_end = self._common_length([before, prompt, before_plain])
+        prompt = self._render_after_user_text([], tools)
+        before_plain = self._render_before_plain_answer(tools)
+        header_end = self._measure_common_prefix([before, prompt, before_plain])
         if before[header_end:].strip():
             opening = before[header_end:].strip()
         elif before.strip() == before_plain.strip():  # only the prompt opens the thinking: Apriel
             opening = prompt[header_end:].strip()
-        else:  # each answer has thinking, which may be empty: Qwen 3.5, Hunyuan 3
-            opening = self._last_marker(before, between)
+        else:  # each turn has thinking, which may be empty: Qwen 3.5, Hunyuan 3
+            opening = self._find_last_marker(before, between)
         first_tag = self.tags.search(between)
         closing = between[: first_tag.end()].strip() if first_tag else between.strip()
         if tools:
@@ -96,32 +97,33 @@ class _Probe:
     def read_prompt(self) -> ReasoningMarkers | None:
         """Returns the markers of a template that drops thinking, but opens a tag for it in the prompt (DeepSeek R1), or
         asks for them in its system prompt (Apriel 1.5)."""
-        question: list[Any] = [{"role": "user", "content": _QUESTION}]
-        if APRIEL_MARKERS.closing in self.render(question, None, self.options, add_generation_prompt=True):
+        messages: list[Message] = [{"role": "user", "content": _USER_TEXT}]
+        if APRIEL_MARKERS.closing in self.render(messages, None, self.options, add_generation_prompt=True):
             return APRIEL_MARKERS
-        tag = re.search(r"<(\w[\w:|]*)>\s*\Z", self._after_question([], None))
+        tag = re.search(r"<(\w[\w:|]*)>\s*\Z", self._render_after_user_text([], None))
         if tag is None:
             return None
         markers = ReasoningMarkers(f"<{tag[1]}>", f"</{tag[1]}>")
-        before_plain = self._before_plain_answer(None)
+        before_plain = self._render_before_plain_answer(None)
         is_header = markers.opening in before_plain and markers.closing not in before_plain
         return None if is_header else markers
 
-    def _after_question(self, answers: Sequence[Any], tools: Any) -> str:
-        """Returns the rendering after the text of the question. Without answers, it is the end of the prompt."""
-        messages: list[Any] = [{"role": "user", "content": _QUESTION}, *answers]
-        return self.render(messages, tools, self.options, add_generation_prompt=not answers).rpartition(_QUESTION)[2]
+    def _render_after_user_text(self, turns: Sequence[Any], tools: Sequence[Tool] | None) -> str:
+        """Returns the rendering after the text of the user turn. Without assistant turns, it is the end of the
+        prompt."""
+        messages: list[Any] = [{"role": "user", "content": _USER_TEXT}, *turns]
+        return self.render(messages, tools, self.options, add_generation_prompt=not turns).rpartition(_USER_TEXT)[2]
 
-    def _before_plain_answer(self, tools: Any) -> str:
-        return self._after_question([{"role": "assistant", "content": _ANSWER}], tools).partition(_ANSWER)[0]
+    def _render_before_plain_answer(self, tools: Sequence[Tool] | None) -> str:
+        return self._render_after_user_text([{"role": "assistant", "content": _ANSWER}], tools).partition(_ANSWER)[0]
 
-    def _common_length(self, texts: list[str]) -> int:
+    def _measure_common_prefix(self, texts: list[str]) -> int:
         """Returns the length of the common prefix of texts, without a tag that it contains only partly."""
         length = min(measure_common_prefix(texts[0], text) for text in texts[1:])
         starts = [tag.start() for text in texts for tag in self.tags.finditer(text) if tag.start() < length < tag.end()]
         return min(starts, default=length)
 
-    def _last_marker(self, before: str, between: str) -> str:
+    def _find_last_marker(self, before: str, between: str) -> str:
         """Returns the shortest end of the text before the thinking that starts with a tag and occurs only there."""
         for tag in reversed(list(self.tags.finditer(before))):
             marker = before[tag.start() :].strip()

@@ -4,10 +4,10 @@ import contextlib
 import json
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.data.schema import RowProblem
 from raylm.data.templates.chat import ChatTemplate
@@ -15,6 +15,9 @@ from raylm.data.templates.presets import PRESETS, Preset, read_template
 from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.data.templates.special_tokens import list_control_tokens
 from raylm.errors import ModelError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 PLAIN = "none"
 """Value of `template` for no template."""
@@ -25,24 +28,24 @@ AUTO = "auto"
 _TOKEN = re.compile(r"<[|｜][^<>\s]+[|｜]>|<(?:start|end)_of_turn>")
 
 
-def _suggest_preset(tokenizer: Any, marked: str) -> str:
+def _suggest_preset(tokenizer: "PreTrainedTokenizerBase", marked: str) -> str:
     """Returns advice to use the first preset that supports a conversation and whose control tokens the tokenizer has.
     marked: messages and tools as JSON."""
     messages, tools, _ = json.loads(marked)
     for name, preset in PRESETS.items():
-        if _TOKEN.search(preset.user) and not _missing_tokens(preset, tokenizer):
+        if _TOKEN.search(preset.user) and not _find_missing_tokens(preset, tokenizer):
             with contextlib.suppress(RowProblem):
                 ChatTemplate(tokenizer, name, preset.to_jinja()).render({"messages": messages, "tools": tools})
                 return f"Set data.template={name}, which supports it."
     return "No preset supports it with this tokenizer."
 
 
-def _missing_tokens(preset: Preset, tokenizer: Any) -> list[str]:
+def _find_missing_tokens(preset: Preset, tokenizer: "PreTrainedTokenizerBase") -> list[str]:
     return sorted(set(_TOKEN.findall(str(preset))) - {*list_control_tokens(tokenizer), *tokenizer.get_vocab()})
 
 
 def load_chat_template(
-    setting: str, tokenizer: Any, name: str, options: Mapping[str, Any] = MappingProxyType({})
+    setting: str, tokenizer: "PreTrainedTokenizerBase", name: str, options: Mapping[str, Any] = MappingProxyType({})
 ) -> ChatTemplate:
     """Returns the chat template for a `data.template` setting. name: name of the model, for messages. options: as
     `data.chat_template_kwargs`.
@@ -61,7 +64,7 @@ def load_chat_template(
     preset = read_template(setting)
     if not tokenizer.eos_token and "{eos}" in str(preset):
         raise ModelError(name, f"its tokenizer has no end token, which template {setting} needs.")
-    for token in _missing_tokens(preset, tokenizer):
+    for token in _find_missing_tokens(preset, tokenizer):
         logger.warning(
             "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
         )
@@ -69,7 +72,10 @@ def load_chat_template(
 
 
 def find_reasoning_markers(
-    settings: Iterable[str], tokenizer: Any, name: str, options: Mapping[str, Any] = MappingProxyType({})
+    settings: Iterable[str],
+    tokenizer: "PreTrainedTokenizerBase",
+    name: str,
+    options: Mapping[str, Any] = MappingProxyType({}),
 ) -> tuple[ReasoningMarkers, ...]:
     """Returns the markers of thinking in the templates of `data.template` settings, and in the tokenizer's own one,
     because a model keeps its markers with other prompts. Arguments and errors: see `load_chat_template`."""
@@ -87,15 +93,15 @@ def find_reasoning_markers(
 
 
 def build_prompt_renderer(
-    tokenizer: Any, options: Mapping[str, Any] = MappingProxyType({})
-) -> Callable[[Any, str], str | None] | None:
+    tokenizer: "PreTrainedTokenizerBase", options: Mapping[str, Any] = MappingProxyType({})
+) -> Callable[[Sequence[Mapping[str, Any]], str], str | None] | None:
     """Returns a function from messages and a day (2026-12-24) to the prompt in the tokenizer's own template, or to None
     if it rejects them. Returns None without a template. options: as `data.chat_template_kwargs`."""
     if not tokenizer.chat_template:
         return None
     template = load_chat_template(AUTO, tokenizer, tokenizer.name_or_path, options)
 
-    def render(messages: Any, day: str) -> str | None:
+    def render(messages: Sequence[Mapping[str, Any]], day: str) -> str | None:
         try:
             return template.render_prompt({"messages": messages, "chat_template_kwargs": {"strftime_now": day}})
         except RowProblem:
@@ -104,8 +110,8 @@ def build_prompt_renderer(
     return render
 
 
-def find_end_tokens(tokenizer: Any, name: str) -> list[str]:
-    """Returns the control tokens that end answers with the tokenizer's own template, or the end token if it has
+def find_end_tokens(tokenizer: "PreTrainedTokenizerBase", name: str) -> list[str]:
+    """Returns the control tokens that end assistant turns with the tokenizer's own template, or the end token if it has
     none."""
     if tokenizer.chat_template:
         return load_chat_template(AUTO, tokenizer, name).get_end_tokens()

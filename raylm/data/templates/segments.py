@@ -7,9 +7,10 @@ from dataclasses import dataclass
 class Segment:
     """A segment of rendered text.
 
-    loss: whether the model is trained to produce it. literal: it is the name of a control token in a message, which
-    stays text. turn: index of the message if it belongs to an answer, else -1. image: address of the image whose text
-    this is (data/formats/images.py), else empty.
+    loss: whether the model is trained to produce it.
+    literal: whether it is the name of a control token in a message, which is tokenized as ordinary text.
+    turn: index of the message if it belongs to an assistant turn, else -1.
+    image: location of the image whose tokens these are (data/formats/images.py), else empty.
     """
 
     text: str

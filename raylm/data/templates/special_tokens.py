@@ -6,15 +6,20 @@ as a separate segment that is marked literal, which the tokenizer encodes as ord
 
 import re
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raylm.data.templates.segments import Segment
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_Value = TypeVar("_Value")
 
 _PLACEHOLDER = "Qz{}zQ"
 _MARK = re.compile(r"Qz(\d+)zQ")
 
 
-def list_control_tokens(tokenizer: Any) -> tuple[str, ...]:
+def list_control_tokens(tokenizer: "PreTrainedTokenizerBase") -> tuple[str, ...]:
     """Returns the special tokens of a tokenizer, the longest first."""
     names = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}
     named = {token for token in tokenizer.all_special_tokens if token}
@@ -29,7 +34,7 @@ class ControlTokenEscaper:
         self._pattern = re.compile("|".join([*map(re.escape, tokens), _MARK.pattern])) if tokens else None
         self._starts = tuple({token[0] for token in tokens} | {_PLACEHOLDER[0]}) if tokens else ()
 
-    def replace_tokens(self, value: Any) -> tuple[Any, list[str]]:
+    def replace_tokens(self, value: _Value) -> tuple[_Value, list[str]]:
         """Returns the value (text, or lists and objects of text) with placeholders, and the control tokens that were
         replaced."""
         replaced: list[str] = []
@@ -40,11 +45,11 @@ class ControlTokenEscaper:
             if self._pattern is None or not any(map(value.__contains__, self._starts)):  # faster than a search
                 return value
 
-            def take(match: re.Match[str]) -> str:
+            def substitute(match: re.Match[str]) -> str:
                 replaced.append(match[0])
                 return _PLACEHOLDER.format(len(replaced) - 1)
 
-            return self._pattern.sub(take, value)
+            return self._pattern.sub(substitute, value)
         if isinstance(value, dict):
             return {
                 key: inner if key in ("role", "type", "train", "images") else self._replace(inner, replaced)
@@ -59,12 +64,12 @@ def restore_tokens(segments: Sequence[Segment], replaced: Sequence[str]) -> list
     """Returns the segments with the replaced tokens restored, each as a literal segment."""
     result: list[Segment] = []
     for segment in segments:
-        done = 0
+        offset = 0
         for match in _MARK.finditer(segment.text):
             if int(match[1]) >= len(replaced):
                 continue
-            result.append(Segment(segment.text[done : match.start()], segment.loss, turn=segment.turn))
+            result.append(Segment(segment.text[offset : match.start()], segment.loss, turn=segment.turn))
             result.append(Segment(replaced[int(match[1])], segment.loss, literal=True, turn=segment.turn))
-            done = match.end()
-        result.append(Segment(segment.text[done:], segment.loss, turn=segment.turn))
+            offset = match.end()
+        result.append(Segment(segment.text[offset:], segment.loss, turn=segment.turn))
     return [segment for segment in result if segment.text]

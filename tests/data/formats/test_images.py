@@ -66,7 +66,7 @@ def test_formats_with_images(row: dict[str, Any]) -> None:
         ),
         ({"messages": [_user("<image>?"), ANSWER], "images": []}, "has 1 position for images, but 0 images"),
         ({"messages": [_user(PARTS), ANSWER]}, "has 1 position for images, but 0 images"),
-        ({"messages": [_user("?"), ANSWER], "images": [3]}, "neither a path, an address nor a data: URL"),
+        ({"messages": [_user("?"), ANSWER], "images": [3]}, "neither a path nor a URL"),
         ({"prompt": "a", "completion": "b", "label": True, "images": ["a.png"]}, "supported only in conversations and"),
         ({"prompt": [_user("?")], "chosen": [{**ANSWER, "content": OPENAI}], "rejected": "b"}, "only in conversations"),
         ({"prompt": "a", "completion": "b", "images": ["a.png"]}, "supported only in conversations and"),

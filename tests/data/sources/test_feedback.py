@@ -24,10 +24,10 @@ from tests.data.traffic import Traffic
 TOOLS = [{"type": "function", "function": {"name": "add", "parameters": {}}}]
 
 
-@pytest.fixture(params=[False, True], ids=["current", "earlier"])
-def empty(tmp_path: Path, request: pytest.FixtureRequest) -> Traffic:
-    """A folder without answers, for each format of the lines."""
-    return Traffic(tmp_path / "traffic", is_earlier_format=request.param)
+@pytest.fixture
+def empty(tmp_path: Path) -> Traffic:
+    """A folder without completions."""
+    return Traffic(tmp_path / "traffic")
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def test_filters(traffic: Traffic) -> None:
     now = datetime.now(UTC)
     assert len(traffic.rows(since=now - timedelta(hours=1), until=now + timedelta(hours=1))) == 3
     assert "none" in traffic.rows(since=now + timedelta(hours=1))[0]
-    assert "has 5 recorded answers, but none" in traffic.rows(until=now - timedelta(hours=1))[0]
+    assert "has 5 recorded completions, but none" in traffic.rows(until=now - timedelta(hours=1))[0]
 
 
 def test_feedback_after_the_start_of_a_run_does_not_change_its_rows(traffic: Traffic) -> None:
@@ -152,14 +152,14 @@ def test_tokens_of_another_model_are_refused(traffic: Traffic, tiny_model_dir: P
 
 def test_other_datasets_have_no_such_filters(tmp_path: Path) -> None:
     (tmp_path / "rows.jsonl").write_text('{"text": "a"}\n')
-    with pytest.raises(DataError, match=r"contains no answers of a server, so it cannot be filtered by rating"):
+    with pytest.raises(DataError, match=r"contains no recorded chats, so it cannot be filtered by rating"):
         list_files([SourceConfig(path=str(tmp_path / "rows.jsonl"), rating=1)])
 
 
 def test_a_folder_without_fitting_feedback_says_so(tmp_path: Path) -> None:
     traffic = Traffic(tmp_path / "traffic")
     traffic.answer(1, "yes")
-    assert "has 1 recorded answers, but none that a user has corrected" in traffic.rows("preference")[0]
+    assert "has 1 recorded completions, but none that a user has corrected" in traffic.rows("preference")[0]
     with pytest.raises(DataError, match=r"cannot be read as format alpaca\. Choose one of auto"):
         list_files([SourceConfig(path=str(traffic.folder), format="alpaca")])
 
@@ -179,7 +179,7 @@ UNTRAINABLE: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("kind", UNTRAINABLE)
 def test_one_client_cannot_stop_a_training(kind: str, tmp_path: Path, tiny_model_dir: Path) -> None:
     """Neither by a malformed row, nor by the share of rejected rows."""
-    traffic = Traffic(tmp_path / "traffic", is_earlier_format=True)
+    traffic = Traffic(tmp_path / "traffic")
     traffic.answer(0, "bad", body=UNTRAINABLE[kind])
     traffic.rate(0, better="better")
     traffic.answer(1, "no")
@@ -288,37 +288,16 @@ def test_an_unchanged_correction_is_no_correction(traffic: Traffic, answer: str,
 
 def test_a_tool_call_is_not_trained_as_text(tmp_path: Path) -> None:
     call = {"type": "function", "id": "call1", "function": {"name": "add", "arguments": "{}"}}
-    earlier = Traffic(tmp_path / "traffic", is_earlier_format=True)
-    earlier.answer(0, '<tool_call>{"name": "add", "arguments": {}}</tool_call>', body={"tools": TOOLS})
-    earlier.answer(1, "no tool is needed", body={"tools": TOOLS})
-    Traffic(earlier.folder).answer(2, "", tool_calls=[call], reasoning="hm", body={"tools": TOOLS})
-    for number in range(3):
-        earlier.rate(number, rating=1)
+    traffic = Traffic(tmp_path / "traffic")
+    traffic.answer(1, "no tool is needed", body={"tools": TOOLS})
+    traffic.answer(2, "", tool_calls=[call], reasoning="hm", body={"tools": TOOLS})
+    for number in (1, 2):
+        traffic.rate(number, rating=1)
     for form in ("conversation", "kto"):
-        assert "<tool_call>" not in str(earlier.rows(form))
-        called, plain = (row["completion"] for row in earlier.rows(form))
+        called, plain = (row["completion"] for row in traffic.rows(form))
         assert called == [{"role": "assistant", "content": "", "reasoning": "hm", "tool_calls": [call]}]
         assert "no tool is needed" in str(plain)
-        assert earlier.unused(form) == {"unparsed_tool_call": 1}
-
-
-def test_earlier_records_with_the_same_id_get_no_feedback(tmp_path: Path) -> None:
-    traffic = Traffic(tmp_path / "traffic", is_earlier_format=True)
-    for number in range(3):
-        traffic.answer(number, "wrong", id="a0" if number else "a9")
-    traffic.rate(0, better="Paris.")
-    traffic.rate(9, better="right")
-    assert texts(traffic.rows(), "completion") == ["right"]
-    assert traffic.unused() == {"ambiguous_id": 2}
-
-
-def test_earlier_records_do_not_return_tokens_that_a_filter_has_removed(tmp_path: Path) -> None:
-    """Of a request with several answers, only the first lost its ids."""
-    traffic = Traffic(tmp_path / "traffic", is_earlier_format=True)
-    traffic.answer(0, "one")
-    traffic.answer(0, "two", index=1, ids=[7])
-    traffic.rate(0, index=1, rating=1)
-    assert texts(traffic.rows("tokens"), "completion") == ["two"]
+        assert traffic.unused(form) == {}
 
 
 @pytest.mark.parametrize(
@@ -326,7 +305,6 @@ def test_earlier_records_do_not_return_tokens_that_a_filter_has_removed(tmp_path
     [
         ({"documents": [{"text": "a"}]}, "custom_prompt"),
         ({"add_generation_prompt": False}, "custom_prompt"),
-        ({"store": "false"}, "not_stored"),
         ({"messages": [USER], "continue_final_message": True}, "custom_prompt"),
         ({"messages": [{"role": "user", "content": [{"type": "image", "path": "/etc/a.png"}]}]}, "linked_media"),
     ],
@@ -338,7 +316,7 @@ def test_prompts_that_training_cannot_repeat_are_counted(traffic: Traffic, body:
 
 
 def test_damaged_lines_and_lost_answers_are_counted(traffic: Traffic) -> None:
-    (traffic.folder / "x.traffic.jsonl").write_bytes(b'[1]\n{"feedback":"a1"}\n{"id":"a1","answers":[{}]}\n\xff\n')
+    (traffic.folder / "x.traffic.jsonl").write_bytes(b'[1]\n{"feedback":"a1"}\n{"id":"a1","completions":[{}]}\n\xff\n')
     traffic.rate(77, rating=1)
     assert len(traffic.rows()) == 2
     assert traffic.unused() == {
@@ -365,7 +343,7 @@ def test_readers_print_what_they_do_not_use(
 ) -> None:
     from raylm.evaluation.tasks import read_source_rows
 
-    traffic = Traffic(tmp_path / "traffic", is_earlier_format=True)
+    traffic = Traffic(tmp_path / "traffic")
     traffic.answer(0, "a")
     traffic.answer(1, "b")
     traffic.rate(1, rating=1)
@@ -375,4 +353,4 @@ def test_readers_print_what_they_do_not_use(
         assert main(["data", command, str(traffic.folder), str(tmp_path / "out.jsonl"), "--format=conversation"]) == 0
     else:
         assert main(["data", command, str(traffic.folder), f"model.path={tiny_model_dir}"]) == 0
-    assert caplog.text.count("recorded answers that are not used: no_feedback 1") == 1
+    assert caplog.text.count("recorded completions that are not used: no_feedback 1") == 1

@@ -30,11 +30,8 @@ def test_a_record_is_found_wherever_a_block_ends(tmp_path: Path, monkeypatch: py
         assert find_record(tmp_path / "file", "absent") is None
 
 
-@pytest.mark.parametrize("is_earlier_format", [False, True])
-def test_the_records_of_one_key_are_deleted(
-    is_earlier_format: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    traffic = Traffic(tmp_path, is_earlier_format=is_earlier_format)
+def test_the_records_of_one_key_are_deleted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    traffic = Traffic(tmp_path)
     for number, key in enumerate(("alice", "alice2", "bob", "alice")):
         traffic.answer(number, f"for {key}.", key=key, body={"metadata": {"key": "alice"}})
         traffic.rate(number, key=key, rating=1, comment=f"for {key}.")

@@ -117,7 +117,7 @@ def test_what_could_not_be_read_is_not_cached(
     ray_cluster: Any, web: Any, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next attempt may succeed."""
-    monkeypatch.setattr(store_module, "num_bytes", lambda path: 0)  # the way of small datasets
+    monkeypatch.setattr(store_module, "get_file_size", lambda path: 0)  # the way of small datasets
     address, handler = web
     handler.files["a.jsonl"] = LINES
     handler.headers_of["a.jsonl"] = {"ETag": "1"}

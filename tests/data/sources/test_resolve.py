@@ -37,7 +37,7 @@ def test_missing_empty_unknown_and_doubled_paths(tmp_path: Path) -> None:
         _files(tmp_path / "absent.json")
     with pytest.raises(DataError, match="the folder contains no dataset files"):
         _files(tmp_path)
-    with pytest.raises(DataError, match="addresses with ftp:// are not supported"):
+    with pytest.raises(DataError, match="URLs with ftp:// are not supported"):
         _files("ftp://host/a.json")
     file = tmp_path / "a.json"
     file.write_text(TEXT)

@@ -255,7 +255,7 @@ def test_thinking_is_refused_if_the_settings_ask_for_none(tokenizer: Any) -> Non
     template = _template(tokenizer, jinja.removesuffix("{% endif %}") + opened + " %}")
     chat = {"messages": [user("a"), bot("yes", reasoning="hm")]}
     assert template.render(chat).sequences
-    with pytest.raises(RowProblem, match="its prompt asks for an answer without"):
+    with pytest.raises(RowProblem, match="its prompt asks for a completion without"):
         template.render({**chat, "chat_template_kwargs": {"enable_thinking": False}})
 
 
@@ -291,11 +291,11 @@ def test_calls_are_trained_with_their_arguments_and_ids(tokenizer: Any) -> None:
             CALLING,
             "the result of a tool",
         ),
-        (CALLS, [user("a"), bot("yes", reasoning="hm")], "the thinking of an answer"),
+        (CALLS, [user("a"), bot("yes", reasoning="hm")], "the thinking of an assistant turn"),
         (
             CALLS.replace("in messages", "in messages if m.role != 'system'"),
             [{"role": "system", "content": "S"}, *CHAT],
-            "the system text",
+            "the system prompt",
         ),
     ],
 )
@@ -311,7 +311,9 @@ def test_what_a_server_would_not_show_either_is_counted(tokenizer: Any) -> None:
     assert _template(tokenizer).render({"messages": CHAT, "tools": TOOLS}).dropped.startswith("the list of tools")
     cuts = TURNS.replace("{{ m.content }}END", "{{ m.content.split('</think>')[-1] }}<|im_end|>")
     thinks = [user("a"), bot("<think>hm</think>yes")]
-    assert _template(tokenizer, cuts).render({"messages": thinks}).dropped.startswith("the thinking of an answer")
+    assert (
+        _template(tokenizer, cuts).render({"messages": thinks}).dropped.startswith("the thinking of an assistant turn")
+    )
     assert not _template(tokenizer).render({"messages": thinks}).dropped
 
 
@@ -353,7 +355,7 @@ def test_the_memory_for_variables_of_rows_is_limited(tokenizer: Any) -> None:
     template = _template(tokenizer)
     for day in range(600):
         template.render({"messages": CHAT[:2], "chat_template_kwargs": {"date": day}})
-    assert template._dropped.cache_info().currsize < 600
+    assert template._cached_find_dropped.cache_info().currsize < 600
 
 
 def test_servers_accept_the_options_of_an_exported_template(tokenizer: Any) -> None:
