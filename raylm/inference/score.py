@@ -178,7 +178,7 @@ class ScoreStage:
             row = load_json(raw.text)
             if isinstance(row, dict):  # without the results of a former call
                 row = {key: value for key, value in row.items() if key not in ("score", "scores")}
-                failed = {"error", "error_kind"} <= row.keys() and not {"completion", "completions"} & row.keys()
+                failed = {"error", "error_kind"} <= row.keys() and row.get("completion", "") is not None
                 row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
             answers = _generated(row) or split_completions(
                 parse_text(raw.text, raw.format, self._files[file], self._role_map)
@@ -194,16 +194,28 @@ class ScoreStage:
             return row if isinstance(row, dict) else {}, as_row_problem(error)
 
 
+def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:
+    """Returns the completions in a row of `raylm generate`, or in the column `answer` or `answers` of a dataset.
+
+    Returns none for a prompt-completion dataset, which also has the column `completion`, but is parsed as in training.
+    """
+    if "completion" in row and ("finish_reason" in row or "error_kind" in row):
+        return [row]
+    completions = row.get("completions")
+    if isinstance(completions, list) and all(isinstance(item, dict) and "completion" in item for item in completions):
+        return completions
+    if "answer" in row:
+        return [{**row, "completion": row["answer"]}]
+    return [{"completion": text} for text in row.get("answers", ())]
+
+
 def _generated(row: Any) -> list[ParsedRow]:
     """Returns a conversation for each answer in a row of `raylm generate`, without thinking; none for other rows."""
-    if (
-        not isinstance(row, dict)
-        or not {"completion", "completions"} & row.keys()
-        or not {"messages", "prompt"} & row.keys()
-    ):
+    if not isinstance(row, dict) or not {"messages", "prompt"} & row.keys():
         return []
-    answers = [row] if "completion" in row else row["completions"]
-    texts = [get_final_answer(answer if isinstance(answer, dict) else {"completion": answer}) for answer in answers]
+    texts = [get_final_answer(completion) for completion in _list_completions(row)]
+    if not texts:
+        return []
     if None in texts:
         raise RowProblem(f"has no answer: {row.get('error', 'the reason is missing')}")
     prompt = row["messages"] if "messages" in row else row["prompt"]

@@ -1,4 +1,4 @@
-"""Folders of recorded answers, written line by line in the documented format or in that of earlier versions."""
+"""Folders of recorded completions, written line by line in the documented format."""
 
 import json
 from collections.abc import Sequence
@@ -12,25 +12,23 @@ from raylm.data.sources import resolve
 from raylm.data.sources.readers import read_rows
 from raylm.data.tokenization.pipeline import TokenizerSource
 
-_ANSWER_KEYS = ("index", "answer", "is_cut", "completion_ids", "reasoning", "tool_calls")
+_COMPLETION_KEYS = ("index", "content", "is_cut", "completion_ids", "reasoning", "tool_calls")
 
 
 class Traffic:
-    """A folder that two replicas have written. is_earlier_format: whether each answer has its own line."""
+    """A folder that two replicas have written."""
 
-    def __init__(self, folder: Path, *, is_earlier_format: bool = False) -> None:
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._is_earlier_format = is_earlier_format
         folder.mkdir(exist_ok=True)
 
     def answer(self, number: int, text: str, *, ids: Sequence[int] = (), body: Any = None, **more: Any) -> None:
         request = {"model": "m", "messages": [{"role": "user", "content": f"question {number}"}], **(body or {})}
-        line = {"id": f"a{number}", "index": 0, "key": "k", "model": "m", "request": request, "answer": text}
+        line = {"id": f"a{number}", "index": 0, "key": "k", "model": "m", "request": request, "content": text}
         line |= {"is_cut": False, **more}
         if ids:
             line |= {"prompt_ids": [5, 6], "completion_ids": ids}
-        if not self._is_earlier_format:
-            line["answers"] = [{key: line.pop(key) for key in _ANSWER_KEYS if key in line}]
+        line["completions"] = [{key: line.pop(key) for key in _COMPLETION_KEYS if key in line}]
         self._append(number % 2, line)
 
     def rate(self, number: int, key: str = "k", **opinion: Any) -> None:

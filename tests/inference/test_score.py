@@ -18,8 +18,8 @@ ROWS: list[dict[str, Any]] = [
     chat("who?", "yes, me"),
     {"prompt": "who?", "chosen": "yes, me", "rejected": "no", "id": 7},
     {"messages": [user("who?")]},
-    {"messages": [user("who?")], "answer": "no", "finish_reason": "stop"},
-    {"messages": [user("who?")], "answers": [{"answer": "yes"}, {"answer": "no"}]},
+    {"messages": [user("who?")], "completion": "no", "finish_reason": "stop"},
+    {"messages": [user("who?")], "completions": [{"completion": "yes"}, {"completion": "no"}]},
     {"prompt": "who?", "answers": ["yes", "no"], "score": 3, "error": "a former one", "id": "x"},
     {"messages": [user("who?"), bot("yes, me", train=False)], "score": None, "error": "e", "error_kind": "malformed"},
     *(chat(f"question {number}", "yes " * number) for number in range(1, 30)),
@@ -78,7 +78,7 @@ def test_answers_of_each_format_get_their_scores_and_a_killed_call_resumes(
     assert lines[0]["score"] == pytest.approx(yes_me, abs=1e-4)
     assert lines[1]["scores"] == pytest.approx([yes_me, no], abs=1e-4)
     assert "score" not in lines[2]
-    assert "does not end with an answer" in lines[2]["error"]
+    assert "does not end with an assistant turn" in lines[2]["error"]
     assert lines[3]["score"] == pytest.approx(no, abs=1e-4)
     assert lines[4]["scores"] == pytest.approx([yes, no], abs=1e-4)
     assert (lines[5]["scores"], "score" in lines[5]) == (pytest.approx([yes, no], abs=1e-4), False)
@@ -87,9 +87,14 @@ def test_answers_of_each_format_get_their_scores_and_a_killed_call_resumes(
 
 
 def test_generated_answers_are_scored_without_their_thinking() -> None:
-    answers = [{"answer": "5?4", "final_answer": "4"}, {"answer": "<think>5?</think>4"}, {"answer": "4"}]
-    first, *others = _generated({"prompt": "2 + 2?", "answers": answers})
+    answers = [{"completion": "5?4", "final_answer": "4"}, {"completion": "<think>5?</think>4"}, {"completion": "4"}]
+    first, *others = _generated({"prompt": "2 + 2?", "completions": answers})
     assert others == [first, first]
+
+
+def test_a_prompt_completion_dataset_is_not_read_as_generated_output() -> None:
+    assert _generated({"prompt": [user("who?")], "completion": [bot("me")]}) == []
+    assert _generated({"prompt": "who?", "completions": [{"response": "me", "score": 1}]}) == []
 
 
 def test_a_language_model_is_refused(tiny_model_dir: Path, tmp_path: Path) -> None:

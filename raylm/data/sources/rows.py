@@ -136,7 +136,9 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
     """
     if "error_kind" in row and row.get("completion", "") is None:
         raise UnusedRow("no_completion", f"has no completion: {row.get('error')}")
-    if not {"completion", "completions"} & row.keys() or "prompt_tokens" not in row:
+    # A prompt-completion dataset can have `prompt_tokens` too.
+    is_single = {"completion", "finish_reason", "completion_tokens"} <= row.keys()
+    if "prompt_tokens" not in row or not (is_single or "completions" in row):
         return row
     if "completions" in row:
         raise RowProblem("has several completions, and training needs one.", "Generate them with n=1.")
