@@ -123,7 +123,7 @@ def run_zero_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     import torch
     import torch.distributed as dist
 
-    from raylm.config.deepspeed import deepspeed_config
+    from raylm.config.deepspeed import build_deepspeed_config
     from raylm.optim.build import build_optimizer
     from raylm.training.strategies.deepspeed import DeepspeedStrategy
 
@@ -142,7 +142,7 @@ def run_zero_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
                     super()._start_engine()
 
         module = load_module(config)
-        section = deepspeed_config(config, hidden_size=1024, world_size=ranks)
+        section = build_deepspeed_config(config, hidden_size=1024, world_size=ranks)
         strategy = Measured(module, lambda named, c=config: build_optimizer(named, c.optimizer), cpu, section)
     share = sum(p.ds_tensor.nbytes for p in strategy.module.parameters()) / MIB
     dist.barrier()

@@ -15,7 +15,7 @@ from raylm.version import __version__
 if TYPE_CHECKING:
     from types import ModuleType
 
-    from raylm.config.draft import DistillConfig
+    from raylm.config.draft import DistillDraftConfig
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig
     from raylm.config.generate import GenerateConfig
     from raylm.config.score import ScoreConfig
@@ -263,9 +263,9 @@ def serve(
     model: a model folder or hub id, a YAML file with a ServeConfig, a mapping or a ServeConfig. The server stops at the
     end of the block. Raises RaylmError.
     """
-    from raylm.config.serving import load_server
+    from raylm.config.serving import load_serve_config
 
-    resolved = load_server(model, overrides)
+    resolved = load_serve_config(model, overrides)
     from raylm.serving.server import serve as start
 
     return start(resolved)
@@ -277,9 +277,9 @@ def deploy(model: "str | Path | Mapping[str, Any] | ServeConfig", overrides: Ove
     model: see `serve`. Returns when the new version responds. Raises RaylmError; the previous version then keeps
     running.
     """
-    from raylm.config.serving import load_server
+    from raylm.config.serving import load_serve_config
 
-    resolved = load_server(model, overrides)
+    resolved = load_serve_config(model, overrides)
     from raylm.serving.deploy import deploy_app
 
     return deploy_app(resolved)
@@ -396,16 +396,16 @@ def judge(config: "str | Path | Mapping[str, Any] | JudgeConfig", overrides: Ove
 
 
 def distill_draft(
-    config: "str | Path | Mapping[str, Any] | DistillConfig", overrides: Overrides = ()
+    config: "str | Path | Mapping[str, Any] | DistillDraftConfig", overrides: Overrides = ()
 ) -> "DistillResult":
     """Trains a draft model for speculative decoding on the completions of a model, and measures the speed-up.
 
-    config: a YAML file, a mapping or a DistillConfig. Raises RaylmError.
+    config: a YAML file, a mapping or a DistillDraftConfig. Raises RaylmError.
     """
-    from raylm.config.draft import DistillConfig
+    from raylm.config.draft import DistillDraftConfig
     from raylm.config.load import load_config
 
-    resolved = load_config(DistillConfig, config, overrides)
+    resolved = load_config(DistillDraftConfig, config, overrides)
     from raylm.weights.draft_training import run_distillation
 
     return run_distillation(resolved)

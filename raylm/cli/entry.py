@@ -99,14 +99,14 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 
 def _suggest_setting(unknown: Sequence[str], options: argparse.Namespace) -> str:
     """Returns `. Did you mean training.max_steps=3?` for `--max_steps=3`. Empty if no setting is similar."""
-    from raylm.config.load import REMOVED, nearest_key
+    from raylm.config.load import REMOVED, find_nearest_key
 
     if not unknown or "config_class" not in options:
         return ""
     name, _, value = unknown[0].lstrip("-").partition("=")
     if name in REMOVED:
         return f". {REMOVED[name]}"
-    key = nearest_key(name.replace("-", "_").split("."), find_class(options.config_class))
+    key = find_nearest_key(name.replace("-", "_").split("."), find_class(options.config_class))
     return f". Did you mean {key}={value or '…'}?" if key else ""
 
 

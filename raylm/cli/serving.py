@@ -61,10 +61,10 @@ def add(commands: Commands) -> None:
 def _serve(options: Namespace) -> None:
     settings = _list_overrides(options)
     if options.dry_run:
-        from raylm.config.serving import load_server
+        from raylm.config.serving import load_serve_config
         from raylm.serving.server import plan_endpoint
 
-        _print_result(plan_endpoint(load_server(options.model, settings)).summary(), options)
+        _print_result(plan_endpoint(load_serve_config(options.model, settings)).summary(), options)
         return
     with raylm.serve(options.model, settings) as server:
         if options.json:
@@ -88,7 +88,7 @@ def _list_overrides(options: Namespace) -> list[str]:
 
 
 def _deploy(options: Namespace) -> None:
-    from raylm.config.serving import load_server
+    from raylm.config.serving import load_serve_config
     from raylm.serving.deploy import delete_deployment, describe_deployment, plan_deployment, roll_back
 
     arguments = [item for item in (options.model, *options.overrides) if item is not None]
@@ -110,7 +110,7 @@ def _deploy(options: Namespace) -> None:
     if not arguments or "=" in arguments[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status, --rollback or --delete.")
     if options.dry_run:
-        _print_result(plan_deployment(load_server(arguments[0], arguments[1:])).summary(), options)
+        _print_result(plan_deployment(load_serve_config(arguments[0], arguments[1:])).summary(), options)
     else:
         _print_result(dataclasses.asdict(raylm.deploy(arguments[0], arguments[1:])), options)
 
@@ -161,13 +161,13 @@ def _chat(options: Namespace) -> None:
         with serve_gguf(Path(options.target).expanduser()) as url:
             chat_in_terminal(url, **chat_options)
         return
-    from raylm.config.serving import load_server
+    from raylm.config.serving import load_serve_config
     from raylm.engines.tool_parsers import lacks_chat_template
     from raylm.models.folder import resolve_model_folder
     from raylm.serving.plan import split_models
 
     options.overrides = settings
-    config = load_server(options.target, _list_overrides(options))
+    config = load_serve_config(options.target, _list_overrides(options))
     args = split_models(config)[0]
     if lacks_chat_template(resolve_model_folder(args.model), args.engine):  # before the model loads
         raise ModelError(args.model, "has no chat template.", "Set engine.chat_template to a Jinja file.")

@@ -55,8 +55,8 @@ def add_config(commands: Commands) -> None:
     show = add_command(config, "show", _show, "print the resolved configuration")
     show.add_argument("config", help="YAML configuration")
     add_overrides(show)
-    explain = add_command(config, "explain", _explain, "describe a setting")
-    explain.add_argument("key", help="setting or section, such as optimizer.learning_rate")
+    explain_setting = add_command(config, "explain", _explain, "describe a setting")
+    explain_setting.add_argument("key", help="setting or section, such as optimizer.learning_rate")
 
 
 @contextlib.contextmanager
@@ -211,7 +211,7 @@ def _show(options: Namespace) -> None:
 
 
 def _explain(options: Namespace) -> None:
-    from raylm.config.reference import explain
+    from raylm.config.reference import explain_setting
 
-    text = explain(options.key)
+    text = explain_setting(options.key)
     print(json.dumps(text) if options.json else text)

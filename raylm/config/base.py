@@ -11,7 +11,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo, fiel
 from raylm.utils.urls import hide_secrets
 
 
-class Plain(str):
+class PlainScalar(str):
     """A number or boolean that is not quoted in YAML, as it was written."""
 
     @property
@@ -58,7 +58,7 @@ class BaseConfig(BaseModel):
 
 @cache
 def _field_types(section: type[BaseConfig], name: str) -> set[Any]:
-    return types_in(section.model_fields[name].annotation)
+    return collect_types(section.model_fields[name].annotation)
 
 
 _ACCEPTING: Any = {bool: {bool}, int: {int, float}, float: {int, float}, list: {list, tuple}, dict: {dict, BaseConfig}}
@@ -76,15 +76,15 @@ def read_scalars(value: Any, types: set[Any]) -> Any:
         return [read_scalars(item, types) for item in value]
     if isinstance(value, dict) and BaseConfig not in types:
         return {str(key): read_scalars(item, types) for key, item in value.items()}
-    scalar = value.value if isinstance(value, Plain) else value
-    return scalar if accepts(types, scalar) else Plain(value)
+    scalar = value.value if isinstance(value, PlainScalar) else value
+    return scalar if accepts(types, scalar) else PlainScalar(value)
 
 
-def types_in(annotation: Any) -> set[Any]:
+def collect_types(annotation: Any) -> set[Any]:
     """Returns the types in the annotation of a field, such as {dict, str, int} for dict[str, int]."""
     kind = get_origin(annotation) or annotation
     kind = kind if isinstance(kind, type) else type(kind)  # `Literal["auto"]` contains a str
-    return {BaseConfig if issubclass(kind, BaseConfig) else kind}.union(*map(types_in, get_args(annotation)))
+    return {BaseConfig if issubclass(kind, BaseConfig) else kind}.union(*map(collect_types, get_args(annotation)))
 
 
 def flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -98,7 +98,7 @@ def flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def flat_settings(config: BaseConfig, *, changed: bool = False) -> dict[str, Any]:
+def flatten_settings(config: BaseConfig, *, changed: bool = False) -> dict[str, Any]:
     """Returns settings as dotted key -> JSON value. Lists, mappings and sections that are not set are single values.
 
     changed: only those that have no default or differ from it, also within the sections of a list.
@@ -108,9 +108,9 @@ def flat_settings(config: BaseConfig, *, changed: bool = False) -> dict[str, Any
     for name, field in type(config).model_fields.items():
         value = getattr(config, name)
         if isinstance(value, BaseConfig):
-            settings |= {f"{name}.{key}": inner for key, inner in flat_settings(value, changed=changed).items()}
+            settings |= {f"{name}.{key}": inner for key, inner in flatten_settings(value, changed=changed).items()}
         elif not changed or field.is_required() or value != field.get_default(call_default_factory=True):
             settings[name] = dumped[name]
             if changed and isinstance(value, tuple) and any(isinstance(item, BaseConfig) for item in value):
-                settings[name] = [flat_settings(item, changed=True) for item in value]
+                settings[name] = [flatten_settings(item, changed=True) for item in value]
     return settings

@@ -9,12 +9,12 @@ from pydantic import BeforeValidator, Field, model_validator
 from raylm.config.base import BaseConfig, Location
 
 
-def as_list(value: object) -> object:
+def wrap_in_list(value: object) -> object:
     """Accepts a single item in place of a list."""
     return [value] if isinstance(value, str | dict) else value
 
 
-def as_path(value: object) -> object:
+def wrap_path_in_section(value: object) -> object:
     """Accepts a path in place of a section."""
     return {"path": value} if isinstance(value, str) else value
 
@@ -51,7 +51,7 @@ class SourceConfig(BaseConfig):
     """Of recorded answers, use only those from this time on, such as 2026-12-24 or 2026-12-24T18:00 (UTC)."""
     until: datetime.datetime | None = None
     """Of recorded answers and feedback, use only those before this time. Default: the first start of the run."""
-    exclude_keys: Annotated[tuple[str, ...], BeforeValidator(as_list)] = ()
+    exclude_keys: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
     """Of recorded answers and feedback, leave out those of the API keys with these names."""
 
 
@@ -71,8 +71,12 @@ class EvalSourceConfig(SourceConfig):
         return self.name or next(filter(None, reversed(names)), "eval")
 
 
-Sources = Annotated[tuple[Annotated[SourceConfig, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
-EvalSources = Annotated[tuple[Annotated[EvalSourceConfig, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
+Sources = Annotated[
+    tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...], BeforeValidator(wrap_in_list)
+]
+EvalSources = Annotated[
+    tuple[Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)], ...], BeforeValidator(wrap_in_list)
+]
 
 
 class DataConfig(BaseConfig):

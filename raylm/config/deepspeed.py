@@ -47,7 +47,7 @@ REPLACED = {"scheduler": "schedule", **dict.fromkeys(("fp16", "bf16", "torch_aut
 """Section of the user's JSON -> setting of raylm that replaces it."""
 
 
-def deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size: int | None = None) -> dict[str, Any]:
+def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size: int | None = None) -> dict[str, Any]:
     """Returns the configuration for `deepspeed.initialize`.
 
     hidden_size: of the model; determines the size of the buckets. world_size: number of ranks; default: the maximum

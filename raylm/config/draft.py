@@ -8,7 +8,7 @@ from raylm.config.base import BaseConfig, Location
 from raylm.config.data import Sources
 
 
-class DistillConfig(BaseConfig):
+class DistillDraftConfig(BaseConfig):
     """Configuration of `raylm distill-draft`, which trains a draft model for speculative decoding."""
 
     model: Location = Field(min_length=1)

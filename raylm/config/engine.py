@@ -49,7 +49,7 @@ _PARALLEL_SIZES = (
 )
 
 
-def gpus_of_engine(engine: Mapping[str, Any]) -> int:
+def count_engine_gpus(engine: Mapping[str, Any]) -> int:
     """Returns the number of GPUs of one engine: one for each of its ranks."""
     return math.prod(int(engine.get(size, 1)) for size in _PARALLEL_SIZES)
 

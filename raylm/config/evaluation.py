@@ -5,8 +5,8 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.data import EvalSources, SourceConfig, as_list, as_path
-from raylm.config.rollout import Rewards
+from raylm.config.data import EvalSources, SourceConfig, wrap_in_list, wrap_path_in_section
+from raylm.config.rollout import RewardSources
 
 HARNESS = "lm_eval:"
 """Prefix of the names of tasks from lm-evaluation-harness."""
@@ -20,7 +20,7 @@ class TaskConfig(BaseConfig):
     keys of the row.
     """
 
-    data: Annotated[SourceConfig, BeforeValidator(as_path)]
+    data: Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)]
     """File, address or hub dataset with the rows. `lm_eval:NAME`: a task of lm-evaluation-harness, with its prompts,
     choices and answers."""
     prompt: str = ""
@@ -45,7 +45,7 @@ class TaskConfig(BaseConfig):
     """Maximum length of a text that the model writes."""
     stop: tuple[str, ...] = ()
     """Strings that end a text that the model writes."""
-    rewards: Rewards = ()
+    rewards: RewardSources = ()
     """Reward functions or reward models that rate the text that the model writes, in place of `answer`."""
     code: str = ""
     """Template of a Python program, in which {{ text }} is what the model has written. The answer is correct if the
@@ -71,7 +71,7 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Tasks whose accuracy is measured during training, when the loss on `data.eval` is. The metric is
     `eval/TASK/accuracy`. Only tasks with choices are possible."""
 
-    tasks: Annotated[tuple[Location, ...], BeforeValidator(as_list)] = Field(min_length=1)
+    tasks: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = Field(min_length=1)
     """Names of tasks, and YAML files with your own ones (docs/evaluation.md)."""
     task_data: Location | None = None
     """Folder with the files of tasks. Default: they are read from the Hugging Face hub."""
@@ -88,7 +88,7 @@ class EvaluateConfig(BaseConfig):
     against: Annotated[Location, Field(min_length=1)] | None = None
     """Second model, such as the model before training. Both answer the same questions, and the report has the
     differences."""
-    tasks: Annotated[tuple[Location, ...], BeforeValidator(as_list)] = ()
+    tasks: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = ()
     """Names of tasks (docs/evaluation.md lists them), YAML files with your own ones, and tasks of lm-evaluation-harness
     such as `lm_eval:mmlu`."""
     suite: Literal["lmflow"] | None = None
@@ -101,14 +101,14 @@ class EvaluateConfig(BaseConfig):
     `data.eval` of the run, if the model is a run directory."""
     sample_completions: int = Field(10, ge=0)
     """Number of rows of each dataset to which the model also writes a short answer, for the report."""
-    rewards: Rewards = ()
+    rewards: RewardSources = ()
     """Reward functions, as `file.py:name`, or reward models. The model then answers the rows of `data`, and the metric
     is the mean reward of its answers instead of the loss."""
     max_tokens: int = Field(256, ge=1)
     """With `rewards`: maximum length of an answer."""
     system: str | None = None
     """System text for conversations that have none, as `data.system`."""
-    metrics: Annotated[tuple[MetricName, ...], BeforeValidator(as_list)] = ()
+    metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""
     limit: int | None = Field(None, ge=1)

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.data import Sources, as_list
+from raylm.config.data import Sources, wrap_in_list
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
 
@@ -61,7 +61,7 @@ class GenerateConfig(BaseConfig):
     """Subtracted from the logits of tokens that occur in the answer so far."""
     frequency_penalty: float = Field(0.0, ge=-2, le=2)
     """Subtracted from the logit of a token once for each of its occurrences in the answer so far."""
-    stop: Annotated[tuple[str, ...], BeforeValidator(as_list)] = ()
+    stop: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
     """Strings that end an answer. They are not part of it."""
     seed: int = Field(0, ge=0)
     """Seed of sampling. The seed of each row is derived from it and the row's id."""

@@ -11,18 +11,18 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raylm.config.base import BaseConfig, Plain, accepts, types_in
+from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types
 from raylm.config.migration import find_counterpart, refuse_other_tool
 from raylm.errors import ConfigError
 from raylm.utils.urls import hide_secrets
 
-SectionT = TypeVar("SectionT", bound=BaseConfig)
+ConfigT = TypeVar("SectionT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]
 
 
 def load_config(
-    kind: type[SectionT], source: str | Path | Mapping[str, Any] | SectionT, overrides: Overrides = ()
-) -> SectionT:
+    kind: type[ConfigT], source: str | Path | Mapping[str, Any] | ConfigT, overrides: Overrides = ()
+) -> ConfigT:
     """Reads a YAML file or a mapping, applies overrides, and validates the result.
 
     overrides: `["a.b=value", …]` as on a command line (values are YAML) or `{"a.b": value}`. Overriding a section
@@ -67,8 +67,8 @@ _NUMBER = r"[-+]?((\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?|\.inf)$|\.nan$"
 
 
 class UniqueKeyLoader(yaml.SafeLoader):
-    """Returns numbers (of YAML 1.2) and booleans (also `yes`, `no`, `on` and `off`, as in YAML 1.1) as `Plain`. Reports
-    duplicate keys, of which PyYAML would silently use the last one."""
+    """Returns numbers (of YAML 1.2) and booleans (also `yes`, `no`, `on` and `off`, as in YAML 1.1) as `PlainScalar`.
+    Reports duplicate keys, of which PyYAML would silently use the last one."""
 
     yaml_implicit_resolvers = {
         None: [
@@ -88,7 +88,7 @@ class UniqueKeyLoader(yaml.SafeLoader):
         return node
 
 
-UniqueKeyLoader.add_constructor("!plain", lambda loader, node: Plain(node.value))
+UniqueKeyLoader.add_constructor("!plain", lambda loader, node: PlainScalar(node.value))
 
 
 class _Dumper(yaml.SafeDumper):
@@ -99,8 +99,8 @@ _Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(_NUMBER), No
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
-    """Returns the content of a YAML file without validation, with `Plain` values. Raises ConfigError with the line of a
-    syntax error."""
+    """Returns the content of a YAML file without validation, with `PlainScalar` values. Raises ConfigError with the
+    line of a syntax error."""
     try:
         text = path.read_text(encoding="utf-8-sig")
     except FileNotFoundError:
@@ -129,8 +129,8 @@ def _parse_override(item: str, kind: type[BaseModel]) -> dict[str, Any]:
         value = yaml.load(text, Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)
     except yaml.YAMLError:
         return {key: text}
-    field = field_at(kind, key)
-    if isinstance(value, dict | list) and field and not accepts(types_in(field.annotation), value):
+    field = find_field(kind, key)
+    if isinstance(value, dict | list) and field and not accepts(collect_types(field.annotation), value):
         return {key: text}  # such as `User: {input_text}` for a template
     return {key: value}
 
@@ -144,7 +144,7 @@ def _merge(
         changes = changes.model_dump(exclude_unset=True)
     for key, value in changes.items():
         name, dot, rest = str(key).partition(".")
-        section = section_at(kind, name) if kind else None
+        section = find_section(kind, name) if kind else None
         if not dot and not (section and isinstance(value, Mapping | BaseModel)):
             tree[name] = value
             continue
@@ -182,7 +182,7 @@ def _describe(errors: Sequence[Any], kind: type[BaseConfig], tree: Mapping[str, 
         key = ".".join(str(part) for part in path)
         if fault["type"] == "extra_forbidden":
             known = list(section.model_fields) if section else []
-            near = nearest_key([part for part in path if isinstance(part, str)], kind, known)
+            near = find_nearest_key([part for part in path if isinstance(part, str)], kind, known)
             hint = f"Did you mean {near}?" if near else f"Known keys: {', '.join(known)}."
             unknown.setdefault(REMOVED.get(str(path[-1]), hint), []).append(key)
         elif fault["type"] == "missing":
@@ -217,7 +217,7 @@ def _path_of_error(
         if field or isinstance(tree, Mapping) or tree is None:
             path.append(part)
             tree = _inside(tree, part) if isinstance(tree, Mapping) else None
-        section = section_type(field.annotation) if field else section
+        section = find_section_class(field.annotation) if field else section
     return path, section
 
 
@@ -280,7 +280,7 @@ FORMER_DEFAULTS = {
 """Removed setting -> its default, which the config.yaml of an earlier run contains. It is ignored."""
 
 
-def nearest_key(path: Sequence[str], kind: type[BaseModel], known: Sequence[str] | None = None) -> str | None:
+def find_nearest_key(path: Sequence[str], kind: type[BaseModel], known: Sequence[str] | None = None) -> str | None:
     """Returns the dotted key that is most similar to an unknown one, in the same section or in any section. None if no
     key is similar. known: keys of the same section, if it is in a list or mapping."""
     prefix = ".".join(path[:-1])
@@ -288,11 +288,11 @@ def nearest_key(path: Sequence[str], kind: type[BaseModel], known: Sequence[str]
     everywhere = _keys_by_name(kind)
     counterpart = find_counterpart(name)
     if counterpart and not (prefix and name in everywhere):
-        if field_at(kind, counterpart):
+        if find_field(kind, counterpart):
             return counterpart
         if name not in everywhere:
             name = counterpart.rpartition(".")[2]
-    section = section_at(kind, prefix) if prefix else kind
+    section = find_section(kind, prefix) if prefix else kind
     near = difflib.get_close_matches(name, known or (section.model_fields if section else ()), n=1, cutoff=0.6)
     if near:
         return f"{prefix}.{near[0]}" if prefix else near[0]
@@ -309,27 +309,27 @@ def _keys_by_name(kind: type[BaseModel]) -> dict[str, str]:
 def _all_keys(kind: type[BaseModel], prefix: str = "") -> list[str]:
     keys = []
     for name, field in kind.model_fields.items():
-        section = section_type(field.annotation)
+        section = find_section_class(field.annotation)
         keys += _all_keys(section, f"{prefix}{name}.") if section else [f"{prefix}{name}"]
     return keys
 
 
-def section_type(annotation: Any) -> type[BaseModel] | None:
+def find_section_class(annotation: Any) -> type[BaseModel] | None:
     """Returns the section class that a field contains: directly, optionally, or as items of a list."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
-    return next((section for inner in typing.get_args(annotation) if (section := section_type(inner))), None)
+    return next((section for inner in typing.get_args(annotation) if (section := find_section_class(inner))), None)
 
 
-def section_at(kind: type[BaseModel], dotted: str) -> type[BaseModel] | None:
+def find_section(kind: type[BaseModel], dotted: str) -> type[BaseModel] | None:
     """Returns the section class at a dotted key; None for values (including mappings) and unknown keys."""
-    field = field_at(kind, dotted)
-    is_section = field is not None and types_in(field.annotation).isdisjoint((dict, list, tuple))
-    return section_type(field.annotation) if field and is_section else None
+    field = find_field(kind, dotted)
+    is_section = field is not None and collect_types(field.annotation).isdisjoint((dict, list, tuple))
+    return find_section_class(field.annotation) if field and is_section else None
 
 
-def field_at(kind: type[BaseModel], dotted: str) -> FieldInfo | None:
+def find_field(kind: type[BaseModel], dotted: str) -> FieldInfo | None:
     """Returns the field of a dotted key; None for unknown keys and inside mappings without fixed keys."""
     parent, dot, name = dotted.rpartition(".")
-    section = section_at(kind, parent) if dot else kind
+    section = find_section(kind, parent) if dot else kind
     return section.model_fields.get(name) if section else None

@@ -12,7 +12,7 @@ Name = Annotated[str, Field(min_length=1, max_length=128)]
 _MAXIMIZED = ("/accuracy", "/reward", "/rewards/chosen", "/rewards/margins")
 
 
-def default_mode(metric: str) -> Literal["min", "max"]:
+def infer_metric_mode(metric: str) -> Literal["min", "max"]:
     """Returns whether a metric of metrics.jsonl, such as `eval/piqa/accuracy`, should be low or high."""
     return "max" if metric.endswith(_MAXIMIZED) else "min"
 

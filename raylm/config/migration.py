@@ -26,7 +26,7 @@ def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:
     tool = _detect_tool(tree)
     if tool is None:
         return
-    advice = advice_by_key(tool)
+    advice = read_advice_by_key(tool)
     known = [key for key in tree if key in advice]
     unknown = [str(key) for key in tree if key not in advice]
     width = max(map(len, known))
@@ -34,33 +34,33 @@ def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:
     lines += [f"  {key.ljust(width)}  {advice[key].replace('`', '')}" for key in known]
     if unknown:
         lines.append(f"Not known: {', '.join(unknown)}.")
-    lines.append(f"{page_of(tool)} describes the differences and more settings.")
+    lines.append(f"{get_page_path(tool)} describes the differences and more settings.")
     raise ConfigError(where, "\n".join(lines))
 
 
 def find_counterpart(name: str) -> str | None:
     """Returns the dotted key of `raylm train` that corresponds to a key of any of the tools, or None."""
     for tool in TOOLS:
-        setting = SETTING.search(advice_by_key(tool).get(name, ""))
+        setting = SETTING.search(read_advice_by_key(tool).get(name, ""))
         if setting:
             return setting[1]
     return _ABBREVIATIONS.get(name)
 
 
-def page_of(tool: str) -> str:
+def get_page_path(tool: str) -> str:
     """Returns the path of the documentation page of a tool, relative to the repository."""
     return f"docs/from-{tool.lower()}.md"
 
 
-def rows_of(tool: str) -> dict[str, str]:
+def read_tool_table(tool: str) -> dict[str, str]:
     """Returns the table of a tool: keys, with commas between -> advice in Markdown."""
     tables = _read_tables()
     return tables[tool] | tables["all"]
 
 
-def advice_by_key(tool: str) -> dict[str, str]:
+def read_advice_by_key(tool: str) -> dict[str, str]:
     """Returns the advice in Markdown for each key of a tool."""
-    return {key: advice for keys, advice in rows_of(tool).items() for key in keys.split(", ")}
+    return {key: advice for keys, advice in read_tool_table(tool).items() for key in keys.split(", ")}
 
 
 @cache

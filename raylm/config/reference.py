@@ -14,10 +14,10 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel
 
 from raylm.config.base import BaseConfig
-from raylm.config.draft import DistillConfig
+from raylm.config.draft import DistillDraftConfig
 from raylm.config.evaluation import EvaluateConfig, JudgeConfig
 from raylm.config.generate import GenerateConfig
-from raylm.config.load import section_type
+from raylm.config.load import find_section_class
 from raylm.config.score import ScoreConfig
 from raylm.config.serving import ServeConfig
 from raylm.config.sweep import SweepConfig
@@ -25,7 +25,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.errors import ConfigError, suggest_name
 
-TREES: dict[str, type[BaseConfig]] = {
+COMMAND_CONFIGS: dict[str, type[BaseConfig]] = {
     "train": TrainConfig,
     "sweep": SweepConfig,
     "serve": ServeConfig,
@@ -33,7 +33,7 @@ TREES: dict[str, type[BaseConfig]] = {
     "score": ScoreConfig,
     "evaluate": EvaluateConfig,
     "judge": JudgeConfig,
-    "distill-draft": DistillConfig,
+    "distill-draft": DistillDraftConfig,
     "vocab extend": VocabularyConfig,
 }
 """Command -> its configuration."""
@@ -49,11 +49,11 @@ class Setting:
     text: str
 
 
-def settings_of(kind: type[BaseModel], prefix: str = "") -> Iterator[Setting]:
+def iter_settings(kind: type[BaseModel], prefix: str = "") -> Iterator[Setting]:
     """Yields all settings of a configuration in the order of the fields; a section comes before its own settings."""
     for name, field in kind.model_fields.items():
         key = f"{prefix}{name}"
-        section = section_type(field.annotation)
+        section = find_section_class(field.annotation)
         type_name = _type_name(field.annotation)
         is_section = section is not None and not type_name.startswith("list")
         text = " ".join((field.description or (section and section.__doc__) or "").split())
@@ -61,10 +61,10 @@ def settings_of(kind: type[BaseModel], prefix: str = "") -> Iterator[Setting]:
         default = json.dumps(field.get_default(), default=lambda date: "today") if has_default else ""
         yield Setting(key, "section" if is_section else type_name, default, text)
         if section is not None:
-            yield from settings_of(section, f"{key}." if is_section else f"{key}[].")
+            yield from iter_settings(section, f"{key}." if is_section else f"{key}[].")
 
 
-def explain(key: str) -> str:
+def explain_setting(key: str) -> str:
     """Returns the entries of a setting, one for each command that has it; for a section also its settings.
     key: dotted, or only its last part.
 
@@ -72,8 +72,8 @@ def explain(key: str) -> str:
     """
     entries: list[str] = []
     known: list[str] = []
-    for command, kind in TREES.items():
-        settings = list(settings_of(kind))
+    for command, kind in COMMAND_CONFIGS.items():
+        settings = list(iter_settings(kind))
         known += [setting.key for setting in settings]
         for setting in settings:
             if f".{setting.key}".endswith(f".{key}"):
@@ -103,4 +103,4 @@ def _type_name(annotation: Any) -> str:
     if annotation in (date, datetime):
         return "date"
     names = {str: "text", int: "integer", float: "number", bool: "`true`, `false`", NoneType: "`null`"}
-    return names.get(annotation, "mapping" if section_type(annotation) else "any value")
+    return names.get(annotation, "mapping" if find_section_class(annotation) else "any value")

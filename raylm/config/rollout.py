@@ -7,11 +7,11 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, Field, field_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.data import as_list, as_path
+from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.engine import check_engine_keys
 from raylm.errors import ConfigError
 
-RESERVED = {
+_RESERVED_ENGINE_ARGS = {
     "model": "model.path",
     "revision": "model.revision",
     "max_model_len": "data.max_seq_len",
@@ -42,7 +42,9 @@ class RewardConfig(BaseConfig):
         return ":" in self.path and "://" not in self.path
 
 
-Rewards = Annotated[tuple[Annotated[RewardConfig, BeforeValidator(as_path)], ...], BeforeValidator(as_list)]
+RewardSources = Annotated[
+    tuple[Annotated[RewardConfig, BeforeValidator(wrap_path_in_section)], ...], BeforeValidator(wrap_in_list)
+]
 
 
 def _is_file(path: str) -> bool:
@@ -54,7 +56,7 @@ class RolloutConfig(BaseConfig):
     objectives, only answers to `data.eval` are generated: their mean reward is `eval/reward` (docs/evaluation.md).
     There is no `top_p`, `top_k` or `min_p`, because training needs the probabilities of the full distribution."""
 
-    rewards: Rewards = ()
+    rewards: RewardSources = ()
     """Functions and reward models that rate the answers: a path, or a list of paths and mappings with `path` and
     `weight`. The reward of an answer is the weighted sum. Only `online_distill` works without rewards."""
     num_generations: int = Field(8, ge=1)
@@ -131,7 +133,7 @@ class RolloutConfig(BaseConfig):
         return isinstance(self.environment, str) and self.environment.startswith(("ws://", "wss://"))
 
     @property
-    def program_paths(self) -> tuple[str, ...]:
+    def code_paths(self) -> tuple[str, ...]:
         """The functions or the class of `agent` or `environment`. Empty for a command and for a server."""
         program = self.agent or self.environment
         if not program or self.is_command or self.is_remote:
@@ -149,7 +151,7 @@ class RolloutConfig(BaseConfig):
     @classmethod
     def check_engine(cls, value: dict[str, Any]) -> dict[str, Any]:
         try:
-            check_engine_keys(value, RESERVED)
+            check_engine_keys(value, _RESERVED_ENGINE_ARGS)
         except ConfigError as error:
             raise ValueError(str(error).rstrip(".")) from None
         return value

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig
-from raylm.config.load import section_at
+from raylm.config.load import find_section
 from raylm.config.train import TrainConfig
 
 KINDS = ("choice", "uniform", "loguniform", "integers", "log_integers", "suggested")
@@ -30,7 +30,7 @@ IntegerRange = Annotated[tuple[int, int], BeforeValidator(_as_range)]
 Values = Annotated[tuple[Any, ...] | None, BeforeValidator(_as_values)]
 
 
-def flat_overrides(value: object, prefix: str = "") -> object:
+def flatten_overrides(value: object, prefix: str = "") -> object:
     """Returns sections of a training configuration as dotted keys. Mappings such as `optimizer.learning_rates` are
     values."""
     if not isinstance(value, dict):
@@ -38,8 +38,8 @@ def flat_overrides(value: object, prefix: str = "") -> object:
     flat: dict[str, object] = {}
     for name, inner in value.items():
         key = f"{prefix}{name}"
-        if isinstance(inner, dict) and inner and section_at(TrainConfig, key) is not None:
-            inner_keys = flat_overrides(inner, f"{key}.")
+        if isinstance(inner, dict) and inner and find_section(TrainConfig, key) is not None:
+            inner_keys = flatten_overrides(inner, f"{key}.")
             assert isinstance(inner_keys, dict)
             flat |= inner_keys
         else:
@@ -47,7 +47,7 @@ def flat_overrides(value: object, prefix: str = "") -> object:
     return flat
 
 
-Overrides = Annotated[dict[str, Any], BeforeValidator(flat_overrides)]
+DottedSettings = Annotated[dict[str, Any], BeforeValidator(flatten_overrides)]
 
 
 class DimensionConfig(BaseConfig):
@@ -68,7 +68,7 @@ class DimensionConfig(BaseConfig):
     """Use the range that raylm suggests for the chosen optimizer. Only for `optimizer.learning_rate`."""
     points: Annotated[int, Field(ge=2)] | None = None
     """Number of values that a grid search takes from a range, ends included."""
-    when: Overrides = {}
+    when: DottedSettings = {}
     """Use this dimension only if other settings have these values: key -> value or list of values."""
 
     @model_validator(mode="after")
@@ -142,4 +142,4 @@ def _as_alternatives(value: object) -> object:
 
 
 Alternatives = Annotated[tuple[DimensionConfig, ...], Field(min_length=1), BeforeValidator(_as_alternatives)]
-Space = Annotated[dict[str, Alternatives], BeforeValidator(flat_overrides)]
+Space = Annotated[dict[str, Alternatives], BeforeValidator(flatten_overrides)]

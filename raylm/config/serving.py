@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.data import as_list
+from raylm.config.data import wrap_in_list
 from raylm.config.limits import LimitsConfig
 from raylm.config.load import Overrides, load_config
 from raylm.config.speculative import SpeculationConfig
@@ -22,7 +22,7 @@ def _absolute(address: str) -> str:
     return address if "://" in address else os.path.abspath(os.path.expanduser(address))
 
 
-Address = Annotated[Location, Field(min_length=1), AfterValidator(_absolute)]
+AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(_absolute)]
 Bounds = tuple[Annotated[int, Field(ge=0)], Count]
 
 
@@ -65,19 +65,19 @@ class ModelArgs(BaseConfig):
     template if that is unambiguous (docs/serving.md)."""
     speculation: SpeculationConfig | None = None
     """Speculative decoding: the method, and a draft model if the method needs one (docs/speculative-decoding.md)."""
-    adapter: Address | None = None
+    adapter: AbsoluteLocation | None = None
     """One LoRA adapter to serve in addition to the model: a PEFT adapter folder or its address (s3://, gs://, …).
     Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
-    adapters: Address | None = None
+    adapters: AbsoluteLocation | None = None
     """Folder or address (s3://, gs://, …) that contains PEFT adapter folders. Each is served under its name."""
     max_loras: int = Field(8, ge=1)
     """Maximum number of adapters in the memory of an engine. The least recently used one is replaced."""
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """Maximum rank of an adapter. Default: the highest rank among the adapters that exist at the start, else 64."""
-    record: Address | None = None
+    record: AbsoluteLocation | None = None
     """Folder in which the replicas record chats and the feedback on them (docs/feedback.md). With a YAML list of API
     keys, only those of keys with `record: true`. Default: nothing is recorded."""
-    record_filter: Address | None = None
+    record_filter: AbsoluteLocation | None = None
     """Your own function, as `file.py:name`. It gets a copy of each record before it is written, and returns it with
     other values, or None to drop it."""
     share_prefix_cache: bool = False
@@ -132,7 +132,7 @@ class ServeArgs(ModelArgs):
     gateway: Literal["auto", "always"] = "auto"
     """Separate process that receives requests and forwards them to the engines. `auto` starts it if it is needed: with
     several models, or limits that apply to several replicas together."""
-    api_key_file: Literal["none"] | Address | None = None
+    api_key_file: Literal["none"] | AbsoluteLocation | None = None
     """File with the API key that clients must send as a bearer token (except for health checks and the chat page), or a
     YAML list of several keys with their limits. Default: the key in the environment variable VLLM_API_KEY, if set.
     `none`: no key, also in an upgrade of a server that had one."""
@@ -175,15 +175,15 @@ class ServeConfig(ServeArgs):
     """Process that listens on the port: `haproxy` (sends requests directly to the replicas) or `python` (Ray Serve's
     proxy). `auto` selects HAProxy if it is installed and can reach the replicas: on a single node, or if `host` is not
     a loopback address."""
-    tls_cert_file: Address | None = None
+    tls_cert_file: AbsoluteLocation | None = None
     """Certificate chain (PEM) for HTTPS. Needs the Python proxy, because Ray's HAProxy does not support TLS."""
-    tls_key_file: Address | None = None
+    tls_key_file: AbsoluteLocation | None = None
     """Private key (PEM, without passphrase) of the certificate."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
     start_timeout_s: float = Field(600.0, gt=0)
     """Maximum time in seconds until the server answers."""
-    drop_names: Annotated[list[str], BeforeValidator(as_list)] = []
+    drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
     """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
 
     @model_validator(mode="after")
@@ -195,7 +195,7 @@ class ServeConfig(ServeArgs):
         return self
 
 
-def load_server(source: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()) -> ServeConfig:
+def load_serve_config(source: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()) -> ServeConfig:
     """Returns the configuration of a server.
 
     source: a model, or a source that `load_config` accepts. Raises ConfigError.

@@ -5,17 +5,17 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.metrics import default_mode
-from raylm.config.search_space import Overrides, Space
+from raylm.config.metrics import infer_metric_mode
+from raylm.config.search_space import DottedSettings, Space
 
-RATE_KEY = "optimizer.learning_rate"
+LEARNING_RATE_KEY = "optimizer.learning_rate"
 """The setting for which the optimizer table suggests a range."""
 
 
 def _with_mode(values: Any) -> Any:
     """Adds the default of `mode`, which depends on `metric`."""
     has_metric = isinstance(values, dict) and isinstance(values.get("metric"), str)
-    return {"mode": default_mode(values["metric"]), **values} if has_metric else values
+    return {"mode": infer_metric_mode(values["metric"]), **values} if has_metric else values
 
 
 def _by_name(value: object) -> object:
@@ -92,7 +92,7 @@ class SweepConfig(BaseConfig):
 
     base: Location | dict[str, Any]
     """Training configuration that all trials share: a YAML file or a mapping."""
-    set: Overrides = {}
+    set: DottedSettings = {}
     """Overrides of the base, by dotted key. On the command line, `key=value` is enough."""
     dir: Location = Field("runs/sweep", min_length=1)
     """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it."""
@@ -144,6 +144,6 @@ class SweepConfig(BaseConfig):
                 raise ValueError(
                     f"space.{key}: alternatives after one without `when` are never used. Move that one to the end"
                 )
-            if key != RATE_KEY and any(dimension.suggested for dimension in alternatives):
-                raise ValueError(f"space.{key}: suggested is only for {RATE_KEY}. Use a choice or a range")
+            if key != LEARNING_RATE_KEY and any(dimension.suggested for dimension in alternatives):
+                raise ValueError(f"space.{key}: suggested is only for {LEARNING_RATE_KEY}. Use a choice or a range")
         return self

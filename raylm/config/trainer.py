@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.metrics import default_mode
+from raylm.config.metrics import infer_metric_mode
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
@@ -306,7 +306,7 @@ class CheckpointConfig(BaseConfig):
     def score(self, metrics: Mapping[str, float]) -> float | None:
         """Returns the value of `metric`, with the opposite sign if a higher value is better. None if it is missing."""
         value = metrics.get(self.metric)
-        is_maximized = (self.mode or default_mode(self.metric)) == "max"
+        is_maximized = (self.mode or infer_metric_mode(self.metric)) == "max"
         return -value if value is not None and is_maximized else value
 
 

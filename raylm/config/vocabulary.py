@@ -55,6 +55,6 @@ class VocabularyConfig(BaseConfig):
         return self
 
     @property
-    def model_section(self) -> ModelConfig:
+    def base_model_config(self) -> ModelConfig:
         """The model as a `model` section."""
         return ModelConfig(path=self.model, revision=self.revision, trust_remote_code=self.trust_remote_code)

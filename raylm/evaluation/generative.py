@@ -10,7 +10,7 @@ from typing import Any
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.generate import GenerateConfig
-from raylm.config.rollout import Rewards, RolloutConfig
+from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.readers import read_rows
 from raylm.data.templates.reasoning import ReasoningMarkers, get_final_answer
@@ -75,7 +75,7 @@ def check_server_supports_task(
     send_trial_request(config, address, _for_engine(task), _rows_of(questions))
 
 
-def check_task_rewards(rewards: Rewards, row: str, *, has_server: bool) -> PromptUse:
+def check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -> PromptUse:
     """Raises ConfigError for reward functions that cannot be loaded or need arguments that they would not get, and
     ModelError for models that are no reward models. row: see Question. has_server: whether a server answers.
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm import errors
-from raylm.config.engine import check_engine_keys, gpus_of_engine
+from raylm.config.engine import check_engine_keys, count_engine_gpus
 from raylm.config.generate import GenerateConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.prompts import warn_about_unused_content
@@ -162,7 +162,7 @@ def _answer_batches(
     ray: Any, config: GenerateConfig, folder: str, files: Sequence[SourceFile], answers: ResultLog
 ) -> Iterator[dict[str, Any]]:
     """Yields the batches of `Answerer.answer`, in the order in which they are ready."""
-    gpus = gpus_of_engine(config.engine)
+    gpus = count_engine_gpus(config.engine)
     use_gpu = has_gpus(ray.cluster_resources().get("GPU", 0), config)
     warn_if_change_is_lost(folder, config.dtype, use_gpu=use_gpu)
     environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
@@ -203,7 +203,7 @@ def has_gpus(available: float, config: GenerateConfig) -> bool:
 
     Raises ConfigError if it has too few GPUs.
     """
-    each = gpus_of_engine(config.engine)
+    each = count_engine_gpus(config.engine)
     needed = config.num_replicas * each
     if 0 < available < needed:
         raise ConfigError(

@@ -65,7 +65,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         POLICY,
         config.model,
         max_seq_len=config.data.max_seq_len,
-        row_tokens=config.row_tokens * config.training.micro_batch_size,
+        row_tokens=config.packed_length * config.training.micro_batch_size,
         scores=config.objective.spec.scores,
         packs_sequences=always_packs or config.data.packing or config.training.micro_batch_size > 1,
         shares_prompts=has_groups,

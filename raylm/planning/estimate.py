@@ -127,7 +127,9 @@ def plan_training(
         rate = utilization * peak / flops
         rate_source = f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
     limit, limit_source = _find_memory_limit(device, workers, memory_gib)
-    micro_batch_tokens = config.training.micro_batch_size * config.row_tokens // config.training.sequence_parallel_size
+    micro_batch_tokens = (
+        config.training.micro_batch_size * config.packed_length // config.training.sequence_parallel_size
+    )
     mean_length = round(data.table.lengths.sum() / max(1, len(data.table.lengths)))
     memory = estimate_memory_by_strategy(
         module,

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import nn
 
-from raylm.config.deepspeed import deepspeed_config
+from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig, FsdpConfig
@@ -124,7 +124,7 @@ def estimate_memory_by_strategy(
     blocks = list(get_decoder_blocks(module.model))
     with_zero = config if config.strategy == "deepspeed" else _replace_strategy(config, "deepspeed", {})
     hidden_size = module.model.config.get_text_config().hidden_size
-    zero_settings = deepspeed_config(with_zero, hidden_size=hidden_size)["zero_optimization"]
+    zero_settings = build_deepspeed_config(with_zero, hidden_size=hidden_size)["zero_optimization"]
 
     @cache
     def trace(scattered: bool, accumulated: bool, converted: bool) -> TracedMemory:

@@ -44,7 +44,7 @@ def build_step_batches(
     answer_of, first = index_rollouts(rows)
     rewards = rows["reward"].to_numpy()[first].reshape(len(pc.unique(rows["group"])), -1)  # (prompts, samples)
     counts = np.array([int(mask.sum()) for mask in masks])
-    capacity = config.row_tokens * config.training.micro_batch_size
+    capacity = config.packed_length * config.training.micro_batch_size
     advantages = None
     if is_pairs:
         last = np.append(first[1:], rows.num_rows) - 1  # the sequence with the end of each answer

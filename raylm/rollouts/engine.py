@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import uuid4
 
-from raylm.config.engine import gpus_of_engine
+from raylm.config.engine import count_engine_gpus
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.templates.reasoning import CompletionReader
@@ -110,7 +110,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
         environment |= {"OMP_NUM_THREADS": str(os.cpu_count() or 1), "OMP_WAIT_POLICY": "PASSIVE"}
     actor = ray.remote(
         num_cpus=0,
-        num_gpus=gpus_of_engine(options) * gpu_fraction if use_gpu else 0,
+        num_gpus=count_engine_gpus(options) * gpu_fraction if use_gpu else 0,
         max_restarts=config.cluster.max_failures,
         max_task_retries=config.cluster.max_failures,
         max_concurrency=_MAX_CONCURRENCY,

@@ -4,7 +4,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raylm.config.engine import gpus_of_engine, spans_nodes
+from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server, warn_if_open
@@ -109,7 +109,7 @@ def _deployment(replica: type, model: PlannedModel) -> Any:
     if gpus and spans_nodes(args.engine):
         # The engine's ranks are actors with one GPU each: the first on the replica's node, the others on as few nodes
         # as possible.
-        ranks = [{"GPU": 1}] * (gpus_of_engine(args.engine) - 1)
+        ranks = [{"GPU": 1}] * (count_engine_gpus(args.engine) - 1)
         options["placement_group_bundles"] = [{"CPU": args.num_cpus, "GPU": 1}, *ranks]
         options["placement_group_strategy"] = "PACK"
         gpus = 0

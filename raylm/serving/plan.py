@@ -18,7 +18,7 @@ from typing import Any
 from pydantic import Field
 
 from raylm.config.base import BaseConfig
-from raylm.config.engine import check_engine_keys, gpus_of_engine
+from raylm.config.engine import check_engine_keys, count_engine_gpus
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.precision import warn_if_change_is_lost
@@ -228,7 +228,7 @@ def _plan_model(entry: ModelArgs, guard: AdmissionSettings | None, has_gpus: boo
     folder = resolve_model_folder(entry.model)
     check_servable_model(entry, folder)
     warn_about_model(entry, folder)
-    num_gpus = float(gpus_of_engine(entry.engine) * has_gpus if entry.num_gpus == "auto" else entry.num_gpus)
+    num_gpus = float(count_engine_gpus(entry.engine) * has_gpus if entry.num_gpus == "auto" else entry.num_gpus)
     check_quantization(entry.model, folder, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if num_gpus == 0:

@@ -6,7 +6,7 @@ package, so most errors are raised within a second. `check_device` runs after Ra
 
 from dataclasses import replace
 
-from raylm.config.deepspeed import deepspeed_config
+from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, DataError, suggest_name
 from raylm.runs.run_dir import check_run_dir
@@ -39,7 +39,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     if config.training.compile:
         check_compiler()
     if config.training.strategy == "deepspeed":
-        deepspeed_config(config, hidden_size=model_config.get_text_config().hidden_size)
+        build_deepspeed_config(config, hidden_size=model_config.get_text_config().hidden_size)
     has_tools = False
     if config.rollout:
         from raylm.rollouts.rewards import check_rewards

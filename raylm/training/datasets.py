@@ -151,7 +151,7 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
         sizes=np.bincount(sample.table.weights.sources, minlength=len(section.train)).tolist(),
         folder=Path(config.run.dir),
         seed=config.run.seed,
-        max_seq_len=config.row_tokens,
+        max_seq_len=config.packed_length,
         global_batch_size=training.global_batch_size,
         num_steps=training.max_steps,
         steps_per_epoch=steps_per_epoch if is_known else (training.max_steps,),
@@ -225,7 +225,7 @@ def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
             raise DataError(where, "no row can be used.", "Remove it, or check data.max_rows.")
         epoch = plan_epoch(
             lengths[sequences],
-            max_seq_len=config.row_tokens,
+            max_seq_len=config.packed_length,
             packing=section.packing,
             shuffle=False,
             seed=0,
@@ -240,7 +240,7 @@ def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights)
     each."""
     return plan_run(
         lengths,
-        max_seq_len=config.row_tokens,
+        max_seq_len=config.packed_length,
         packing=config.data.packing and not config.objective.is_online,  # a row is a prompt
         shuffle=config.data.shuffle,
         seed=config.run.seed,
@@ -306,7 +306,7 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tupl
     weights = replace(weights, sources=weights.sources[chosen])
     epoch = plan_epoch(
         lengths,
-        max_seq_len=config.row_tokens,
+        max_seq_len=config.packed_length,
         packing=config.data.packing,
         shuffle=config.data.shuffle,
         seed=config.run.seed,

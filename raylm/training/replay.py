@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flat_settings
+from raylm.config.base import flatten_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
@@ -150,8 +150,8 @@ def _redirect(config: TrainConfig, run: RunDir, folder: Path, resume: str | None
 
 
 def _overridden(before: TrainConfig, now: TrainConfig) -> list[str]:
-    old = flat_settings(before)
-    new = flat_settings(now)
+    old = flatten_settings(before)
+    new = flatten_settings(now)
     return [f"{key} was {old.get(key)} and is now {value}" for key, value in new.items() if old.get(key) != value]
 
 

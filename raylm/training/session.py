@@ -23,7 +23,7 @@ from raylm.config.data import SourceConfig
 from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, PAIRS, PROMPTS, ROW_KINDS, SUPERVISED
 from raylm.config.rollout import RolloutConfig
-from raylm.config.search_space import flat_overrides
+from raylm.config.search_space import flatten_overrides
 from raylm.config.train import TrainConfig
 from raylm.data.batching.packing import pack_best_fit
 from raylm.data.batching.reader import BatchIndices
@@ -382,7 +382,7 @@ class Session:
 
 def _read_settings(model: str | Path, settings: Mapping[str, Any]) -> tuple[TrainConfig, RolloutConfig]:
     """Returns the configuration of the workers, and that of the engines. Raises ConfigError."""
-    flat = flat_overrides(dict(settings))
+    flat = flatten_overrides(dict(settings))
     assert isinstance(flat, dict)
     engines = {key.removeprefix("rollout."): value for key, value in flat.items() if key.startswith("rollout.")}
     others = {key: value for key, value in flat.items() if not key.startswith("rollout.")}

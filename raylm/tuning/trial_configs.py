@@ -11,10 +11,10 @@ from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flat_settings, read_scalars
+from raylm.config.base import flatten_settings, read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
 from raylm.config.migration import refuse_other_tool
-from raylm.config.search_space import flat_overrides
+from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
@@ -69,7 +69,7 @@ class TrialConfigs:
         self._base_name = f"base {config.base}" if isinstance(config.base, str) else "base"
         self.config = inline_base(config)
         self.sweep_dir = sweep_dir
-        self._base: dict[str, Any] = flat_overrides(self.config.base)  # type: ignore[assignment]
+        self._base: dict[str, Any] = flatten_overrides(self.config.base)  # type: ignore[assignment]
         self._checked_settings: set[str] = set()
         state = read_journal(sweep_dir)
         self.until = state.until if state.trials and state.until else time.time()
@@ -77,11 +77,11 @@ class TrialConfigs:
         self._check_keys()
         first_config = self._build_first_config()
         self.base_settings = {
-            key: value for key, value in flat_settings(first_config).items() if key not in self.config.space
+            key: value for key, value in flatten_settings(first_config).items() if key not in self.config.space
         }
         """Flat settings of the base and `set`. They apply if the space gives a setting no value."""
         with suppress(ConfigError):  # the base may be valid only with the space
-            self.base_settings = flat_settings(load_config(TrainConfig, self._base, self.config.set))
+            self.base_settings = flatten_settings(load_config(TrainConfig, self._base, self.config.set))
         self.metric = self.config.metric or ("eval/loss" if first_config.data.has_evaluation else "train/loss")
         """Metric by which trials are compared."""
         _check_metric(self.metric, first_config)

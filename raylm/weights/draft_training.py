@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.config.draft import DistillConfig
+from raylm.config.draft import DistillDraftConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
@@ -65,7 +65,7 @@ class DistillResult:
     """Command that serves the target model with the draft."""
 
 
-def run_distillation(config: DistillConfig) -> DistillResult:
+def run_distillation(config: DistillDraftConfig) -> DistillResult:
     """Creates, trains and measures a draft. Raises RaylmError, if possible before a model is loaded."""
     output = Path(config.output).expanduser().resolve()
     target = resolve_model_folder(config.model)
@@ -149,7 +149,7 @@ def _conversation(row: dict[str, Any], messages: Sequence[Any]) -> dict[str, Any
     return {"messages": list(messages), **({"tools": row["tools"]} if row.get("tools") else {})}
 
 
-def _choose_layers(config: DistillConfig, model_config: Any) -> tuple[int, ...]:
+def _choose_layers(config: DistillDraftConfig, model_config: Any) -> tuple[int, ...]:
     total = model_config.get_text_config().num_hidden_layers
     count = config.num_layers or max(1, round(total / 8))
     if count > total:
@@ -167,7 +167,7 @@ def _write_untrained(section: ModelConfig, layers: Sequence[int], target: Path) 
     return draft.num_parameters(), model.num_parameters()
 
 
-def _generate_rows(config: DistillConfig, work: Path) -> list[dict[str, Any]]:
+def _generate_rows(config: DistillDraftConfig, work: Path) -> list[dict[str, Any]]:
     """Generates the answers of the target model. Returns rows such as {"messages": […], "completion": …}."""
     answers = work / "completions.jsonl"
     generation = GenerateConfig(
@@ -190,7 +190,7 @@ def _generate_rows(config: DistillConfig, work: Path) -> list[dict[str, Any]]:
     return [row for row in rows if row.get("completion")]
 
 
-def _train(config: DistillConfig, rows: Sequence[dict[str, Any]], draft: str, work: Path) -> str:
+def _train(config: DistillDraftConfig, rows: Sequence[dict[str, Any]], draft: str, work: Path) -> str:
     """Trains the draft on the answers. Returns the folder of the exported model."""
     data = work / "train.jsonl"
     with data.open("w", encoding="utf-8") as file:
@@ -210,7 +210,7 @@ def _seq_len(rows: Sequence[dict[str, Any]], draft: str) -> int:
     return wanted if limit is None else min(wanted, limit)
 
 
-def _train_config(config: DistillConfig, draft: str, data: str, work: Path, *, max_seq_len: int) -> Any:
+def _train_config(config: DistillDraftConfig, draft: str, data: str, work: Path, *, max_seq_len: int) -> Any:
     """Returns the training configuration."""
     tree: dict[str, Any] = {
         "model": {"path": draft},
@@ -225,7 +225,7 @@ def _train_config(config: DistillConfig, draft: str, data: str, work: Path, *, m
 
 
 def _measure(
-    ray: Any, config: DistillConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None = None
+    ray: Any, config: DistillDraftConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None = None
 ) -> tuple[list[list[int]], dict[str, Any], float]:
     """Answers prompts in a new process. Returns the token ids of the answers, the acceptance of draft tokens, and the
     seconds per token for a few prompts that are answered one at a time."""
@@ -245,7 +245,7 @@ def _measure(
 
 
 def _answer(
-    config: DistillConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None, use_gpu: bool
+    config: DistillDraftConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None, use_gpu: bool
 ) -> tuple[list[list[int]], dict[str, Any], float]:
     import time
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raylm.config.deepspeed import deepspeed_config
+from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -35,7 +35,7 @@ FROM_ANOTHER_TRAINER = {
 def _built(own: Any, *overrides: str) -> dict[str, Any]:
     settings = ["training.micro_batch_size=2", "cluster.num_workers=2", *overrides]
     config = load_config(TrainConfig, {**BASE, "deepspeed.config": own}, settings)
-    return deepspeed_config(config, hidden_size=4096)
+    return build_deepspeed_config(config, hidden_size=4096)
 
 
 def test_values_that_are_auto_come_from_raylm_and_others_are_passed_on(tmp_path: Path) -> None:

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raylm.config.load import check_key, field_at, load_config
-from raylm.config.migration import SETTING, TOOLS, advice_by_key, page_of, rows_of
+from raylm.config.load import check_key, find_field, load_config
+from raylm.config.migration import SETTING, TOOLS, get_page_path, read_advice_by_key, read_tool_table
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -40,7 +40,7 @@ def test_every_key_of_a_file_is_in_one_of_the_two_lists(tool: str, text: str, tm
     assert f"is a configuration of {tool}." in first
     assert [line.split()[0] for line in translated] == list(yaml.safe_load(text))
     assert unknown == "Not known: kernels, train, plugins, 7."
-    assert last.startswith(page_of(tool))
+    assert last.startswith(get_page_path(tool))
 
 
 @pytest.mark.parametrize("override", ["run.dir=a", "model.path=m", "data.train=a", "optimizer.learning_rate=1e-4"])
@@ -71,11 +71,11 @@ def test_the_base_of_a_sweep_is_recognized_too(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("tool", TOOLS)
 def test_each_key_has_one_row_with_valid_settings(tool: str) -> None:
-    rows = rows_of(tool)
-    assert sum(len(keys.split(", ")) for keys in rows) == len(advice_by_key(tool))
+    rows = read_tool_table(tool)
+    assert sum(len(keys.split(", ")) for keys in rows) == len(read_advice_by_key(tool))
     for keys, advice in rows.items():
         for setting, value in SETTING.findall(advice):
-            assert field_at(TrainConfig, setting), f"{keys}: {setting}"
+            assert find_field(TrainConfig, setting), f"{keys}: {setting}"
             if value not in ("", "FILE"):
                 check_key(TrainConfig, setting, keys, yaml.safe_load(value))
 
@@ -83,9 +83,9 @@ def test_each_key_has_one_row_with_valid_settings(tool: str) -> None:
 @pytest.mark.parametrize("tool", TOOLS)
 def test_the_only_table_of_a_page_is_that_of_the_message(tool: str, request: pytest.FixtureRequest) -> None:
     table = f"| {tool} | raylm |\n|---|---|\n"
-    for keys, advice in rows_of(tool).items():
+    for keys, advice in read_tool_table(tool).items():
         table += f"| `{keys.replace(', ', '`, `')}` | {advice} |\n"
-    page = ROOT / page_of(tool)
+    page = ROOT / get_page_path(tool)
     if request.config.getoption("--write-docs"):
         page.write_text(TABLE.sub(table, page.read_text(encoding="utf-8"), count=1), encoding="utf-8")
     tables = [match[0] for match in TABLE.finditer(page.read_text(encoding="utf-8"))]

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raylm.config.load import load_config
-from raylm.config.reference import TREES, explain, settings_of
+from raylm.config.reference import COMMAND_CONFIGS, explain_setting, iter_settings
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
@@ -19,10 +19,10 @@ def reference() -> str:
         "",
         "Generated from the docstrings in [raylm/config](../raylm/config). `raylm config explain KEY` prints an entry.",
     ]
-    for command, kind in TREES.items():
+    for command, kind in COMMAND_CONFIGS.items():
         lines += ["", f"## `raylm {command}`"]
         sections: dict[str, list[str]] = {}
-        for setting in settings_of(kind):
+        for setting in iter_settings(kind):
             parent, _, name = setting.key.rpartition(".")
             cells = (f"`{name}`", setting.type, f"`{setting.default}`" if setting.default else "required", setting.text)
             if setting.type != "section":
@@ -41,16 +41,23 @@ def test_the_page_is_current(request: pytest.FixtureRequest) -> None:
 
 
 def test_every_setting_has_a_description() -> None:
-    missing = {f"{command}: {one.key}" for command, kind in TREES.items() for one in settings_of(kind) if not one.text}
+    missing = {
+        f"{command}: {one.key}"
+        for command, kind in COMMAND_CONFIGS.items()
+        for one in iter_settings(kind)
+        if not one.text
+    }
     assert missing == set()
 
 
 def test_a_setting_is_explained() -> None:
-    assert explain("optimizer.learning_rate").startswith("optimizer.learning_rate (raylm train): number, default 2e-05")
-    assert explain("learning_rate").startswith("optimizer.learning_rate (raylm train)")
-    assert "fsdp.shard_size" in explain("fsdp")
+    assert explain_setting("optimizer.learning_rate").startswith(
+        "optimizer.learning_rate (raylm train): number, default 2e-05"
+    )
+    assert explain_setting("learning_rate").startswith("optimizer.learning_rate (raylm train)")
+    assert "fsdp.shard_size" in explain_setting("fsdp")
     with pytest.raises(ConfigError, match=r"Did you mean optimizer\.learning_rate\?"):
-        explain("optimizer.learning_rat")
+        explain_setting("optimizer.learning_rat")
 
 
 @pytest.mark.parametrize(

@@ -137,12 +137,12 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
             == 2 * len(pairs_of_batch.digests)
             == 2 * len(pairs_of_batch.margins_or_labels)
         )
-        assert sum(map(len, pairs_of_batch.input_ids)) <= 2 * config.row_tokens
+        assert sum(map(len, pairs_of_batch.input_ids)) <= 2 * config.packed_length
         found |= dict(zip(pairs_of_batch.digests.tolist(), pairs_of_batch.margins_or_labels.tolist(), strict=True))
     assert 8 <= len(found) < 40
     assert {int(value) for value in found.values()} == {store.rows[place] for place in plan.find_used_sequences()}
     known = np.array(sorted(found)[:3], np.uint64)
-    batches = iter_missing_batches(store, plan, known, row_tokens=config.row_tokens)
+    batches = iter_missing_batches(store, plan, known, row_tokens=config.packed_length)
     assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]
 
     own, shared = reference_caches(config, RunDir(tmp_path))

@@ -14,9 +14,9 @@ from pydantic import BaseModel
 from safetensors.torch import load_file, save_file
 
 import raylm
-from raylm.config.base import BaseConfig, types_in
-from raylm.config.load import load_config, section_type
-from raylm.config.reference import TREES
+from raylm.config.base import BaseConfig, collect_types
+from raylm.config.load import find_section_class, load_config
+from raylm.config.reference import COMMAND_CONFIGS
 from raylm.config.serving import ServeConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import ReadOptions
@@ -178,7 +178,7 @@ def identity_of_results(command: str, settings: dict[str, Any], monkeypatch: pyt
     monkeypatch.setattr(ResultLog, "__init__", stop)
     run: Callable[..., Any] = getattr(raylm, command)
     with pytest.raises(_Opened) as opened:
-        run(load_config(TREES[command], settings))
+        run(load_config(COMMAND_CONFIGS[command], settings))
     return opened.value.args[0]
 
 
@@ -335,8 +335,8 @@ def test_a_large_file_is_read_again_if_a_copy_has_kept_its_time(
 def settings_that_name_content(section: type[BaseModel], prefix: str = "") -> Iterator[str]:
     """Yields the dotted keys whose type or description is that of a file, folder or address."""
     for name, setting in section.model_fields.items():
-        inner = section_type(setting.annotation)
-        types = types_in(setting.annotation)
+        inner = find_section_class(setting.annotation)
+        types = collect_types(setting.annotation)
         words = f"{name.replace('_', ' ')} {setting.description}"
         is_location = "_expand" in f"{setting.annotation} {setting.metadata}"
         if inner and types.isdisjoint((list, tuple)):
@@ -351,7 +351,7 @@ def settings_that_name_content(section: type[BaseModel], prefix: str = "") -> It
 def test_each_setting_that_names_content_has_a_row(command: str) -> None:
     known = {row.setting for row in ROWS if row.command == command}
     known |= {setting for settings in WITHOUT_ROW.values() for setting in settings.split()}
-    missing = set(settings_that_name_content(TREES[command])) - known
+    missing = set(settings_that_name_content(COMMAND_CONFIGS[command])) - known
     assert not missing, (
         "Pass them to raylm.runs.fingerprint.fingerprint_content, and add them to ROWS. Or add them to WITHOUT_ROW."
     )

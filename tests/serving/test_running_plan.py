@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from raylm.config.serving import ServeArgs, ServeConfig, load_server
+from raylm.config.serving import ServeArgs, ServeConfig, load_serve_config
 from raylm.errors import ServingError
 from raylm.serving import build_app, revisions
 from raylm.serving.application import _deployment, build_application
@@ -77,7 +77,7 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
         roll_back()
     assert revisions.revisions() == stored
     assert describe_deployment().models == [["m"], ["other"]]
-    plan_deployment(load_server(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
+    plan_deployment(load_serve_config(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
 
 
 def test_after_a_failed_upgrade_the_replicas_that_answer_count(url: str, served_model_dir: Path, key_file: str) -> None:
@@ -140,7 +140,7 @@ def test_new_replicas_run_the_changed_filter(url: str, served_model_dir: Path, t
     traffic = tmp_path / "traffic"
     settings = {"model": str(served_model_dir), "name": "m", "kv_cache_gib": 0.1, "engine": {"enforce_eager": True}}
     settings |= {"record": str(traffic), "record_filter": f"{tmp_path}/privacy.py:clean"}
-    config = load_server(settings)
+    config = load_serve_config(settings)
     start(build_app(ServeArgs.model_validate(settings)), "DEPLOYING")
     wait_until(lambda: find_application().status == "RUNNING", "the engine answers", timeout_s=300, interval_s=0.5)
     rules.write_text("WORD = 'Bob'\n")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raylm.config.load import parse_overrides
-from raylm.config.serving import ServeConfig, load_server
+from raylm.config.serving import ServeConfig, load_serve_config
 from raylm.errors import ServingError
 from raylm.serving.application import build_application
 from raylm.serving.plan import ServePlan, plan_server
@@ -42,9 +42,9 @@ def folder(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
 
 def config_of(command: str | dict[str, Any]) -> ServeConfig:
     if isinstance(command, dict):
-        return load_server(command)
+        return load_serve_config(command)
     model, *overrides = shlex.split(command)
-    return load_server(model, overrides)
+    return load_serve_config(model, overrides)
 
 
 def plan_of(command: str | dict[str, Any]) -> ServePlan:

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import raylm
-from raylm.config.draft import DistillConfig
+from raylm.config.draft import DistillDraftConfig
 from raylm.config.load import load_config
 from raylm.data.batching.sampler import plan_run
 from raylm.errors import ConfigError, DataError, ModelError
@@ -28,7 +28,7 @@ from tests.tiny import build_tiny_model, build_tokenizer
 )
 def test_settings_that_exclude_each_other_are_refused(keys: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
-        load_config(DistillConfig, {"model": "m", "data": "d", "output": "o", **keys})
+        load_config(DistillDraftConfig, {"model": "m", "data": "d", "output": "o", **keys})
 
 
 def test_faults_are_found_before_anything_is_written(tmp_path: Path, tiny_model_dir: Path, write_dataset: Any) -> None:
@@ -74,7 +74,7 @@ def test_prompts_that_are_measured_with_and_cut_answers_are_not_trained_on() -> 
 
 
 def test_training_takes_whole_rows_and_reaches_its_steps(tmp_path: Path, tiny_model_dir: Path) -> None:
-    config = DistillConfig.model_validate({"model": "m", "data": ["d"], "output": "o", "steps": 7})
+    config = DistillDraftConfig.model_validate({"model": "m", "data": ["d"], "output": "o", "steps": 7})
     resolved = _train_config(config, "m", "d", tmp_path, max_seq_len=900)
     assert (resolved.data.max_seq_len, resolved.data.loss_on) == (900, "last_assistant")
     lengths = np.array([5, 6])

@@ -66,7 +66,7 @@ def load_environment(config: RolloutConfig) -> Environment:
     """Imports the environment of a run. Raises ConfigError, also for a tool without types or descriptions."""
     if config.is_remote:
         return Environment(None, [])
-    loaded = [load_function(path, "rollout.environment") for path in config.program_paths]
+    loaded = [load_function(path, "rollout.environment") for path in config.code_paths]
     source: type | SimpleNamespace
     functions: Tools
     if isinstance(loaded[0], type):

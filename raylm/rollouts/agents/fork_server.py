@@ -239,7 +239,7 @@ class _LibraryRecorder:
         self._initial_modules = set(sys.modules)
         self._changed_variables: set[str] = set()
         self._modules: dict[str, ModuleType] | None = None
-        self._excluded = {_parse_package_name(path) for path in config.program_paths}
+        self._excluded = {_parse_package_name(path) for path in config.code_paths}
         recorder = self
 
         class RecordedVariables(os._Environ):  # type: ignore[type-arg]

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.base import flatten
 from raylm.config.objective import OBJECTIVES
-from raylm.config.reference import settings_of
+from raylm.config.reference import iter_settings
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError
 from raylm.runs.attempts import Attempt
@@ -253,7 +253,7 @@ def check_fingerprint(
     """
     before = flatten(earlier.identity)
     now = flatten(identity)
-    defaults = {one.key: one.default or "null" for one in settings_of(TrainConfig) if one.type != "section"}
+    defaults = {one.key: one.default or "null" for one in iter_settings(TrainConfig) if one.type != "section"}
     for name, value in OBJECTIVES[now.get("objective.name", "sft")].settings.items():
         defaults[f"objective.{name}"] = json.dumps(value)
     may_change: tuple[str, ...] = (*MAY_CHANGE, "model.path") if CONTENT in before else MAY_CHANGE

@@ -13,7 +13,7 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flat_settings
+from raylm.config.base import flatten_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
 from raylm.models.folder import locate_model, sign_card
@@ -95,7 +95,7 @@ def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[st
         yield block
     else:
         previous_settings = _select_public_settings(previous)
-        defaults = hide_folders(hide_secrets(flat_settings(attempt.load_config())))
+        defaults = hide_folders(hide_secrets(flatten_settings(attempt.load_config())))
         changed = {
             key: settings.get(key, defaults.get(key))
             for key in {**previous_settings, **settings}
@@ -114,7 +114,7 @@ def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by dotted key. A card is published, and any argument of an
     agent's command can be a secret, so only the executable and its script remain."""
     config = attempt.load_config()
-    settings: dict[str, Any] = hide_folders(hide_secrets(flat_settings(config, changed=True)))
+    settings: dict[str, Any] = hide_folders(hide_secrets(flatten_settings(config, changed=True)))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
     if attempt.is_session:
         settings = {key: value for key, value in settings.items() if key != "data.train"}

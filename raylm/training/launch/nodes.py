@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib import metadata
 
-from raylm.config.engine import gpus_of_engine
+from raylm.config.engine import count_engine_gpus
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import expand_path
 from raylm.data.sources.readers import READERS
@@ -200,7 +200,7 @@ def _divide_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, f
     than half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Raises ClusterError.
     """
     assert config.rollout is not None
-    ranks = gpus_of_engine(config.rollout.engine)
+    ranks = count_engine_gpus(config.rollout.engine)
     engines = config.rollout.num_engines
     rewards = sum(source.num_gpus for source in config.rollout.rewards)
     if gpus >= workers + engines * ranks + math.ceil(rewards):

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from raylm.config.deepspeed import deepspeed_config
+from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.data.batching.prefetch import BatchReader
@@ -216,6 +216,6 @@ def strategy_settings(config: TrainConfig, model: Any, precision: str, world_siz
     """Returns the arguments that only some strategies have: their settings, and the precision of a step."""
     if config.strategy == "deepspeed":
         hidden_size = model.config.get_text_config().hidden_size
-        settings = deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
+        settings = build_deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
         return settings, precision, BatchReader(config.model).make_blank_image_batch
     return (config.fsdp_or_default, precision) if config.strategy == "fsdp" else ()

@@ -47,7 +47,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     output = Path(config.output).expanduser()
     check_output_folder(output)
     list_files(config.corpus, "the setting corpus")
-    rows_before = read_vocab_size(config.model_section)
+    rows_before = read_vocab_size(config.base_model_config)
     folder = resolve_model_folder(config.model, config.revision)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:
@@ -73,7 +73,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     num_learned = extension.num_learned
     rows = max(rows_before, extension.num_tokens)
     logger.info("%s: added %d tokens, and %d learned from the corpus", config.model, num_given, num_learned)
-    model = load_as_stored(config.model_section)
+    model = load_as_stored(config.base_model_config)
     extend_embeddings(model, {token.id: token.parts for token in extension.added}, num_rows=rows)
     with write_model_folder(output, model.config) as scratch:
         model.save_pretrained(scratch)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raylm.config.base import flat_settings
+from raylm.config.base import flatten_settings
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
@@ -119,7 +119,7 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     assert rows["a|b<i>.json"] == ["20", "16", "3,000"]
     config = load_config(TrainConfig, finished / "config.yaml")
     assert rows["optimizer.learning_rate"] == ["0.01"]
-    assert flat_settings(config, changed=True).keys() <= rows.keys()
+    assert flatten_settings(config, changed=True).keys() <= rows.keys()
     assert dump_yaml(config) in page.text
     metas = {meta.step: meta for meta in map(read_meta, list_checkpoints(finished / "checkpoints"))}
     best = min(metas.values(), key=lambda meta: meta.eval_loss or 9)
@@ -228,13 +228,13 @@ def test_settings_as_a_list(tmp_path: Path) -> None:
     sources = ["d", {"path": "e", "weight": 2}]
     base = {"model": {"path": "m"}, "data": {"train": sources}, "training": {"method": "lora"}, "lora": {"rank": 16}}
     config = load_config(TrainConfig, base, ["optimizer.learning_rates={head: 0.1}", "training.micro_batch_size=1"])
-    assert flat_settings(config, changed=True) == {
+    assert flatten_settings(config, changed=True) == {
         "model.path": "m",
         "data.train": [{"path": "d"}, {"path": "e", "weight": 2.0}],
         "training.method": "lora",
         "optimizer.learning_rates": {"head": 0.1},
     }
-    flat = flat_settings(config)
+    flat = flatten_settings(config)
     assert (flat["lora.rank"], flat["lisa"], flat["optimizer.learning_rates"]) == (16, None, {"head": 0.1})
 
 

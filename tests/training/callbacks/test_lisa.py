@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.deepspeed import deepspeed_config
+from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import FsdpConfig, LisaConfig, OptimizerConfig
 from raylm.data.batching.batch import collate
@@ -69,7 +69,7 @@ def _section(folder: str, strategy: str, world_size: int) -> Any:
             f"cluster.num_workers={world_size}",
             "training.global_batch_size=4",
         ]
-        return deepspeed_config(make_config(Path(folder), Path("unused"), *settings), hidden_size=32)
+        return build_deepspeed_config(make_config(Path(folder), Path("unused"), *settings), hidden_size=32)
     return FsdpConfig() if strategy == "fsdp" else None
 
 

@@ -334,12 +334,12 @@ def test_a_rank_of_zero_holds_its_part_only(pool: Ranks, tiny_model_dir: Path) -
 
 
 def _held_by_zero(rank: int, world_size: int, model_dir: str) -> tuple[int, int, int, int]:
-    from raylm.config.deepspeed import deepspeed_config
+    from raylm.config.deepspeed import build_deepspeed_config
     from raylm.training.strategies.deepspeed import DeepspeedStrategy
 
     settings = ["training.strategy=deepspeed", f"cluster.num_workers={world_size}", "training.global_batch_size=2"]
     config = make_config(Path(model_dir), Path("unused"), *settings)
-    strategy = _stepped(model_dir, DeepspeedStrategy, deepspeed_config(config, hidden_size=32))
+    strategy = _stepped(model_dir, DeepspeedStrategy, build_deepspeed_config(config, hidden_size=32))
     zero = strategy._engine.optimizer
     flats = zero.fp32_partitioned_groups_flat
     shared = {part.data_ptr() for part in zero.fp16_partitioned_groups_flat}
