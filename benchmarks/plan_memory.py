@@ -104,8 +104,7 @@ def _work(options: argparse.Namespace) -> None:
     from raylm.optim.build import build_optimizer
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.step import train_step
-    from raylm.training.strategies.registry import get_strategy_class
-    from raylm.training.worker import main as worker
+    from raylm.training.strategies.registry import build_strategy
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()
@@ -142,15 +141,17 @@ def _work(options: argparse.Namespace) -> None:
     loaded = _rss_anon() - before
     module = LossModule(prepare_model(model, config))
     module.train()
-    strategy = get_strategy_class(config.strategy)(
+    strategy = build_strategy(
+        config,
         module,
         lambda trainable: build_optimizer(trainable, config.optimizer),
         device,
-        *worker.strategy_settings(config, model, "fp32", world),
+        precision="fp32",
+        world_size=world,
     )
     if config.training.method == "lisa":
         lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0)
-        strategy.train_only(lisa.names(0))
+        strategy.train_only(lisa.select_parameters(0))
     held = 0
     update = strategy.optimizer_step
 
@@ -169,7 +170,7 @@ def _work(options: argparse.Namespace) -> None:
             base = _held() - held_before
             profiler.start()
         batches = []
-        for _ in range(config.gradient_accumulation_steps()):
+        for _ in range(config.count_gradient_accumulation_steps()):
             ids = [rng.integers(0, vocabulary, options.tokens // 4).astype(np.int32) for _ in range(4)]
             batches.append(collate(ids, [np.ones(len(part), bool) for part in ids]))
         train_step(strategy, batches, max_grad_norm=1.0, precision="fp32", step=step)

@@ -57,7 +57,7 @@ def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size:
     section = config.deepspeed_or_default
     user_config = read_deepspeed_json(section.config) if isinstance(section.config, str) else section.config or {}
     _check(user_config, config)
-    accumulation = config.gradient_accumulation_steps(world_size)
+    accumulation = config.count_gradient_accumulation_steps(world_size)
     per_step = config.training.micro_batch_size * accumulation * (world_size or config.cluster.max_workers)
     zero: dict[str, Any] = {
         "stage": section.stage,
@@ -109,7 +109,7 @@ def _check(user_config: Mapping[str, Any], config: TrainConfig) -> None:
         "train_micro_batch_size_per_gpu": ("training.micro_batch_size", config.training.micro_batch_size),
         "gradient_accumulation_steps": (
             "training.global_batch_size / (training.micro_batch_size x cluster.num_workers)",
-            config.gradient_accumulation_steps(),
+            config.count_gradient_accumulation_steps(),
         ),
         "gradient_clipping": ("optimizer.max_grad_norm", optimizer.max_grad_norm),
         "zero_optimization.stage": ("deepspeed.stage", section.stage),

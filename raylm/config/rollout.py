@@ -102,7 +102,7 @@ class RolloutConfig(BaseConfig):
     started, unless `data.eval` needs one."""
 
     @property
-    def converses(self) -> bool:
+    def is_multi_turn(self) -> bool:
         """Whether a program talks to the model."""
         return bool(self.environment or self.agent)
 

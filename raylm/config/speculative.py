@@ -68,7 +68,7 @@ class SpeculationConfig(BaseConfig):
 
     @model_validator(mode="after")
     def check_settings(self) -> Self:
-        needs_model = self.row.needs_model
+        needs_model = self.spec.needs_model
         if needs_model and self.model is None:
             raise ValueError(f"method={self.method} needs model. Set speculation.model to its folder or hub id")
         if not needs_model and self.model is not None:
@@ -82,22 +82,22 @@ class SpeculationConfig(BaseConfig):
         return self
 
     @property
-    def row(self) -> SpeculationSpec:
+    def spec(self) -> SpeculationSpec:
         """Properties of the method."""
         return SPECULATION_METHODS[self.method]
 
     @property
     def num_tokens(self) -> int:
         """Number of tokens proposed per step."""
-        return self.num_speculative_tokens or self.row.num_speculative_tokens
+        return self.num_speculative_tokens or self.spec.num_speculative_tokens
 
-    def limit(self, *, use_gpu: bool) -> int | None:
+    def resolve_off_above(self, *, use_gpu: bool) -> int | None:
         """Returns `off_above` with `auto` resolved; None if speculation never stops."""
         if self.off_above != "auto":
             return self.off_above
         return None if use_gpu else OFF_ABOVE_ON_CPU
 
-    def engine_settings(self, draft: str | None = None, *, use_gpu: bool) -> dict[str, Any]:
+    def build_speculative_config(self, draft: str | None = None, *, use_gpu: bool) -> dict[str, Any]:
         """Returns vLLM's `speculative_config`. draft: hub id or folder of the draft model, if the method needs one."""
         settings: dict[str, Any] = {"method": self.method, "num_speculative_tokens": self.num_tokens}
         if draft is not None:
@@ -107,7 +107,7 @@ class SpeculationConfig(BaseConfig):
             high = self.prompt_lookup_max
             settings["prompt_lookup_min"] = low or min(2, high or 2)
             settings["prompt_lookup_max"] = high or max(4, low or 4)
-        limit = self.limit(use_gpu=use_gpu)
+        limit = self.resolve_off_above(use_gpu=use_gpu)
         if limit is not None:
             # [first, last, tokens] by number of running requests; the last range has no upper end.
             settings["num_speculative_tokens_per_batch_size"] = [

@@ -166,14 +166,14 @@ RULES: tuple[Rule, ...] = (
         "the same family",
     ),
     (
-        lambda c: c.objective.teacher and c.objective.settings.get("kl_weight") == 0,
+        lambda c: c.objective.teacher and c.objective.policy_gradient and c.objective.policy_gradient.kl_weight == 0,
         "objective.teacher is the model of the KL term, which objective.kl_weight=0 disables. Set objective.kl_weight, "
         "or objective.name=online_distill",
     ),
     (
         lambda c: (
             c.rollout
-            and not (c.rollout.rewards or c.rollout.converses)
+            and not (c.rollout.rewards or c.rollout.is_multi_turn)
             and (c.objective.name != "online_distill" or c.data.has_evaluation)
         ),
         "objective.name={0.objective.name} with these data needs rewards of the answers. Set "
@@ -188,7 +188,7 @@ RULES: tuple[Rule, ...] = (
         "rollout.action_field applies only to an OpenEnv server. Remove it, or set rollout.environment=ws://HOST:PORT",
     ),
     (
-        lambda c: c.rollout and c.rollout.converses and c.rollout.timeout_s >= c.cluster.stuck_timeout_s,
+        lambda c: c.rollout and c.rollout.is_multi_turn and c.rollout.timeout_s >= c.cluster.stuck_timeout_s,
         "rollout.timeout_s={0.rollout.timeout_s:g} is not below cluster.stuck_timeout_s={0.cluster.stuck_timeout_s:g}, "
         "so one slow conversation would restart the workers. Raise cluster.stuck_timeout_s, or lower rollout.timeout_s",
     ),
@@ -289,7 +289,7 @@ class TrainConfig(BaseConfig):
         return self.deepspeed or DeepspeedConfig()
 
     @property
-    def row_tokens(self) -> int:
+    def packed_length(self) -> int:
         """Length of a packed row in tokens: `data.max_seq_len`, or twice as much for objectives that need two sequences
         per row."""
         return self.data.max_seq_len * (2 if self.objective.spec.row_kind in (PAIRS, LABELED) else 1)
@@ -306,7 +306,7 @@ class TrainConfig(BaseConfig):
         """Number of micro-batches in a global batch, over all ranks."""
         return self.training.global_batch_size // self.training.micro_batch_size
 
-    def gradient_accumulation_steps(self, world_size: int | None = None) -> int:
+    def count_gradient_accumulation_steps(self, world_size: int | None = None) -> int:
         """Returns the number of micro-batches per rank and step. world_size: default is the maximum of
         `cluster.num_workers`."""
         return -(-self.micro_batches_per_step // (world_size or self.cluster.max_workers))

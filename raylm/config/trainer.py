@@ -303,7 +303,7 @@ class CheckpointConfig(BaseConfig):
         _check_one_interval(self, "interval_steps", "saves_per_epoch", "interval_minutes")
         return self
 
-    def score(self, metrics: Mapping[str, float]) -> float | None:
+    def compute_score(self, metrics: Mapping[str, float]) -> float | None:
         """Returns the value of `metric`, with the opposite sign if a higher value is better. None if it is missing."""
         value = metrics.get(self.metric)
         is_maximized = (self.mode or infer_metric_mode(self.metric)) == "max"

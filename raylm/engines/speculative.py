@@ -1,4 +1,4 @@
-"""Checks the draft for speculative decoding against the model, and returns vLLM's settings for it.
+"""Checks the draft model for speculative decoding against the target model, and returns vLLM's arguments for it.
 
 A draft model proposes token ids of its own vocabulary, so an id must mean the same text in both models. If one
 vocabulary is longer, because of padding or additional tokens, vLLM drafts only tokens that both have.
@@ -19,18 +19,19 @@ logger = logging.getLogger(__name__)
 CPU_WORKER_EXTENSION = "raylm.engines.patches.cpu.CpuWorkerExtension"
 """`worker_extension_cls` on a CPU, unless the user sets another. Without it, speculation samples wrong tokens."""
 _WHERE = "speculation.model"
-# Keys under which a configuration stores the number of layers for multi-token prediction.
 _MTP_KEYS = ("num_nextn_predict_layers", "mtp_num_hidden_layers", "num_mtp_modules", "mtp_config")
+"""Keys under which a config.json stores the number of layers for multi-token prediction."""
 
 
 def check_speculation_conflicts(
-    section: SpeculationConfig | None, engine: Mapping[str, Any], *, use_gpu: bool = True
+    config: SpeculationConfig | None, engine: Mapping[str, Any], *, use_gpu: bool = True
 ) -> None:
     """Raises ConfigError if speculation is set twice, or if `engine` sets an argument that it needs.
 
-    engine: vLLM's arguments as set by the user. use_gpu: True if it is not known yet.
+    engine: vLLM's arguments as set by the user.
+    use_gpu: True also if the device is not known yet.
     """
-    if section is not None:
+    if config is not None:
         for key in ("speculative_config", "worker_extension_cls"):
             if key in engine:
                 raise ConfigError(f"engine.{key}", "excludes speculation.", "Remove one of them.")
@@ -43,7 +44,7 @@ def check_speculation_conflicts(
 
 
 def make_speculation_options(
-    section: SpeculationConfig | None,
+    config: SpeculationConfig | None,
     target: str,
     *,
     use_gpu: bool,
@@ -56,10 +57,10 @@ def make_speculation_options(
     `check_speculation_conflicts` does. Other arguments and errors: see `make_speculative_config`.
     """
     engine = engine or {}
-    check_speculation_conflicts(section, engine, use_gpu=use_gpu)
+    check_speculation_conflicts(config, engine, use_gpu=use_gpu)
     options: dict[str, Any] = {}
-    if section is not None:
-        settings = make_speculative_config(section, target, use_gpu=use_gpu, max_model_len=max_model_len)
+    if config is not None:
+        settings = make_speculative_config(config, target, use_gpu=use_gpu, max_model_len=max_model_len)
         options["speculative_config"] = settings
     if not use_gpu and "worker_extension_cls" not in engine:
         options["worker_extension_cls"] = CPU_WORKER_EXTENSION
@@ -67,97 +68,117 @@ def make_speculation_options(
 
 
 def make_speculative_config(
-    section: SpeculationConfig, target: str, *, use_gpu: bool, max_model_len: int | None = None
+    config: SpeculationConfig, target: str, *, use_gpu: bool, max_model_len: int | None = None
 ) -> dict[str, Any]:
-    """Returns vLLM's `make_speculative_config` for a model.
+    """Returns vLLM's `speculative_config` for a model. Raises ModelError if the draft does not fit the model.
 
-    target: hub id or folder of the model, as returned by `resolve_model_folder`. max_model_len: maximum number of
-    tokens of a request, by default the model's. Downloads the configurations and tokenizers of models on the hub.
-    Raises ModelError if the draft does not fit the model.
+    Downloads the configurations and tokenizers of models on the hub.
+
+    target: hub id or folder of the model, as returned by `resolve_model_folder`.
+    max_model_len: maximum number of tokens of a request, by default the model's.
     """
-    config = read_config_json(target)
-    if section.method == "mtp" and config and not any(_text(config).get(key) or config.get(key) for key in _MTP_KEYS):
+    target_config = read_config_json(target)
+    if config.method == "mtp" and target_config and not _has_mtp_layers(target_config):
         raise ModelError(
             "speculation.method",
             f"mtp needs a model with layers for multi-token prediction, and {target} has none.",
             "Set speculation.method=ngram, or draft_model with a draft.",
         )
-    if section.model is None:
-        return section.engine_settings(use_gpu=use_gpu)
-    draft = resolve_model_folder(section.model)
-    settings = section.engine_settings(draft, use_gpu=use_gpu)
+    if config.model is None:
+        return config.build_speculative_config(use_gpu=use_gpu)
+    draft = resolve_model_folder(config.model)
+    settings = config.build_speculative_config(draft, use_gpu=use_gpu)
     if is_adapter(fetch_model_files(["adapter_config.json"], draft)):
         raise ModelError(
-            _WHERE, f"{section.model} is a LoRA adapter, not a full model.", "Merge it: raylm adapter merge"
+            _WHERE, f"{config.model} is a LoRA adapter, not a full model.", "Merge it: raylm adapter merge"
         )
-    drafter = read_config_json(draft)
-    if not config or not drafter:  # vLLM reports why they cannot be downloaded
+    draft_config = read_config_json(draft)
+    if not target_config or not draft_config:  # vLLM reports why they cannot be downloaded
         return settings
-    if section.method == "draft_model":
-        if _vocabularies_differ_in_length(section.model, draft, drafter, target, config):
+    if config.method == "draft_model":
+        if _vocabularies_differ_in_length(config.model, draft, draft_config, target, target_config):
             settings["use_heterogeneous_vocab"] = True
-        _warn_of_few_positions(section.model, drafter, config, max_model_len)
+        _warn_if_context_is_short(config.model, draft_config, target_config, max_model_len)
     else:
-        _check_hidden_size(section.model, drafter, target, config)
+        _check_hidden_size(config.model, draft_config, target, target_config)
     return settings
 
 
-def make_draft_path_absolute(section: SpeculationConfig) -> SpeculationConfig:
-    """Returns the section with an absolute path of the draft, for processes with another working directory."""
-    if section.model is None:
-        return section
-    return section.model_copy(update={"model": locate_model(section.model).path})
+def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
+    """Returns the configuration with an absolute path of the draft, for processes with another working directory."""
+    if config.model is None:
+        return config
+    return config.model_copy(update={"model": locate_model(config.model).path})
+
+
+def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:
+    text_config = _get_text_config(model_config)
+    return any(text_config.get(key) or model_config.get(key) for key in _MTP_KEYS)
 
 
 def _vocabularies_differ_in_length(
-    name: str, draft: str, drafter: Mapping[str, Any], target: str, config: Mapping[str, Any]
+    name: str, draft: str, draft_config: Mapping[str, Any], target: str, target_config: Mapping[str, Any]
 ) -> bool:
     """Returns whether the vocabularies differ in length.
 
     Raises ModelError if an id means one text in the draft's tokenizer and another in the model's.
     """
-    ours = _texts(target)
-    theirs = _texts(draft)
-    if ours is not None and theirs is not None:
-        conflicts = sorted(number for number in ours.keys() & theirs.keys() if ours[number] != theirs[number])
+    target_vocab = _read_vocabulary(target)
+    draft_vocab = _read_vocabulary(draft)
+    if target_vocab is not None and draft_vocab is not None:
+        shared_ids = target_vocab.keys() & draft_vocab.keys()
+        conflicts = sorted(token_id for token_id in shared_ids if target_vocab[token_id] != draft_vocab[token_id])
         if conflicts:
             first = conflicts[0]
             raise ModelError(
                 _WHERE,
                 f"{name} has a different vocabulary than {target}: {len(conflicts)} ids differ, for example {first}, "
-                f"which is {theirs[first]!r} in the draft and {ours[first]!r} in the model.",
+                f"which is {draft_vocab[first]!r} in the draft and {target_vocab[first]!r} in the model.",
                 "Use a draft with the model's tokenizer. raylm distill-draft makes one.",
             )
-    rows = _text(drafter).get("vocab_size")
-    wanted = _text(config).get("vocab_size")
-    if rows == wanted:
+    draft_size = _get_text_config(draft_config).get("vocab_size")
+    target_size = _get_text_config(target_config).get("vocab_size")
+    if draft_size == target_size:
         return False
-    if theirs is None or ours is None:
+    if draft_vocab is None or target_vocab is None:
         raise ModelError(
             _WHERE,
-            f"{name} has {rows} token ids and {target} has {wanted}, but one of them has no tokenizer.json to compare.",
+            f"{name} has {draft_size} token ids and {target} has {target_size}, but one of them has no tokenizer.json "
+            "to compare.",
             "Copy tokenizer.json into the folder where it is missing.",
         )
-    logger.info("%s has %s token ids and %s has %s: only tokens that both have are drafted", name, rows, target, wanted)
+    logger.info(
+        "%s has %s token ids and %s has %s: only tokens that both have are drafted",
+        name,
+        draft_size,
+        target,
+        target_size,
+    )
     return True
 
 
-def _warn_of_few_positions(
-    name: str, drafter: Mapping[str, Any], config: Mapping[str, Any], max_model_len: int | None
+def _warn_if_context_is_short(
+    name: str, draft_config: Mapping[str, Any], target_config: Mapping[str, Any], max_model_len: int | None
 ) -> None:
-    supported = get_max_positions(drafter)
-    longest = max_model_len or get_max_positions(config)
-    if supported is not None and longest is not None and supported < longest:
+    draft_length = get_max_positions(draft_config)
+    request_length = max_model_len or get_max_positions(target_config)
+    if draft_length is not None and request_length is not None and draft_length < request_length:
         logger.warning(
             "%s: %s supports %d tokens, but requests can have %d. While a longer request runs, no tokens are drafted. "
             "Set max_model_len=%d, or use a draft that supports more tokens.",
-            *(_WHERE, name, supported, longest, supported),
+            _WHERE,
+            name,
+            draft_length,
+            request_length,
+            draft_length,
         )
 
 
-def _check_hidden_size(name: str, drafter: Mapping[str, Any], target: str, config: Mapping[str, Any]) -> None:
-    expected = drafter.get("target_hidden_size", drafter.get("hidden_size"))
-    actual = _text(config).get("hidden_size")
+def _check_hidden_size(
+    name: str, draft_config: Mapping[str, Any], target: str, target_config: Mapping[str, Any]
+) -> None:
+    expected = draft_config.get("target_hidden_size", draft_config.get("hidden_size"))
+    actual = _get_text_config(target_config).get("hidden_size")
     if expected is not None and actual is not None and expected != actual:
         raise ModelError(
             _WHERE,
@@ -166,15 +187,15 @@ def _check_hidden_size(name: str, drafter: Mapping[str, Any], target: str, confi
         )
 
 
-def _texts(model: str) -> dict[int, str] | None:
+def _read_vocabulary(model: str) -> dict[int, str] | None:
     """Returns the text of each token id, including added tokens, or None without a tokenizer.json."""
     file = Path(fetch_model_files(["tokenizer.json"], model)) / "tokenizer.json"
     if not file.is_file():
         return None
     from tokenizers import Tokenizer
 
-    return {number: text for text, number in Tokenizer.from_file(str(file)).get_vocab().items()}
+    return {token_id: text for text, token_id in Tokenizer.from_file(str(file)).get_vocab().items()}
 
 
-def _text(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    return config.get("text_config", config)
+def _get_text_config(model_config: Mapping[str, Any]) -> Mapping[str, Any]:
+    return model_config.get("text_config", model_config)

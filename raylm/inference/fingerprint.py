@@ -15,9 +15,9 @@ from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerpr
 from raylm.utils.filesystem import format_path
 from raylm.utils.urls import hide_secrets
 
-RULES_VERSION = 3
+RULES_VERSION = 4
 """Part of the identity of all stored answers and scores. Increase it if the same settings give other results, for
-example with other prompts or another way to score. raylm 0.1.0 stored no version."""
+example with other prompts or another way to score."""
 
 _MAY_CHANGE = {
     "prompts",  # they and the data are in `input`

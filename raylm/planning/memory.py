@@ -225,7 +225,7 @@ def _estimate_memory(
         ) // shards
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     buffers = _estimate_buffers(config, module, blocks, zero_settings, FP32 // 2 if converted else None)
-    accumulated = config.gradient_accumulation_steps(ranks) > 1
+    accumulated = config.count_gradient_accumulation_steps(ranks) > 1
     traced = trace(is_fsdp or stage > 1, accumulated, converted)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"

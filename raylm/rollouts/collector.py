@@ -255,7 +255,7 @@ class RolloutCollector:
         """Returns `rollout.num_generations` answers to each prompt or, without keys, the most likely one. Programs have
         a conversation for each answer. log: file for complete answers, from which a repeated call continues."""
         samples = self._section.num_generations if keys else 1
-        parts = samples if self._section.converses else 1
+        parts = samples if self._section.is_multi_turn else 1
         requests = [
             RolloutRequest(
                 prompt, (f"{keys[place]}:{part}" if parts > 1 else keys[place]) if keys else None, samples // parts

@@ -199,7 +199,7 @@ class RolloutEngine:
             options=make_model_options(config.model, options),
             asynchronous=True,
         )
-        self._programs = AgentRunner(self._section) if self._section.converses else None
+        self._programs = AgentRunner(self._section) if self._section.is_multi_turn else None
         self._endpoint: AgentServer | None = None
 
     async def start(self) -> Any:

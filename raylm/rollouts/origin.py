@@ -33,7 +33,7 @@ def check_replayed_run(run_dir: str, identity: Mapping[str, Any]) -> None:
     attempts = read_attempts(Path(run_dir))
     if attempts:
         remedy = "Restore it, or remove rollout.replay to generate new rounds."
-        keys = flatten(attempts[-1].identity) | flatten(identity)
+        keys = flatten(attempts[-1].fingerprint) | flatten(identity)
         others = [key for key in keys if not key.startswith(_OF_ROUNDS)]
         check_fingerprint(Path(run_dir), attempts[-1], identity, remedy=remedy, ignored=others)
 
@@ -41,7 +41,7 @@ def check_replayed_run(run_dir: str, identity: Mapping[str, Any]) -> None:
 def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
     """Moves the rounds and unrated answers that `attempt` would not generate again to `rollouts/stale-NUMBER`. Steps
     before its first one stay. earlier: all attempts before it."""
-    if not run.rollouts.is_dir() or not attempt.identity.get("rollout"):
+    if not run.rollouts.is_dir() or not attempt.fingerprint.get("rollout"):
         return
     makers = _attempts_after(earlier, attempt.first_step)
     is_unknown = not makers  # of a version that recorded no attempts
@@ -56,7 +56,7 @@ def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: A
         _remove_stale_steps(file, folder, attempt.first_step, has_new_code=has_new_code)
         for file in sorted(run.rollouts.glob("batch-*.feather"), reverse=True)
     )
-    steps_per_generation = attempt.identity["rollout"]["steps_per_generation"]
+    steps_per_generation = attempt.fingerprint["rollout"]["steps_per_generation"]
     for file in run.rollouts.glob("partial-*"):
         number = int(file.name.split("-")[1])
         if has_new_program or number * steps_per_generation > attempt.first_step:
@@ -77,11 +77,11 @@ def _attempts_after(attempts: Sequence[Attempt], step: int) -> list[Attempt]:
 
 def _updates_differ(before: Attempt, now: Attempt) -> bool:
     """Returns whether two attempts get different weights from the same rounds. A longer run changes most schedules."""
-    if any(before.identity[section] != now.identity[section] for section in ("optimizer", "schedule")):
+    if any(before.fingerprint[section] != now.fingerprint[section] for section in ("optimizer", "schedule")):
         return True
     if before.num_steps is None or now.num_steps is None:  # a session
         return True
-    schedule = ScheduleConfig.model_validate(now.identity["schedule"])
+    schedule = ScheduleConfig.model_validate(now.fingerprint["schedule"])
     return any(
         compute_learning_rate_factor(schedule, step, before.num_steps)
         != compute_learning_rate_factor(schedule, step, now.num_steps)

@@ -102,7 +102,7 @@ def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> Agen
             load_function(source.path)
         else:
             check_model_use(make_reward_model_use(source))
-    program = inspect_agent(section) if section.converses else AgentInfo()
+    program = inspect_agent(section) if section.is_multi_turn else AgentInfo()
     if needs_rewards and program.lacks_reward and not section.rewards:
         problem = "has no method get_reward, and rollout.rewards is not set, so answers have no reward."
         raise ConfigError("rollout.environment", f"{section.environment} {problem}")
@@ -141,7 +141,7 @@ def find_prompt_use(section: RolloutConfig, *, agent_ignores_columns: bool = Fal
 
     agent_ignores_columns: see `AgentInfo.ignores_columns`.
     """
-    if section.converses and not agent_ignores_columns:
+    if section.is_multi_turn and not agent_ignores_columns:
         return PromptUse(None)
     functions = [load_function(source.path) for source in section.rewards if source.is_function]
     parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]
@@ -215,7 +215,7 @@ class ModelScorer:
         import torch
 
         from raylm.objectives.load import locate_tokenizer
-        from raylm.objectives.reward_model import BoundedEncoder, RewardModel
+        from raylm.objectives.reward_scoring import BoundedEncoder, RewardModel
         from raylm.objectives.roles import make_reward_model_use
 
         path = section.path

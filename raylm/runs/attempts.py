@@ -46,7 +46,7 @@ class Attempt:
     """Last step of the run as this attempt has planned it. None for a session."""
     settings: Mapping[str, Any]
     """All settings, as in config.yaml."""
-    identity: Mapping[str, Any]
+    fingerprint: Mapping[str, Any]
     """Settings and digests that later attempts are compared with (training/fingerprint.py)."""
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names code of the user, such as `rollout.rewards` -> digest of this code."""
@@ -77,7 +77,7 @@ class Attempt:
 
     def takes_same_steps(self, other: "Attempt") -> bool:
         """Returns whether it makes no difference, except for rounding, which of the two takes a step."""
-        if (self.identity, self.num_steps, self.code) != (other.identity, other.num_steps, other.code):
+        if (self.fingerprint, self.num_steps, self.code) != (other.fingerprint, other.num_steps, other.code):
             return False
         return bool(self.settings["training"]["precision"] == other.settings["training"]["precision"])
 

@@ -77,7 +77,7 @@ def list_run_metrics(config: TrainConfig) -> list[str]:
         omitted |= evaluation
     if not rollout:
         omitted.update(_EVAL_ROLLOUTS)
-    if not (is_online and rollout and (rollout.rewards or rollout.converses)):
+    if not (is_online and rollout and (rollout.rewards or rollout.is_multi_turn)):
         omitted.update(_TRAIN_REWARDS)
     if is_online:  # its evaluation only computes rewards
         omitted |= evaluation - {"eval/loss", *_EVAL_ROLLOUTS}

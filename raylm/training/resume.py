@@ -1,7 +1,7 @@
-"""Where a run continues, and whether it may.
+"""Finds the checkpoint that a run resumes from, and checks that the settings and the data still match it.
 
 A run continues from its newest checkpoint. Before the first one, it starts again at its first step and reuses its
-recorded rounds, so its settings are then compared with those of its last attempt.
+recorded rollouts, so its settings are then compared with those of its last attempt.
 """
 
 import logging
@@ -37,30 +37,32 @@ class ResumePoint:
     history: tuple[Attempt, ...] = ()
     """The attempts that have made the checkpoint."""
     origin: str | None = None
-    """See Attempt."""
+    """The checkpoint of another run that this one starts from, or None."""
     unsaved: Attempt | None = None
-    """The last attempt, if the run has steps or rounds but no checkpoint of its own."""
+    """The last attempt, if the run has steps or rollouts but no checkpoint of its own."""
 
-    def check(self, run: RunDir, identity: Mapping[str, Any]) -> None:
-        """Raises CheckpointError if a run with this identity would not continue the earlier one. Digests that
-        `identity` does not have yet are not compared."""
+    def check(self, run: RunDir, fingerprint: Mapping[str, Any]) -> None:
+        """Raises CheckpointError if a run with this fingerprint would not continue the earlier one. Digests that
+        `fingerprint` does not have yet are not compared."""
         if self.unsaved:
-            check_fingerprint(run.path, self.unsaved, identity, remedy=f"Restore it. Or: {_START_AGAIN}")
+            check_fingerprint(run.path, self.unsaved, fingerprint, remedy=f"Restore it. Or: {_START_AGAIN}")
         if not self.checkpoint:
             return
-        check_fingerprint(self.checkpoint, read_meta(self.checkpoint), identity)
-        trainings = [attempt for attempt in self.history if not attempt.is_session]
-        if trainings:  # the checkpoint of a later session does not describe the data
-            check_fingerprint(self.checkpoint, trainings[-1], identity)
+        check_fingerprint(self.checkpoint, read_meta(self.checkpoint), fingerprint)
+        training_attempts = [attempt for attempt in self.history if not attempt.is_session]
+        if training_attempts:  # the checkpoint of a later session does not describe the data
+            check_fingerprint(self.checkpoint, training_attempts[-1], fingerprint)
 
 
 def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
-    """Returns the path or address of the checkpoint that `training.resume` selects, or None. Changes no files."""
+    """Returns the path or URI of the checkpoint that `training.resume` selects, or None. Changes no files."""
     resume = config.training.resume
     if resume != "auto":
         return resume
-    if not run.uri and (newest := find_newest_checkpoint(run.checkpoints)):  # else a node can have an old copy
-        return str(newest)
+    if not run.uri:  # with object storage, a node can have an old copy
+        newest = find_newest_checkpoint(run.checkpoints)
+        if newest:
+            return str(newest)
     return find_newest_in_mirror(config.checkpoint.mirror) if config.checkpoint.mirror else None
 
 
@@ -73,14 +75,15 @@ def find_origin(config: TrainConfig, run: RunDir) -> str | None:
 
 
 def read_earlier_fingerprint(config: TrainConfig, run: RunDir) -> dict[str, Any]:
-    """Returns the identity of the run that `training.resume` continues; empty for a new run. Raises CheckpointError."""
+    """Returns the fingerprint of the run that `training.resume` continues; empty for a new run. Raises
+    CheckpointError."""
     location = locate_checkpoint(config, run)
     if location is None:
         unsaved = _find_unsaved(run) if config.training.resume else None
-        return dict(unsaved.identity) if unsaved else {}
+        return dict(unsaved.fingerprint) if unsaved else {}
     meta = read_mirrored_meta(location) if get_scheme(location) else read_meta(Path(location))
-    identities = [*(attempt.identity for attempt in meta.attempts), meta.identity]
-    return {key: value for identity in identities for key, value in identity.items()}
+    fingerprints = [*(attempt.fingerprint for attempt in meta.attempts), meta.fingerprint]
+    return {key: value for fingerprint in fingerprints for key, value in fingerprint.items()}
 
 
 def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
@@ -92,10 +95,10 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
         return ResumePoint()
     location = locate_checkpoint(config, run)
     if config.training.resume == "auto" and location:
-        return _at_checkpoint(_fetch_own(location, run))
+        return _read_resume_point(_fetch_if_remote(location, run))
     newest = find_newest_checkpoint(run.checkpoints) if location else None
     if newest and location and newest.resolve() == Path(location).resolve():
-        return _at_checkpoint(newest)
+        return _read_resume_point(newest)
     if newest:
         raise CheckpointError(
             format_path(str(location)),
@@ -110,17 +113,17 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
     if config.checkpoint.mirror:
         check_unused(config.checkpoint.mirror)
     checkpoint = fetch_checkpoint(location, run.fetched) if get_scheme(location) else Path(location)
-    return _at_checkpoint(checkpoint, origin=origin, unsaved=unsaved)
+    return _read_resume_point(checkpoint, origin=origin, unsaved=unsaved)
 
 
-def _fetch_own(location: str, run: RunDir) -> Path:
+def _fetch_if_remote(location: str, run: RunDir) -> Path:
     if Path(location).parent == run.checkpoints:
         return Path(location)
     logger.info("%s has no checkpoint: downloading %s", run.path, format_path(location))
     return fetch_checkpoint(location, run.checkpoints)
 
 
-def _at_checkpoint(checkpoint: Path, *, origin: str | None = None, unsaved: Attempt | None = None) -> ResumePoint:
+def _read_resume_point(checkpoint: Path, *, origin: str | None = None, unsaved: Attempt | None = None) -> ResumePoint:
     meta = read_meta(checkpoint)
     return ResumePoint(checkpoint, meta.step, tuple(meta.attempts), origin, unsaved)
 
@@ -140,22 +143,26 @@ def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None
 
 
 def _find_unsaved(run: RunDir) -> Attempt | None:
-    """Returns the last attempt of a run that has taken a step or generated an answer. Any other run has nothing that
+    """Returns the last attempt of a run that has taken a step or generated a rollout. Any other run has nothing that
     new settings could mix with, for example after a model that did not fit into memory."""
     has_steps = any(line["step"] for line in read_metrics(run.path))
-    has_rounds = any(path.is_file() and path.stat().st_size for path in run.rollouts.glob("*"))
+    has_rollouts = any(path.is_file() and path.stat().st_size for path in run.rollouts.glob("*"))
     attempts = read_attempts(run.path)
-    return attempts[-1] if attempts and (has_steps or has_rounds) and not run.uri else None
+    return attempts[-1] if attempts and (has_steps or has_rollouts) and not run.uri else None
 
 
-def describe_resume(config: TrainConfig, step: int, num_steps: int, former: int | None) -> str:
-    """Describes the next step of a resumed run and its learning rate, for a log line. former: number of steps that the
-    run had before, if it is known."""
+def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num_steps: int | None) -> str:
+    """Describes the next step of a resumed run and its learning rate, for a log line.
+
+    previous_num_steps: number of steps that the run had before, if it is known.
+    """
     if step >= num_steps:
         return f"all {num_steps} steps are done"
 
-    def rate(length: int) -> str:
+    def format_rate(length: int) -> str:
         return f"{config.optimizer.learning_rate * compute_learning_rate_factor(config.schedule, step, length):.3g}"
 
-    line = f"step {step + 1} of {num_steps} steps, learning rate {rate(num_steps)}"
-    return line if former in (None, num_steps) else f"{line} (with the former {former} steps: {rate(former)})"
+    line = f"step {step + 1} of {num_steps} steps, learning rate {format_rate(num_steps)}"
+    if previous_num_steps is None or previous_num_steps == num_steps:
+        return line
+    return f"{line} (with the former {previous_num_steps} steps: {format_rate(previous_num_steps)})"

@@ -1,7 +1,7 @@
 """Starts a run: `raylm.train`, `raylm.Session`, a trial of a sweep and `raylm replay` all call `start_run`.
 
 The order is fixed: lock the run directory, compare the settings with the earlier run, connect to Ray, place the
-workers, tokenize, compare the data. Only then does the run directory change, so a start that is refused changes
+workers, tokenize, compare the data. Only then does the run directory change, so a refused attempt changes
 nothing.
 """
 
@@ -36,9 +36,9 @@ from raylm.training.checks import check_device
 from raylm.training.datasets import (
     PreparedData,
     describe_steps,
+    make_reference_caches,
     plan_order,
     prepare_data,
-    reference_caches,
     warn_about_run_length,
 )
 from raylm.training.fingerprint import compute_run_fingerprint, compute_settings_fingerprint
@@ -92,13 +92,14 @@ def start_run(
     """Starts an attempt of a run. Within the block, the run directory is locked, Ray is connected, and the progress is
     shown. Raises RaylmError.
 
-    engines: those of a session, which need resources too. prepared, resources: if a sweep already has them for all its
-    trials. wait_s: time to wait for another process that uses the run directory.
+    engines: the settings of a session's vLLM engines, which need resources too.
+    prepared, resources: the data and the resources, if a sweep already has them for all its trials.
+    wait_s: time to wait for another process that uses the run directory.
     """
     config = resolved.config
     with open_run_dir(config, wait_s=wait_s) as run:
         point = find_resume_point(config, run)
-        _check_identity(resolved, run, point, compute_settings_fingerprint(config))
+        _check_fingerprint(resolved, run, point, compute_settings_fingerprint(config))
         events = EventsWriter(run.start)
         events.write("starting Ray")
         needed_cpus = config.cluster.max_workers * (config.cluster.cpus_per_worker or 1) + 1
@@ -115,23 +116,23 @@ def start_run(
                 data = _plan_data(resolved, prepared or prepare_data(resolved, run.start))
             earlier = read_attempts(run.path) if config.training.resume else []
             attempt = _describe_attempt(resolved, point, data, number=len(earlier))
-            _check_identity(resolved, run, point, attempt.identity)
+            _check_fingerprint(resolved, run, point, attempt.fingerprint)
             job = _make_job(resolved, run, point, data, attempt)
             _log_resume(job, point, earlier)
             begin_run(config, run)
-            set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next start does it after a kill
+            set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
             append_attempt(run.path, attempt)
             if data:
                 data.write_summary(run, data.prepared.report.summarize())
             yield StartedRun(job, resources, data)
 
 
-def _check_identity(resolved: ResolvedRun, run: RunDir, point: ResumePoint, identity: Mapping[str, Any]) -> None:
-    """Raises CheckpointError if a run does not fit the checkpoint or the rounds that it would train on."""
-    point.check(run, identity)
+def _check_fingerprint(resolved: ResolvedRun, run: RunDir, point: ResumePoint, fingerprint: Mapping[str, Any]) -> None:
+    """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on."""
+    point.check(run, fingerprint)
     rollout = resolved.config.rollout
     if rollout and rollout.replay:
-        check_replayed_run(rollout.replay, identity)
+        check_replayed_run(rollout.replay, fingerprint)
 
 
 def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
@@ -139,7 +140,7 @@ def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
     if prepared.windows:
         order = prepared.windows
     else:
-        order = plan_order(resolved.config, prepared.store.lengths, prepared.store.weights)
+        order = plan_order(resolved.config, prepared.table.lengths, prepared.table.weights)
         logger.info("data.train: %s", describe_steps(order))
     warn_about_run_length(resolved.config, order.num_steps)
     return PlannedData(prepared, order)
@@ -152,7 +153,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         first_step=point.step,
         num_steps=None,
         settings=dump_stored_settings(config),
-        identity=compute_settings_fingerprint(config),
+        fingerprint=compute_settings_fingerprint(config),
         code=resolved.code,
         origin=point.origin,
         time=round(time.time(), 3),
@@ -163,7 +164,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
     return replace(
         attempt,
         num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,
-        identity=compute_run_fingerprint(config, data.prepared.store, loss_tokens=data.prepared.report.loss_tokens),
+        fingerprint=compute_run_fingerprint(config, data.prepared.table, loss_tokens=data.prepared.report.loss_tokens),
         datasets=tuple(_describe_datasets(resolved, data.prepared, versions)),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )
@@ -172,15 +173,15 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
 def _describe_datasets(resolved: ResolvedRun, prepared: PreparedData, versions: list[str]) -> Iterator[DatasetRecord]:
     """Yields each training dataset with a digest of its files and of its tokens. The first covers only the beginning
     and the end of a large file, and the second only a sample of data that are read in windows."""
-    table = prepared.store
-    for number, source in enumerate(prepared.report.sources):
+    table = prepared.table
+    for source_index, source in enumerate(prepared.report.sources):
         files = zip(resolved.train_files, versions, strict=True)
-        file_versions = [strip_time(version) for file, version in files if file.source == number]
+        file_versions = [strip_time(version) for file, version in files if file.source == source_index]
         if prepared.windows and UNKNOWN in file_versions:  # the sample may have no row of this dataset
             yield DatasetRecord(source.path, None, UNKNOWN)
             continue
         digest = hashlib.sha256("".join(file_versions).encode())
-        digest.update(table.digests[table.weights.sources == number].tobytes())
+        digest.update(table.digests[table.weights.sources == source_index].tobytes())
         has_content = source.used or any(file_versions)
         num_rows = None if prepared.windows else source.used
         yield DatasetRecord(source.path, num_rows, digest.hexdigest()[:16] if has_content else UNKNOWN)
@@ -191,13 +192,13 @@ def _make_job(
 ) -> WorkerJob:
     config = resolved.config
     # Workers read no data files, and Ray shows their arguments in its dashboard.
-    data_section = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
+    data_config = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
     job = WorkerJob(
-        config=config.model_copy(update={"data": data_section}),
+        config=config.model_copy(update={"data": data_config}),
         run=run,
         num_steps=OPEN_END,
         steps_per_epoch=(OPEN_END,),
-        identity=dict(attempt.identity),
+        fingerprint=dict(attempt.fingerprint),
         start_from=point.checkpoint,
         attempts=(*point.history, replace(attempt, files={})),
     )
@@ -210,7 +211,7 @@ def _make_job(
         steps_per_epoch=data.order.steps_per_epoch,
         session_steps=session_steps,
         deadline=resolved.deadline,
-        reference_caches=reference_caches(config, run),
+        reference_caches=make_reference_caches(config, run),
     )
 
 
@@ -226,8 +227,9 @@ def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt]) -> N
     if attempt.is_session:
         logger.info("resuming from %s", point.checkpoint)
         return
-    former_steps = before[-1].num_steps if before else None
-    former = None if former_steps is None else former_steps - job.session_steps
-    progress = describe_resume(job.config, point.step - job.session_steps, job.num_planned_steps, former)
+    previous_num_steps = None
+    if before and before[-1].num_steps is not None:
+        previous_num_steps = before[-1].num_steps - job.session_steps
+    progress = describe_resume(job.config, point.step - job.session_steps, job.num_planned_steps, previous_num_steps)
     after_session = f", after {job.session_steps} in a session" if job.session_steps else ""
     logger.info("resuming from %s: %s%s", point.checkpoint, progress, after_session)

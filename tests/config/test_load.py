@@ -256,12 +256,12 @@ def test_sections_are_frozen() -> None:
 
 def test_derived_values() -> None:
     config = load_config(TrainConfig, BASE, ["cluster.num_workers=2", "training.global_batch_size=12"])
-    assert config.gradient_accumulation_steps() == 6
+    assert config.count_gradient_accumulation_steps() == 6
     assert config.strategy == "ddp"
     assert load_config(TrainConfig, BASE).strategy == "single"
     elastic = load_config(TrainConfig, BASE, ["cluster.num_workers=[1, 3]"])
     assert (elastic.strategy, elastic.cluster.min_workers, elastic.cluster.max_workers) == ("ddp", 1, 3)
-    assert [elastic.gradient_accumulation_steps(size) for size in (1, 2, 3)] == [8, 4, 3]
+    assert [elastic.count_gradient_accumulation_steps(size) for size in (1, 2, 3)] == [8, 4, 3]
 
 
 def test_generation_needs_prompts() -> None:

@@ -52,7 +52,7 @@ def test_rates_decay_clipping_and_schedule_may_change_when_a_run_resumes(tiny_mo
     changes = ["optimizer.learning_rate=0.002", "optimizer.weight_decay=0.5", "optimizer.max_grad_norm=0.1"]
     changes += ["optimizer.learning_rates={norm: 0.003}", "schedule.name=linear"]
     now = _identity(tiny_model_dir, tmp_path, *changes)
-    assert now != before.identity
+    assert now != before.fingerprint
     check_fingerprint(tmp_path, before, now)
 
 

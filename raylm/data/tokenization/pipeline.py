@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-STAGE_VERSION = 17
+STAGE_VERSION = 18
 """Part of the cache keys. Increase it with every change after which rows have other tokens."""
 READ_ROWS = 1024
 READ_BYTES = 8 * 2**20

@@ -1,6 +1,6 @@
 """The file verify.json of an exported model or adapter: what the trainer has computed for a few fixed prompts.
 
-The prompts come with raylm, so they are no rows of a dataset. The file is uploaded with the model, so it has no paths.
+The prompts come with raylm, so the file reveals no training data. It is uploaded with the model, so it has no paths.
 read_back.py writes it, and comparison.py compares a server with it.
 """
 
@@ -10,15 +10,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from itertools import accumulate, takewhile
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.utils.files import write_atomically
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 PROBE_FILE = "verify.json"
-VERSION = 2
+VERSION = 3
 """Version of the file. In version 1, `trained` was computed from the exported files."""
 MIN_KEPT_FRACTION = 0.9
-"""Share of the training's change below which a model does not count as the trained one."""
+"""Fraction of the training's change below which a model does not count as the trained one."""
 _CONVERSATIONS = (
     ("What is the capital of France?", "The capital of France is Paris."),
     (
@@ -48,9 +51,10 @@ Render = Callable[[Messages, str], str | None]
 
 @dataclass(frozen=True, slots=True)
 class Encoding:
-    """The token ids that the training makes of a text or of messages.
+    """The token ids of a text or of messages, as they were tokenized in training.
 
-    ids: all of them, or those before the date if the chat template shows it. ids_after_date: None without a date.
+    ids: all of them, or those before the date if the chat template shows it.
+    ids_after_date: None without a date.
     """
 
     prompt: str | Messages
@@ -84,10 +88,10 @@ class Probe:
     written: list[float] = field(default_factory=list)
     """Log-probabilities that were read back from the files of this folder."""
     kept_ratio: float | None = None
-    """Share of the training's change that these files keep, from 0 to 1. None if it is unknown."""
+    """Fraction of the training's change that these files keep, from 0 to 1. None if it is unknown."""
     dtype_ratios: dict[str, float] = field(default_factory=dict)
-    """Share that remains if the trained weights are cast to `bf16` or `fp16`, or an adapter is computed in it. 0 if the
-    model cannot run in the type."""
+    """Fraction that remains if the trained weights are cast to `bf16` or `fp16`, or an adapter is computed in it. 0 if
+    the model cannot run in the type."""
     rounding: float = 0.0
     """Root mean square of the change of `written` if the model computes in bf16, in nats."""
     is_quantized: bool = False
@@ -151,37 +155,40 @@ def digest_probe(probe: Probe | None) -> str:
     return hashlib.sha256(repr((probe.base, probe.trained)).encode()).hexdigest()[:16] if probe else ""
 
 
-def digest_template(template: object) -> str:
+def digest_template(template: str | dict[str, str] | None) -> str:
     """Returns a digest of the text of a chat template. Empty if there is none, or several named ones."""
     return hashlib.sha256(template.strip().encode()).hexdigest()[:16] if isinstance(template, str) else ""
 
 
-def make_probe_prompts(tokenizer: Any) -> list[list[int]]:
+def make_probe_prompts(tokenizer: "PreTrainedTokenizerBase") -> list[list[int]]:
     """Returns the token ids of the prompts, in the chat template of the model if it has one."""
     if not tokenizer.chat_template:
-        return [tokenizer(f"{question}\n{answer}")["input_ids"] for question, answer in _CONVERSATIONS]
+        return [tokenizer(f"{prompt}\n{completion}")["input_ids"] for prompt, completion in _CONVERSATIONS]
     chats = [
-        [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
-        for question, answer in _CONVERSATIONS
+        [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
+        for prompt, completion in _CONVERSATIONS
     ]
     return [tokenizer.apply_chat_template(chat, return_dict=False) for chat in chats]
 
 
-def add_tokenizer_encodings(probe: Probe, tokenizer: Any, render: Render | None, num_rows: int) -> Probe:
+def add_tokenizer_encodings(
+    probe: Probe, tokenizer: "PreTrainedTokenizerBase", render: Render | None, vocab_size: int
+) -> Probe:
     """Returns the probe with what identifies a tokenizer and its chat template.
 
-    render: None without a template. num_rows: of the model's embedding.
+    render: None without a chat template.
+    vocab_size: number of tokens in the model's embedding.
     """
-    encodings = _encode(tokenizer, render, num_rows)
+    encodings = _encode(tokenizer, render, vocab_size)
     return replace(probe, encodings=encodings, template=digest_template(tokenizer.chat_template))
 
 
-def _encode(tokenizer: Any, render: Render | None, num_rows: int) -> list[Encoding]:
+def _encode(tokenizer: "PreTrainedTokenizerBase", render: Render | None, vocab_size: int) -> list[Encoding]:
     """Returns the token ids of a text and of a few chats.
 
     The text has tokens from the full range of the vocabulary, and the last ones, which a training may have added.
     """
-    size = min(len(tokenizer), num_rows)  # a token without a row, as in Gemma 3 1B, would kill vLLM's engine
+    size = min(len(tokenizer), vocab_size)  # a token without an embedding, as in Gemma 3 1B, would kill vLLM's engine
     sampled = [*range(0, size, max(1, size // _NUM_SAMPLED_TOKENS)), *range(size)[-_NUM_SAMPLED_TOKENS:]]
     text = " ".join(tokenizer.decode([token]) for token in sampled)
     encodings = [Encoding(text, tokenizer(text)["input_ids"])]
@@ -193,11 +200,13 @@ def _encode(tokenizer: Any, render: Render | None, num_rows: int) -> list[Encodi
         if None in texts:
             continue
         early, late = tokenizer(texts, add_special_tokens=False)["input_ids"]
-        after_date = None if early == late else _common_start(early[::-1], late[::-1])[::-1]
-        encodings.append(Encoding(messages, _common_start(early, late), after_date))
+        after_date = None
+        if early != late:
+            after_date = _find_common_prefix(early[::-1], late[::-1])[::-1]
+        encodings.append(Encoding(messages, _find_common_prefix(early, late), after_date))
     return encodings
 
 
-def _common_start(first: Sequence[int], second: Sequence[int]) -> list[int]:
+def _find_common_prefix(first: Sequence[int], second: Sequence[int]) -> list[int]:
     pairs = takewhile(lambda pair: pair[0] == pair[1], zip(first, second, strict=False))
     return [token for token, _ in pairs]

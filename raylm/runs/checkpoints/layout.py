@@ -13,7 +13,7 @@ import math
 import re
 import shutil
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -38,9 +38,9 @@ MAY_CHANGE = (
 )
 """Prefixes of the settings that may change when a run resumes, because no tensor of a checkpoint depends on them."""
 CONTENT, ROWS, TOKENS = "model (its content)", "data (its rows)", "data (its tokens)"
-"""Keys of the digests in the identity of a run. Those of version 0.1.0 have only ROWS."""
+"""Keys of the digests in the fingerprint of a run. Those of version 0.1.0 have only ROWS."""
 SESSION = "session"
-"""Key in the identity of `raylm.Session`."""
+"""Key in the fingerprint of `raylm.Session`."""
 _DATA_ORDER = (
     "data.max_seq_len",
     "data.packing",
@@ -50,7 +50,8 @@ _DATA_ORDER = (
     "data.window_tokens",
     "training.global_batch_size",
 )
-"""Keys of an identity that describe the order of the data. A session has none, so they may differ before and after."""
+"""Keys of a fingerprint that describe the order of the data. A session has none, so they may differ before and
+after."""
 
 
 def format_state_file_name(rank: int, world_size: int) -> str:
@@ -67,14 +68,14 @@ def format_checkpoint_name(step: int) -> str:
 class CheckpointMeta:
     """Content of checkpoint.json.
 
-    step: number of optimizer steps done. identity: settings that a resumed run must not change. eval_loss: nats per
+    step: number of optimizer steps done. fingerprint: settings that a resumed run must not change. eval_loss: nats per
     token, None if the step was not evaluated. files: name -> `bytes` and `sha256`. shapes: name of a tensor -> its full
     shape. score: the best checkpoint has the lowest one. metric: `checkpoint.metric`. version: that of raylm.
     attempts: those that have taken its steps, in order, also in the run that this one has started from.
     """
 
     step: int
-    identity: Mapping[str, Any]
+    fingerprint: Mapping[str, Any]
     eval_loss: float | None = None
     format: int = FORMAT
     files: dict[str, dict[str, Any]] = field(default_factory=dict)
@@ -241,20 +242,20 @@ def remove_checkpoint(path: Path) -> None:
 def check_fingerprint(
     path: Path,
     earlier: CheckpointMeta | Attempt,
-    identity: Mapping[str, Any],
+    fingerprint: Mapping[str, Any],
     *,
     remedy: str = "Restore it, or choose a new run.dir.",
     ignored: Collection[str] = (),
 ) -> None:
-    """Raises CheckpointError if a run with this identity cannot continue a checkpoint or an attempt.
+    """Raises CheckpointError if a run with this fingerprint cannot continue a checkpoint or an attempt.
 
     A setting that is newer than `earlier` had its default. Files and the base model may have moved to another folder.
     path: for the message. ignored: keys that may differ in addition to MAY_CHANGE.
     """
-    before = flatten(earlier.identity)
-    now = flatten(identity)
+    before = flatten(earlier.fingerprint)
+    now = flatten(fingerprint)
     defaults = {one.key: one.default or "null" for one in iter_settings(TrainConfig) if one.type != "section"}
-    for name, value in OBJECTIVES[now.get("objective.name", "sft")].settings.items():
+    for name, value in asdict(OBJECTIVES[now.get("objective.name", "sft")].defaults).items():
         defaults[f"objective.{name}"] = json.dumps(value)
     may_change: tuple[str, ...] = (*MAY_CHANGE, "model.path") if CONTENT in before else MAY_CHANGE
     if SESSION in before or SESSION in now:

@@ -27,10 +27,10 @@ class Checkpoints(Callback):
         self._send = send
 
     def start(self, run: Run) -> None:
-        """See Callback."""
+        """Loads the checkpoint that the run resumes from, and creates the writer."""
         job = run.job
         strategy = run.strategy
-        section = run.config.checkpoint
+        config = run.config.checkpoint
         if job.start_from:
             state = open_state(
                 job.start_from, read_meta(job.start_from), rank=strategy.rank, world_size=strategy.world_size
@@ -40,20 +40,21 @@ class Checkpoints(Callback):
                 run.scaler.load_state(state)
         self._interval = Interval(
             run,
-            steps=section.interval_steps or DEFAULT_INTERVAL_STEPS,
-            per_epoch=section.saves_per_epoch,
-            minutes=section.interval_minutes,
+            steps=config.interval_steps or DEFAULT_INTERVAL_STEPS,
+            per_epoch=config.saves_per_epoch,
+            minutes=config.interval_minutes,
         )
+        # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
         token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
         self._writer = CheckpointWriter(
             job.run.checkpoints,
             rank=strategy.rank,
             world_size=strategy.world_size,
             token=f"{int(strategy.sum_over_ranks(token)):015x}",
-            asynchronous=section.asynchronous,
-            keep_last=section.keep_last,
-            keep_best=section.keep_best,
-            mirror=Mirror(section.mirror, job.run.checkpoints) if section.mirror else None,
+            asynchronous=config.asynchronous,
+            keep_last=config.keep_last,
+            keep_best=config.keep_best,
+            mirror=Mirror(config.mirror, job.run.checkpoints) if config.mirror else None,
             send=self._send,
             step_file=job.run.saved_step,
         )
@@ -65,24 +66,26 @@ class Checkpoints(Callback):
         self._writer.check()
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """See Callback."""
-        if self._interval.ends(run, result):
+        """Requests a checkpoint at the end of an interval."""
+        if self._interval.ends_with(run, result):
             run.save()
 
     def save(self, run: Run) -> None:
-        """See Callback. After the last step, waits until the checkpoint is complete."""
+        """Writes a checkpoint. After the last step, waits until the checkpoint is complete."""
         if run.job.replay and not (run.job.replay.saves and run.is_over):
             return
         run.show("saving")
-        run.beat(f"saves step {run.step}")
-        pieces = run.strategy.pieces()
+        run.heartbeat(f"saves step {run.step}")
+        pieces = run.strategy.collect_pieces()
         if run.scaler and run.strategy.rank == 0:
             pieces |= {name: Piece(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
         # A run that is asked to stop ends one step later than it should, and without an evaluation.
-        score = None if run.stopped == REQUESTED else run.config.checkpoint.score(run.metrics)
+        score = None if run.stopped == REQUESTED else run.config.checkpoint.compute_score(run.metrics)
         metric = run.config.checkpoint.metric
         loss = run.metrics.get("eval/loss")
-        meta = CheckpointMeta(run.step, run.job.identity, loss, score=score, metric=metric, attempts=run.job.attempts)
+        meta = CheckpointMeta(
+            run.step, run.job.fingerprint, loss, score=score, metric=metric, attempts=run.job.attempts
+        )
         self._writer.save(pieces, meta, last=run.is_over)
         if run.is_over:
             self._writer.close()

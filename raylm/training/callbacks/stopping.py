@@ -8,7 +8,7 @@ from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, find_stop_reason, is_p
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
 
-_HOLD_POLL_S = 0.05
+_PAUSE_POLL_S = 0.05
 
 
 class EarlyStopping(Callback):
@@ -17,43 +17,43 @@ class EarlyStopping(Callback):
     If the best weights are exported, requests a checkpoint after each improvement.
     """
 
-    _best = float("inf")
-    _worse = 0
+    _best_score = float("inf")
+    _num_since_best = 0
 
     def start(self, run: Run) -> None:
-        """See Callback. A resumed run includes its earlier evaluations."""
+        """Reads the earlier evaluations of a resumed run."""
         for line in read_metrics(run.job.run.path):
-            score = run.config.checkpoint.score(line)
+            score = run.config.checkpoint.compute_score(line)
             if score is not None and 0 < line["step"] <= run.step:
                 self.record(score)
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """See Callback."""
-        section = run.config.checkpoint
+        """Compares the evaluation after this step, if there is one, with the best so far."""
+        config = run.config.checkpoint
         patience = run.config.training.early_stopping_patience
-        score = section.score(run.metrics)
+        score = config.compute_score(run.metrics)
         if score is None:
             has_all_metrics = "eval/loss" in run.metrics and run.metrics.get("eval/unscored") != 1  # else no reward
-            if section.metric.startswith("eval/") and has_all_metrics and self._best == float("inf"):
+            if config.metric.startswith("eval/") and has_all_metrics and self._best_score == float("inf"):
                 problem = "is not a metric of this evaluation."
-                remedy = f"{suggest_name(section.metric, run.metrics)} Then continue with training.resume=auto."
-                raise ConfigError(f"checkpoint.metric={section.metric}", problem, remedy)
+                remedy = f"{suggest_name(config.metric, run.metrics)} Then continue with training.resume=auto."
+                raise ConfigError(f"checkpoint.metric={config.metric}", problem, remedy)
             return
-        worse = self.record(score)
-        if patience is not None and worse >= patience:
+        num_since_best = self.record(score)
+        if patience is not None and num_since_best >= patience:
             run.stop(NO_IMPROVEMENT)
-        if run.config.exports_best and not worse:
+        if run.config.exports_best and not num_since_best:
             run.save()
 
     def record(self, score: float) -> int:
         """Records the score of an evaluation. Returns the number of evaluations since the best one."""
-        self._worse = 0 if score < self._best else self._worse + 1
-        self._best = min(self._best, score)
-        return self._worse
+        self._num_since_best = 0 if score < self._best_score else self._num_since_best + 1
+        self._best_score = min(self._best_score, score)
+        return self._num_since_best
 
 
 class StopRequests(Callback):
-    """Stops at the time limit or on request, and requests a checkpoint before a node is preempted. Rank 0 checks
+    """Stops at the time limit or on request, and requests a checkpoint before a node is preempted. Only rank 0 checks
     this."""
 
     def __init__(self, is_node_preempted: Callable[[], bool]) -> None:
@@ -61,13 +61,13 @@ class StopRequests(Callback):
         self._has_saved = False
 
     def before_step(self, run: Run) -> None:
-        """Waits as long as `runs.stopping.hold` stops the run at this step."""
+        """Waits as long as the run is paused at this step (runs/control.py)."""
         while run.strategy.rank == 0 and is_paused(run.job.run.path, run.step):
-            run.beat(f"is held at step {run.step}")
-            time.sleep(_HOLD_POLL_S)
+            run.heartbeat(f"is paused at step {run.step}")
+            time.sleep(_PAUSE_POLL_S)
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """See Callback."""
+        """Checks the time limit, requests to stop, and the preemption of nodes."""
         if run.strategy.rank:
             return
         reason = find_stop_reason(run.job.run.path, run.job.deadline)

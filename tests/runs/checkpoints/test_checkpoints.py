@@ -38,7 +38,7 @@ def test_a_checkpoint_round_trips(tmp_path: Path) -> None:
     path = _save(tmp_path, 20, 0.5)
     assert path.name == "step-00000020"
     meta = read_meta(path)
-    assert (meta.step, meta.eval_loss, meta.identity) == (20, 0.5, {"seed": 1})
+    assert (meta.step, meta.eval_loss, meta.fingerprint) == (20, 0.5, {"seed": 1})
     loaded = open_state(path, meta)
     assert all(torch.equal(loaded[name], STATE[name]) for name in STATE)
     assert not list(tmp_path.glob(".step-*"))
@@ -85,8 +85,8 @@ from raylm.runs.checkpoints.state import Piece
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, 1_000_000))  # the kernel refuses to write more
 writer = CheckpointWriter(Path(sys.argv[1]))
-writer.save({"a": Piece(torch.ones(200_000), 0, (200_000,))}, CheckpointMeta(step=1, identity={}))
-writer.save({"a": Piece(torch.ones(400_000), 0, (400_000,))}, CheckpointMeta(step=2, identity={}))
+writer.save({"a": Piece(torch.ones(200_000), 0, (200_000,))}, CheckpointMeta(step=1, fingerprint={}))
+writer.save({"a": Piece(torch.ones(400_000), 0, (400_000,))}, CheckpointMeta(step=2, fingerprint={}))
 try:
     writer.close()
 except CheckpointError as error:

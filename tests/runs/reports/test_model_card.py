@@ -34,7 +34,7 @@ def attempt(first_step: int, changes: dict[str, Any], *, code: str = "") -> Atte
         first_step=first_step,
         num_steps=config.training.max_steps if config.data.train else None,
         settings=dump_stored_settings(config),
-        identity={"optimizer": config.optimizer.model_dump()},
+        fingerprint={"optimizer": config.optimizer.model_dump()},
         code={"training.callbacks": code},
         datasets=[DatasetRecord("rows.jsonl", 1200, "abc")] if config.data.train else [],
     )
