@@ -9,7 +9,7 @@ import logging
 from pathlib import Path
 
 from raylm.models.export.comparison import compute_rms_distance
-from raylm.models.export.probe import MIN_KEPT_FRACTION, PROBE_FILE, Probe, read_probe
+from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
 from raylm.models.folder import fetch_model_files, read_config_json
 from raylm.utils.formatting import format_percent
 
@@ -34,7 +34,7 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     """Warns if a model's files have lost the training's change, or an engine will cast them to a type that does. dtype:
     the setting."""
     probe = find_probe(model)
-    if probe and probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_FRACTION:
+    if probe and probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_RATIO:
         share = format_percent(probe.kept_ratio)
         remedy = "Use a more precise type" if probe.is_quantized else "Export it again with export.dtype=auto"
         logger.warning("%s keeps only %s of the training's change. %s.", model, share, remedy)

@@ -11,7 +11,7 @@ from typing import Literal
 
 import numpy as np
 
-from raylm.models.export.probe import MIN_KEPT_FRACTION, Probe
+from raylm.models.export.probe import MIN_KEPT_RATIO, Probe
 
 Verdict = Literal["yes", "no", "cannot tell"]
 
@@ -132,12 +132,12 @@ def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: b
     share = measure_change_fraction(probe, log_probs, probe.base)
     if share and share.value < min(0.5, 1 - 2 * share.error):
         return Comparison("no", difference, "the log-probabilities are nearer to the training's start than to its end")
-    if probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_FRACTION:
+    if probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_RATIO:
         text = f"the exported files keep only {probe.kept_ratio:.0%} of the training's change"
         if not probe.is_quantized:
             return Comparison("no", difference, f"{text}. Set export.dtype=auto")
         is_certain = (
-            share is not None and probe.kept_ratio + 2 * share.error < MIN_KEPT_FRACTION
+            share is not None and probe.kept_ratio + 2 * share.error < MIN_KEPT_RATIO
         )  # quantization adds noise
         return Comparison("no" if is_certain else "cannot tell", difference, f"{text}. Choose a more precise type")
     if not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 PROBE_FILE = "verify.json"
 VERSION = 3
 """Version of the file. In version 1, `trained` was computed from the exported files."""
-MIN_KEPT_FRACTION = 0.9
+MIN_KEPT_RATIO = 0.9
 """Fraction of the training's change below which a model does not count as the trained one."""
 _CONVERSATIONS = (
     ("What is the capital of France?", "The capital of France is Paris."),
@@ -130,7 +130,7 @@ class Probe:
     def loses_change_in(self, dtype: str) -> bool:
         """Returns whether an engine that casts the weights to `dtype` (bf16, fp16, fp32) loses too much of a change
         that the files keep."""
-        return self.dtype_ratios.get(dtype, 1.0) < MIN_KEPT_FRACTION <= (self.kept_ratio or 0.0)
+        return self.dtype_ratios.get(dtype, 1.0) < MIN_KEPT_RATIO <= (self.kept_ratio or 0.0)
 
 
 def read_probe(folder: Path) -> Probe | None:

@@ -21,7 +21,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.export.comparison import compute_rms_distance, is_within_rounding, measure_change_fraction
 from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs
-from raylm.models.export.probe import MIN_KEPT_FRACTION, PROBE_FILE, Probe, read_probe
+from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
 from raylm.models.export.save import export_model
 from raylm.models.export.weight_change import measure_weight_fractions
 from raylm.models.folder import write_model_folder
@@ -87,12 +87,12 @@ def export_and_read_back(
     candidates = list(DTYPES)[list(DTYPES).index(first) :] if may_widen else [first]
     with write_model_folder(target) as scratch:  # the folder appears together with its verify.json
         for name in candidates:
-            if name != candidates[-1] and shares.get(name, 1.0) < MIN_KEPT_FRACTION:
+            if name != candidates[-1] and shares.get(name, 1.0) < MIN_KEPT_RATIO:
                 continue
             weights = trained.weights()
             export_model(trained.causal, tokenizer, scratch, dtype=DTYPES[name], end_tokens=end_tokens, weights=weights)
             probe = _read_back(trained, scratch, target)
-            if probe.kept_ratio is None or probe.kept_ratio >= MIN_KEPT_FRACTION:
+            if probe.kept_ratio is None or probe.kept_ratio >= MIN_KEPT_RATIO:
                 break
             if name != "fp32":
                 shares[name] = probe.kept_ratio
@@ -250,7 +250,7 @@ def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
         if name == "bf16":
             probe = replace(probe, rounding=compute_rms_distance(rounded, probe.written))
         share = measure_change_fraction(probe, rounded, probe.base)
-        if share is None or share.value + 2 * share.error >= MIN_KEPT_FRACTION:
+        if share is None or share.value + 2 * share.error >= MIN_KEPT_RATIO:
             break
         shares[name] = share.value if share.value > 0 else 0.0  # also for NaN after an overflow
     if shares and _avoids_fp16(adapted.config):
@@ -273,7 +273,7 @@ def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
     if probe.kept_ratio is None:
         details = f": it {numbers}" if probe.written else ""
         logger.warning("%s: its share of the training's change cannot be measured%s.", name, details)
-    elif probe.kept_ratio < MIN_KEPT_FRACTION:
+    elif probe.kept_ratio < MIN_KEPT_RATIO:
         logger.warning("%s", f"{name} keeps only {_describe(probe.kept_ratio)}. {remedy}".strip())
     else:
         details = f" It {numbers}." if probe.is_quantized else ""
