@@ -23,7 +23,7 @@ from raylm.evaluation.api_client import ApiClient, RowRefused, check_request_opt
 from raylm.evaluation.statistics import compute_mcnemar_p_value
 from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
-from raylm.inference.fingerprint import describe
+from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.result_log import ResultLog
 from raylm.utils.formatting import format_count
 
@@ -102,7 +102,7 @@ def run_judge(config: JudgeConfig) -> JudgeResult:
     if [_turns(line, answers=False) for line in old] != [_turns(line, answers=False) for line in new]:
         raise DataError(config.new, f"has other questions than {config.old}.", "Answer the same data with both models.")
     pairs = [{"id": place, **_pair(*lines)} for place, lines in enumerate(zip(old, new, strict=True))]
-    identity = describe(BaseConfig(), [client.url], files)
+    identity = fingerprint_inference(BaseConfig(), [client.url], files)
     identity["settings"] |= config.model_dump(include={"model", "criteria", "options"})
     with ResultLog(config.output, identity, overwrite=config.overwrite) as answers:
         if not answers.is_finished:

@@ -53,8 +53,8 @@ from raylm.evaluation.report import (
 from raylm.evaluation.served_model import add_model_name, check_server_settings
 from raylm.evaluation.tasks import build_dataset_questions, check_tests_can_fail, load_tasks, read_source_rows
 from raylm.evaluation.verdicts import Check
-from raylm.inference.fingerprint import describe
-from raylm.inference.progress import Progress
+from raylm.inference.fingerprint import fingerprint_inference
+from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import (
     find_exported_model,
@@ -281,7 +281,7 @@ def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
 
 def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
     """Opens the results of a task. Raises RunDirError if they belong to another version of the model or the task."""
-    identity = describe(BaseConfig(), [strip_url_secrets(model)], job.files)
+    identity = fingerprint_inference(BaseConfig(), [strip_url_secrets(model)], job.files)
     used = {
         "limit",
         "template",
@@ -364,7 +364,7 @@ def _score_models(
         size = len(job.rows)
         totals = answers.totals
         starts = answers.missing(size, BATCH_ROWS)
-        progress = Progress(size, rows=totals.rows, tokens=totals.tokens)
+        progress = ProgressLogger(size, rows=totals.rows, tokens=totals.tokens)
         results = score([(job.task, job.rows[start : start + BATCH_ROWS]) for start in starts])
         for start, lines in zip(starts, results, strict=True):
             answers.add_lines(start, lines, size)

@@ -26,17 +26,17 @@ _READERS = 4
 _MAX_READ_TASKS = 256
 
 
-def to_table(batches: Iterable[dict[str, Any]]) -> pa.Table:
+def encode_batches(batches: Iterable[dict[str, Any]]) -> pa.Table:
     """Converts batches to an Arrow table."""
     return pa.table({"batch": pa.array([json.dumps(batch) for batch in batches], pa.large_string())})
 
 
-def from_table(table: pa.Table) -> list[dict[str, Any]]:
-    """Returns the batches in a table of `to_table`."""
+def decode_batches(table: pa.Table) -> list[dict[str, Any]]:
+    """Returns the batches in a table of `encode_batches`."""
     return [json.loads(text) for text in table["batch"].to_pylist()]
 
 
-def batches_of(
+def split_into_batches(
     rows: Iterable[RawRow], file: int, done: Sequence[tuple[int, int]], batch_size: int, max_rows: int | None = None
 ) -> Iterator[dict[str, Any]]:
     """Yields batches of consecutive unanswered rows, then one without rows that contains the file's `num_rows`.
@@ -77,15 +77,17 @@ def _batch(file: int, stop: int, rows: Sequence[RawRow]) -> dict[str, Any]:
     return {"file": file, "start": stop - len(rows), "rows": [astuple(row) for row in rows], "num_rows": -1}
 
 
-def read_unfinished(files: Sequence[SourceFile], answers: ResultLog, *, batch_size: int, max_rows: int | None) -> Any:
-    """Returns a Ray dataset of batches (`batches_of`) of the unanswered rows. max_rows: limit for all files
+def read_unfinished_batches(
+    files: Sequence[SourceFile], answers: ResultLog, *, batch_size: int, max_rows: int | None
+) -> Any:
+    """Returns a Ray dataset of batches (`split_into_batches`) of the unanswered rows. max_rows: limit for all files
     together."""
     import ray.data
 
     open_files = answers.unfinished(range(len(files)))
     groups = [list(range(len(files)))] if max_rows is not None else _groups(open_files)
     return ray.data.from_items([{"numbers": group} for group in groups], override_num_blocks=len(groups)).map_batches(
-        read_files,
+        read_file_batches,
         fn_kwargs={
             "files": list(files),
             "done": {number: answers.done(number) for group in groups for number in group},
@@ -105,7 +107,7 @@ def _groups(numbers: Sequence[int]) -> list[list[int]]:
     return [list(numbers[start : start + size]) for start in range(0, len(numbers), size)]
 
 
-def read_files(
+def read_file_batches(
     numbers: pa.Table,
     files: Sequence[SourceFile],
     done: Mapping[int, Sequence[tuple[int, int]]],
@@ -119,9 +121,9 @@ def read_files(
     left = max_rows
     for number in (number for group in numbers["numbers"].to_pylist() for number in group):
         num_rows = -1
-        for batch in batches_of(_read(files[number]), number, done.get(number, ()), batch_size, left):
+        for batch in split_into_batches(_read(files[number]), number, done.get(number, ()), batch_size, left):
             num_rows = batch["num_rows"]
-            yield to_table([batch])
+            yield encode_batches([batch])
         if left is not None:
             if num_rows < 0:
                 return  # how many rows of the next files are needed depends on this one

@@ -42,7 +42,7 @@ _ENGINE_MAY_CHANGE = {
 """Arguments of vLLM that change only its speed and its use of memory."""
 
 
-def describe(
+def fingerprint_inference(
     config: BaseConfig, models: Sequence[str], files: Sequence[SourceFile], prompts: Sequence[str] = ()
 ) -> dict[str, Any]:
     """Returns the identity of a run as JSON: its `settings`, its `input` with the settings of each file, the
@@ -82,7 +82,7 @@ def describe(
     }
 
 
-def differences(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:
+def describe_fingerprint_changes(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:
     """Returns the differences between two identities, as short clauses. A version that only one of them knows is no
     difference: the hub may not have answered."""
     if previous.get("rules") != run.get("rules"):

@@ -28,11 +28,17 @@ from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
 from raylm.engines.vllm_engine import RESERVED, make_engine_environment
 from raylm.errors import ConfigError, DataError, ModelError
-from raylm.inference.batches import READ_CPUS, batches_of, from_table, read_unfinished, to_table
-from raylm.inference.fingerprint import describe
-from raylm.inference.generate_stage import PROMPTS, AnswerStage, template_of
+from raylm.inference.batches import (
+    READ_CPUS,
+    decode_batches,
+    encode_batches,
+    read_unfinished_batches,
+    split_into_batches,
+)
+from raylm.inference.fingerprint import fingerprint_inference
+from raylm.inference.generate_stage import PROMPTS, GenerateStage, get_file_template
 from raylm.inference.output import check_output
-from raylm.inference.progress import Progress
+from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support
@@ -90,7 +96,7 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
     numbers = [*([PROMPTS] if config.prompts else []), *range(len(files))]
     with ResultLog(
         config.output,
-        describe(config, [folder, *([config.adapter] if config.adapter else [])], files, config.prompts),
+        fingerprint_inference(config, [folder, *([config.adapter] if config.adapter else [])], files, config.prompts),
         overwrite=config.overwrite,
     ) as answers:
         totals = answers.totals
@@ -117,7 +123,7 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
 def _check_templates(config: GenerateConfig, folder: str, files: Sequence[SourceFile]) -> None:
     """Raises DataError for an unknown template, and ModelError if the model's own is needed but missing."""
     tokenizer = load_tokenizer(folder)
-    for name in sorted({template_of(config, file) for file in [*([None] if config.prompts else []), *files]}):
+    for name in sorted({get_file_template(config, file) for file in [*([None] if config.prompts else []), *files]}):
         if name == AUTO and not tokenizer.chat_template:
             raise ModelError(
                 config.model,
@@ -135,11 +141,11 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
     """
     totals = answers.totals
     has_warned = False
-    progress = Progress(None, rows=totals.rows, tokens=totals.tokens)
+    progress = ProgressLogger(None, rows=totals.rows, tokens=totals.tokens)
     threading.Thread(target=_count_rows, args=(config, files, progress), daemon=True).start()
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
     with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
-        for batch in _explain_dead_engines(_answer_batches(ray, config, folder, files, answers), ray, config.model):
+        for batch in _explain_dead_engines(_generate_batches(ray, config, folder, files, answers), ray, config.model):
             if "stopped" in batch:
                 name, *parts = batch["stopped"]
                 raise getattr(errors, name)(*parts)
@@ -158,7 +164,7 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
     return progress.tokens_per_second(totals.tokens)
 
 
-def _answer_batches(
+def _generate_batches(
     ray: Any, config: GenerateConfig, folder: str, files: Sequence[SourceFile], answers: ResultLog
 ) -> Iterator[dict[str, Any]]:
     """Yields the batches of `Answerer.answer`, in the order in which they are ready."""
@@ -173,7 +179,7 @@ def _answer_batches(
         # kills its engine would do so forever.
         warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
         dataset = _unanswered(ray, config, files, answers).map_batches(
-            AnswerStage,
+            GenerateStage,
             fn_constructor_kwargs={"config": config, "folder": folder, "files": list(files), "use_gpu": use_gpu},
             batch_size=1,
             batch_format="pyarrow",
@@ -192,7 +198,7 @@ def _answer_batches(
     stream = iter(dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1))
     try:
         for table in stream:
-            yield from from_table(table)
+            yield from decode_batches(table)
     finally:
         if hasattr(stream, "close"):
             stream.close()
@@ -245,15 +251,15 @@ def _unanswered(ray: Any, config: GenerateConfig, files: Sequence[SourceFile], a
     parts = []
     if config.prompts:
         raw = (RawRow(place, 0, json.dumps({"text": text})) for place, text in enumerate(config.prompts))
-        batches = batches_of(raw, PROMPTS, answers.done(PROMPTS), config.batch_size, config.max_rows)
-        parts.append(ray.data.from_arrow([to_table([batch]) for batch in batches]))
+        batches = split_into_batches(raw, PROMPTS, answers.done(PROMPTS), config.batch_size, config.max_rows)
+        parts.append(ray.data.from_arrow([encode_batches([batch]) for batch in batches]))
     limit = None if config.max_rows is None else max(0, config.max_rows - len(config.prompts))
     if answers.unfinished(range(len(files))):
-        parts.append(read_unfinished(files, answers, batch_size=config.batch_size, max_rows=limit))
+        parts.append(read_unfinished_batches(files, answers, batch_size=config.batch_size, max_rows=limit))
     return parts[0].union(*parts[1:]) if len(parts) > 1 else parts[0]
 
 
-def _count_rows(config: GenerateConfig, files: Sequence[SourceFile], progress: Progress) -> None:
+def _count_rows(config: GenerateConfig, files: Sequence[SourceFile], progress: ProgressLogger) -> None:
     """Sets the progress's number of rows, if it can be determined quickly."""
     counts = [len(config.prompts)]
     for file in files:

@@ -28,7 +28,7 @@ from raylm.engines.engine_loop import EngineLoop, RequestRefusedError
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import load_engine, make_sampling_params
 from raylm.errors import ConfigError, ModelError, RaylmError, first_line
-from raylm.inference.batches import from_table, to_table
+from raylm.inference.batches import decode_batches, encode_batches
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.filesystem import format_path
@@ -38,7 +38,7 @@ PROMPTS = -1
 
 
 @dataclass(slots=True)
-class _Row:
+class _PendingRow:
     """A row that is being answered. outputs: outputs of the engine, one per turn. error: kind and message."""
 
     id: str | int
@@ -51,7 +51,7 @@ class _Row:
     error: tuple[str, str] | None = None
 
 
-class AnswerStage:
+class GenerateStage:
     """Loads the engine and the tokenizer, then answers one batch per call, from several threads at once.
 
     An error that the user can fix is returned as data, in `stopped`, because Ray keeps only the text of an exception in
@@ -77,12 +77,14 @@ class AnswerStage:
                     **config.engine,
                 },
             )
-            self._answerer = Answerer(EngineLoop(llm.llm_engine, config.adapter), config, load_tokenizer(folder), files)
+            self._answerer = BatchGenerator(
+                EngineLoop(llm.llm_engine, config.adapter), config, load_tokenizer(folder), files
+            )
         except RaylmError as error:
             self._error = error
 
     def __call__(self, table: pa.Table) -> pa.Table:
-        return to_table(self._answer(batch) for batch in from_table(table))
+        return encode_batches(self._answer(batch) for batch in decode_batches(table))
 
     def _answer(self, batch: dict[str, Any]) -> dict[str, Any]:
         if self._error is None:
@@ -93,7 +95,7 @@ class AnswerStage:
         return {"stopped": [type(self._error).__name__, self._error.where, self._error.problem, self._error.remedy]}
 
 
-class Answerer:
+class BatchGenerator:
     """Answers batches of rows with an engine that other threads can use too."""
 
     def __init__(self, engine: EngineLoop, config: GenerateConfig, tokenizer: Any, files: Sequence[SourceFile]) -> None:
@@ -106,14 +108,14 @@ class Answerer:
         except RequestRefusedError as error:
             where = "structured_outputs" if config.structured_outputs else "sampling"
             raise ConfigError(where, f"vLLM refuses it: {error}") from None
-        names = {template_of(config, file) for file in [*([None] if config.prompts else []), *files]}
+        names = {get_file_template(config, file) for file in [*([None] if config.prompts else []), *files]}
         self._encoders = {
             name: PromptEncoder(tokenizer, config.model, name, config.chat_template_kwargs) for name in names
         }
         markers = find_reasoning_markers(sorted(names - {PLAIN}), tokenizer, config.model, config.chat_template_kwargs)
         self._completions = CompletionReader(tokenizer, markers)
-        self._readers = {number: reader_of(config, file) for number, file in enumerate(files)}
-        self._readers[PROMPTS] = reader_of(config, None)
+        self._readers = {number: build_prompt_parser(config, file) for number, file in enumerate(files)}
+        self._readers[PROMPTS] = build_prompt_parser(config, None)
         self._encoding = threading.Lock()
 
     def answer(self, batch: dict[str, Any]) -> dict[str, Any]:
@@ -152,13 +154,13 @@ class Answerer:
             "seconds": time.monotonic() - began,
         }
 
-    def _read(self, file: int, place: int, raw: RawRow) -> _Row:
+    def _read(self, file: int, place: int, raw: RawRow) -> _PendingRow:
         if file == PROMPTS:
-            row = _Row(place, place, f"prompt {place}", {})
+            row = _PendingRow(place, place, f"prompt {place}", {})
         else:
             path = format_path(self._files[file].path)
             name, number = (path, raw.index) if raw.index >= 0 else (path, None)
-            row = _Row(
+            row = _PendingRow(
                 f"{path}:{raw.index}" if raw.index >= 0 else path,
                 f"{file}:{Path(path).name}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
                 format_position(self._files[file].path, raw.index, raw.line),
@@ -184,10 +186,10 @@ class Answerer:
         )
         return row
 
-    def _ask(self, row: _Row, file: int) -> "Future[Any] | None":
+    def _ask(self, row: _PendingRow, file: int) -> "Future[Any] | None":
         """Requests the next answer of a row. If that is not possible, sets the row's error and returns None."""
         assert row.question is not None
-        encoder = self._encoders[template_of(self._config, None if file == PROMPTS else self._files[file])]
+        encoder = self._encoders[get_file_template(self._config, None if file == PROMPTS else self._files[file])]
         try:
             with self._encoding:
                 if row.question.text is not None:
@@ -221,7 +223,7 @@ class Answerer:
         key = f"{row.key}#{len(row.outputs)}" if row.outputs else row.key
         return self._engine.ask(ids, make_sampling_params(self._config, key, encoder.stop_token_ids), images)
 
-    def _take(self, row: _Row, future: "Future[Any] | None") -> bool:
+    def _take(self, row: _PendingRow, future: "Future[Any] | None") -> bool:
         """Waits for an answer. Returns True if the row needs another one."""
         if future is None:
             return False
@@ -248,7 +250,7 @@ class Answerer:
         row.history += question.messages[done + 1 : following]
         return True
 
-    def _line(self, row: _Row) -> dict[str, Any]:
+    def _line(self, row: _PendingRow) -> dict[str, Any]:
         question = row.question
         line: dict[str, Any] = {"id": row.id, **row.head}
         if question is not None:
@@ -310,17 +312,17 @@ class Answerer:
         }
 
 
-def template_of(config: GenerateConfig, file: SourceFile | None) -> str:
+def get_file_template(config: GenerateConfig, file: SourceFile | None) -> str:
     """Returns the template of a file, or of `config.prompts` if `file` is None."""
     return (file.template if file else None) or config.template
 
 
-def reader_of(config: GenerateConfig, file: SourceFile | None) -> PromptParser:
+def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> PromptParser:
     """Returns the reader for the rows of a file, or of `config.prompts` if `file` is None."""
     return PromptParser(
         format=file.format if file else "text",
         columns=file.columns if file else {},
-        template=template_of(config, file),
+        template=get_file_template(config, file),
         role_map=config.role_map,
         system=config.system,
         turns=config.turns,

@@ -31,7 +31,7 @@ def check_output(output: str) -> None:
         raise DataError(output, f"cannot be written: {error.strerror}.", "Choose another output.") from None
 
 
-def write_answers(path: Path, rows: Iterable[dict[str, Any]]) -> None:
+def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
     """Writes rows in their order. Raises DataError if the disk is full."""
     partial = path.with_name(f".{path.name}.partial")  # the caller holds a lock, so no other process writes it
     try:

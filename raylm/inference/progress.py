@@ -7,7 +7,7 @@ from collections.abc import Callable
 logger = logging.getLogger(__name__)
 
 
-class Progress:
+class ProgressLogger:
     """Logs the speed since the last line and the time that is left, at most once in `interval_s` seconds."""
 
     def __init__(
@@ -48,7 +48,7 @@ class Progress:
         parts = [f"{rows}{of} rows", f"{rate:.1f} rows/s", f"{(tokens - tokens_then) / elapsed:.0f} tokens/s"]
         overall = (rows - self._begun_rows) / (now - self._begun)
         if self.num_rows is not None and overall > 0:
-            parts.append(f"about {duration(max(0, self.num_rows - rows) / overall)} left")
+            parts.append(f"about {_format_time_left(max(0, self.num_rows - rows) / overall)} left")
         if failed:
             parts.append(f"{failed} failed")
         line = ", ".join(parts)
@@ -62,7 +62,7 @@ class Progress:
         return (tokens - self._begun_tokens) / max(1e-9, self._clock() - self._begun)
 
 
-def duration(seconds: float) -> str:
+def _format_time_left(seconds: float) -> str:
     """Formats a duration as `45 s`, `12 min` or `3.5 h`."""
     if seconds < 90:
         return f"{seconds:.0f} s"

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from raylm.errors import DataError, RunDirError
-from raylm.inference.fingerprint import RULES_VERSION, differences
-from raylm.inference.output import check_output, write_answers
+from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
+from raylm.inference.output import check_output, write_output
 from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
@@ -133,7 +133,7 @@ class ResultLog:
                 f"rows of {format_count(len(missing), 'file')} are missing.",
                 "Run the same command again.",
             )
-        write_answers(self._path, self._rows())
+        write_output(self._path, self._rows())
         self._save({**asdict(self.totals), "num_bytes": self._num_bytes()})
         (self.work / "batches.jsonl").unlink()
 
@@ -151,7 +151,7 @@ class ResultLog:
         # Answers to few prompts are always replaced.
         if overwrite or not has_answers or list(state["run"]["input"]) == ["prompts"]:
             log.unlink(missing_ok=True)
-        elif changed := differences(state["run"], self._run):
+        elif changed := describe_fingerprint_changes(state["run"], self._run):
             raise RunDirError(
                 str(self._path),
                 f"has answers of a different run: {'; '.join(changed[:5])}.",

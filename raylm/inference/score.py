@@ -25,10 +25,10 @@ from raylm.data.sources.resolve import SourceFile, count_unused_records, list_fi
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import get_final_answer
 from raylm.data.tokenization.encoder import TokenSequence
-from raylm.inference.batches import READ_CPUS, from_table, read_unfinished, to_table
-from raylm.inference.fingerprint import describe
+from raylm.inference.batches import READ_CPUS, decode_batches, encode_batches, read_unfinished_batches
+from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.output import check_output
-from raylm.inference.progress import Progress
+from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.utils.cluster import connect_to_ray
@@ -59,7 +59,9 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     config = config.model_copy(update={"model": find_exported_model(config.model)})
     folder = resolve_model_folder(config.model)
     max_seq_len = _check_model(config)
-    with ResultLog(config.output, describe(config, [folder], files), overwrite=config.overwrite) as answers:
+    with ResultLog(
+        config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite
+    ) as answers:
         totals = answers.totals
         numbers = range(len(files))
         resumed = totals.rows
@@ -86,11 +88,13 @@ def _score_all(
     config: ScoreConfig, folder: str, max_seq_len: int, files: Sequence[SourceFile], answers: ResultLog
 ) -> None:
     totals = answers.totals
-    progress = Progress(None, rows=totals.rows, tokens=totals.prompt_tokens)
+    progress = ProgressLogger(None, rows=totals.rows, tokens=totals.prompt_tokens)
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
     with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
         use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
-        dataset = read_unfinished(files, answers, batch_size=config.batch_size, max_rows=config.max_rows).map_batches(
+        dataset = read_unfinished_batches(
+            files, answers, batch_size=config.batch_size, max_rows=config.max_rows
+        ).map_batches(
             ScoreStage,
             fn_constructor_args=(config, folder, max_seq_len, list(files), use_gpu),
             batch_size=1,
@@ -104,7 +108,7 @@ def _score_all(
             1  # one batch per block, so each batch is logged as soon as it is scored
         )
         for table in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1):
-            for batch in from_table(table):
+            for batch in decode_batches(table):
                 answers.add(batch)
                 if batch["rows"]:
                     failed = sum(totals.failed.values())
@@ -142,7 +146,7 @@ class ScoreStage:
 
     def __call__(self, table: pa.Table) -> pa.Table:
         """Adds scores to batches from `raylm.inference.batches`."""
-        return to_table(self._score(batch) for batch in from_table(table))
+        return encode_batches(self._score(batch) for batch in decode_batches(table))
 
     def _score(self, batch: dict[str, Any]) -> dict[str, Any]:
         began = time.monotonic()
@@ -180,7 +184,7 @@ class ScoreStage:
                 row = {key: value for key, value in row.items() if key not in ("score", "scores")}
                 failed = {"error", "error_kind"} <= row.keys() and row.get("completion", "") is not None
                 row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
-            answers = _generated(row) or split_completions(
+            answers = _parse_generated_row(row) or split_completions(
                 parse_text(raw.text, raw.format, self._files[file], self._role_map)
             )
             sequences = []
@@ -209,7 +213,7 @@ def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:
     return [{"completion": text} for text in row.get("answers", ())]
 
 
-def _generated(row: Any) -> list[ParsedRow]:
+def _parse_generated_row(row: Any) -> list[ParsedRow]:
     """Returns a conversation for each answer in a row of `raylm generate`, without thinking; none for other rows."""
     if not isinstance(row, dict) or not {"messages", "prompt"} & row.keys():
         return []

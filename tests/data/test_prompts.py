@@ -22,9 +22,9 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import derive_seed, make_sampling_params
 from raylm.errors import ConfigError
-from raylm.inference.batches import batches_of, from_table, read_files
+from raylm.inference.batches import decode_batches, read_file_batches, split_into_batches
 from raylm.inference.generate import has_gpus
-from raylm.inference.progress import Progress
+from raylm.inference.progress import ProgressLogger
 from raylm.models.tokenizer import load_tokenizer
 from tests.data.support import rows_of, table_of
 
@@ -194,7 +194,7 @@ def test_options_of_the_template_reach_the_prompt(tiny_model_dir: Any, caplog: p
 
 def test_batches_skip_what_is_done_and_count_rows() -> None:
     rows = [RawRow(place, place + 1, f'"{place}"') for place in range(10)]
-    found = list(batches_of(rows, 3, [(2, 4), (7, 8)], 3))
+    found = list(split_into_batches(rows, 3, [(2, 4), (7, 8)], 3))
     assert [(batch["start"], [RawRow(*row).index for row in batch["rows"]]) for batch in found] == [
         (0, [0, 1]),
         (4, [4, 5, 6]),
@@ -202,13 +202,13 @@ def test_batches_skip_what_is_done_and_count_rows() -> None:
         (10, []),
     ]
     assert [batch["num_rows"] for batch in found] == [-1, -1, -1, 10]
-    few = batches_of(rows, 3, [], 3, max_rows=4)
+    few = split_into_batches(rows, 3, [], 3, max_rows=4)
     assert [(batch["start"], len(batch["rows"]), batch["num_rows"]) for batch in few] == [
         (0, 3, -1),
         (3, 1, -1),
         (4, 0, 4),
     ]
-    assert next(iter(batches_of(rows, 3, [], 3, max_rows=0)))["num_rows"] == 0
+    assert next(iter(split_into_batches(rows, 3, [], 3, max_rows=0)))["num_rows"] == 0
 
 
 class Torn(io.BytesIO):
@@ -228,8 +228,8 @@ def test_a_file_that_cannot_be_read_on_is_not_finished(tmp_path: Path, monkeypat
     files = list_files([SourceConfig(path=str(tmp_path))])
 
     def brought(max_rows: int | None = None) -> list[tuple[int, int, int, int]]:
-        tables = read_files(pa.table({"numbers": [[0, 1]]}), files, {}, batch_size=3, max_rows=max_rows)
-        found = [batch for table in tables for batch in from_table(table)]
+        tables = read_file_batches(pa.table({"numbers": [[0, 1]]}), files, {}, batch_size=3, max_rows=max_rows)
+        found = [batch for table in tables for batch in decode_batches(table)]
         return [(one["file"], one["start"], len(one["rows"]), one["num_rows"]) for one in found]
 
     whole = brought()
@@ -251,7 +251,7 @@ def test_a_damaged_file_is_a_fault_of_the_file(tmp_path: Path) -> None:
     path.write_bytes(gzip.compress(b'{"text": "a"}\n' * 1000)[:40])
     last = list(readers.read_rows(str(path)))[-1]
     assert (last.index, last.text, last.unread) == (-1, None, False)
-    assert list(batches_of([last], 0, [], 3))[-1]["num_rows"] == 1
+    assert list(split_into_batches([last], 0, [], 3))[-1]["num_rows"] == 1
 
 
 def test_an_integer_of_too_many_digits_is_a_fault_of_its_row() -> None:
@@ -288,7 +288,7 @@ def test_seeds_depend_on_the_row_alone_and_leave_room_for_n() -> None:
 
 def test_progress_speaks_now_and_then_and_knows_what_is_left() -> None:
     now = [0.0]
-    progress = Progress(100, rows=40, interval_s=10, clock=lambda: now[0])
+    progress = ProgressLogger(100, rows=40, interval_s=10, clock=lambda: now[0])
     assert progress.tokens_per_second(0) is None
     now[0] = 60.0  # the engine was ready at 55
     assert progress.update(50, 500, 0, 5.0) is None
@@ -305,8 +305,8 @@ def test_max_rows_counts_over_files_whatever_is_done(tmp_path: Path) -> None:
         (tmp_path / f"{name}.jsonl").write_text("".join(f'{{"text": "{name}{row}"}}\n' for row in range(count)))
     files = list_files([SourceConfig(path=str(tmp_path))])
     for done in ({}, {0: [(0, 3)], 1: [(1, 2)]}):
-        found = read_files(pa.table({"numbers": [[0, 1, 2]]}), files, done, batch_size=2, max_rows=6)
-        batches = [batch for table in found for batch in from_table(table)]
+        found = read_file_batches(pa.table({"numbers": [[0, 1, 2]]}), files, done, batch_size=2, max_rows=6)
+        batches = [batch for table in found for batch in decode_batches(table)]
         rows = {(batch["file"], batch["start"] + at) for batch in batches for at in range(len(batch["rows"]))}
         skipped = {(file, row) for file, ranges in done.items() for start, stop in ranges for row in range(start, stop)}
         assert rows == {(0, 0), (0, 1), (0, 2), (1, 0), (1, 1), (1, 2)} - skipped

@@ -15,8 +15,8 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
 from raylm.engines.vllm_engine import derive_seed
-from raylm.inference.batches import batches_of
-from raylm.inference.generate_stage import Answerer
+from raylm.inference.batches import split_into_batches
+from raylm.inference.generate_stage import BatchGenerator
 from raylm.models.tokenizer import load_tokenizer
 from tests.tiny import build_tokenizer
 
@@ -67,8 +67,10 @@ def answered(folder: Path, files: dict[str, str], loop: Loop, tokenizer: Any, **
     data = [{"path": str(folder / name)} for name in files]
     config = GenerateConfig.model_validate({"model": "tiny", "data": data, "max_tokens": 4, **settings})
     found = list_files(config.data)
-    answerer = Answerer(loop, config, tokenizer, found)  # type: ignore[arg-type]
-    batches = [batch for number, file in enumerate(found) for batch in batches_of(read_rows(file.path), number, (), 4)]
+    answerer = BatchGenerator(loop, config, tokenizer, found)  # type: ignore[arg-type]
+    batches = [
+        batch for number, file in enumerate(found) for batch in split_into_batches(read_rows(file.path), number, (), 4)
+    ]
     text = json.dumps([row for batch in batches for row in answerer.answer(batch)["rows"]], allow_nan=False)
     return list(json.loads(text))
 
@@ -124,10 +126,10 @@ def test_answers_that_the_context_cuts_off_are_one_warning(
     tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def answer_batches(ray: Any, config: GenerateConfig, folder: str, files: Any, answers: Any) -> Iterator[Any]:
-        answerer = Answerer(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
-        yield from map(answerer.answer, batches_of(read_rows(files[0].path), 0, (), 1))
+        answerer = BatchGenerator(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
+        yield from map(answerer.answer, split_into_batches(read_rows(files[0].path), 0, (), 1))
 
-    monkeypatch.setattr("raylm.inference.generate._answer_batches", answer_batches)
+    monkeypatch.setattr("raylm.inference.generate._generate_batches", answer_batches)
     monkeypatch.setattr("raylm.inference.generate.connect_to_ray", lambda *_, **__: nullcontext())
     (tmp_path / "a.jsonl").write_text(row() * 3)
     given = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl")}

@@ -14,7 +14,7 @@ from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ConfigError, RaylmError
-from raylm.inference.batches import batches_of
+from raylm.inference.batches import split_into_batches
 from tests.vllm_programs import VllmPrograms
 
 MAX_MODEL_LEN = 128
@@ -39,17 +39,17 @@ class Holder:
         RaylmError."""
         from concurrent.futures import ThreadPoolExecutor
 
-        from raylm.inference.generate_stage import PROMPTS, Answerer
+        from raylm.inference.generate_stage import PROMPTS, BatchGenerator
 
         files = list_files(config.data)
         try:
-            answerer = Answerer(self._loop, config, self._tokenizer, files)
+            answerer = BatchGenerator(self._loop, config, self._tokenizer, files)
         except RaylmError as error:
             return error
         batches = [
             batch
             for number, file in enumerate(files)
-            for batch in batches_of(read_rows(file.path), number, done, batch_size)
+            for batch in split_into_batches(read_rows(file.path), number, done, batch_size)
         ]
         assert PROMPTS not in range(len(files))
         steps = self._loop.steps

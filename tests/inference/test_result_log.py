@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from raylm.config.generate import GenerateConfig
 from raylm.data.sources.readers import RawRow
 from raylm.errors import DataError, RunDirError
-from raylm.inference.batches import batches_of
-from raylm.inference.fingerprint import describe, differences
-from raylm.inference.output import check_output, write_answers
+from raylm.inference.batches import split_into_batches
+from raylm.inference.fingerprint import describe_fingerprint_changes, fingerprint_inference
+from raylm.inference.output import check_output, write_output
 from raylm.inference.result_log import ResultLog
 
 RUN = {"settings": {"temperature": 0.0, "seed": 1}, "input": {"a.jsonl": "1", "b.jsonl": "2"}}
@@ -48,7 +48,7 @@ def missing(answers: ResultLog, sizes: list[int], batch_size: int) -> Iterator[d
     """Returns the batches of rows that are not answered yet."""
     for file, size in enumerate(sizes):
         rows = (RawRow(place, 0, "{}") for place in range(size))
-        yield from map(answered, batches_of(rows, file, answers.done(file), batch_size))
+        yield from map(answered, split_into_batches(rows, file, answers.done(file), batch_size))
 
 
 @settings(deadline=None, max_examples=60)
@@ -223,7 +223,7 @@ def test_outputs_that_cannot_be_written_are_refused(tmp_path: Path, monkeypatch:
 def test_half_of_a_surrogate_pair_can_be_written(tmp_path: Path) -> None:
     """JSON can contain one, UTF-8 cannot. A kill while the output is written does not block the next start."""
     (tmp_path / ".a.jsonl.gz.partial").write_text("torn")
-    write_answers(tmp_path / "a.jsonl.gz", [{"id": 7}, {"id": "y\ud83d"}])
+    write_output(tmp_path / "a.jsonl.gz", [{"id": 7}, {"id": "y\ud83d"}])
     lines = gzip.decompress((tmp_path / "a.jsonl.gz").read_bytes()).decode().splitlines()
     assert [json.loads(line)["id"] for line in lines] == [7, "y?"]
     assert [path.name for path in tmp_path.iterdir()] == ["a.jsonl.gz"]
@@ -234,7 +234,7 @@ def test_a_run_that_was_killed_after_it_wrote_its_output_is_complete(tmp_path: P
     with ResultLog(str(output), RUN) as answers:
         for one in missing(answers, [5, 3], 2):
             answers.add(one)
-        write_answers(output, answers._rows())
+        write_output(output, answers._rows())
     assert finish(output).totals.rows == 8
 
 
@@ -277,21 +277,23 @@ except DataError as error:
 
 def test_the_model_may_move_but_not_change(tiny_model_dir: Path, tmp_path: Path) -> None:
     def of(model: Path) -> dict[str, Any]:
-        return describe(GenerateConfig(model=str(model), prompts=("x",)), [str(model)], [])
+        return fingerprint_inference(GenerateConfig(model=str(model), prompts=("x",)), [str(model)], [])
 
     moved = Path(shutil.copytree(tiny_model_dir, tmp_path / tiny_model_dir.name, copy_function=shutil.copyfile))
-    assert differences(of(tiny_model_dir), of(moved)) == []
+    assert describe_fingerprint_changes(of(tiny_model_dir), of(moved)) == []
     (moved / "chat_template.jinja").write_text("{{ messages[0].content }}")
-    (change,) = differences(of(tiny_model_dir), of(moved))
+    (change,) = describe_fingerprint_changes(of(tiny_model_dir), of(moved))
     assert change.startswith("files of the model was")
 
 
 def test_arguments_of_the_engine_that_decide_no_answer_may_change() -> None:
     def of(**engine: Any) -> dict[str, Any]:
-        return describe(
+        return fingerprint_inference(
             GenerateConfig.model_validate({"model": "a/b", "prompts": ["x"], "engine": engine}), ["a/b"], []
         )
 
     free = {"max_num_seqs": 8, "gpu_memory_utilization": 0.5, "tensor_parallel_size": 2, "kv_cache_memory_bytes": 9}
-    assert differences(of(), of(**free)) == []
-    assert differences(of(quantization="fp8"), of(**free)) == ['engine was {"quantization": "fp8"} and is {}']
+    assert describe_fingerprint_changes(of(), of(**free)) == []
+    assert describe_fingerprint_changes(of(quantization="fp8"), of(**free)) == [
+        'engine was {"quantization": "fp8"} and is {}'
+    ]

@@ -11,7 +11,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 import raylm
 from raylm.errors import ModelError
 from raylm.inference.result_log import ResultLog
-from raylm.inference.score import _generated
+from raylm.inference.score import _parse_generated_row
 from tests.data.support import bot, chat, user
 
 ROWS: list[dict[str, Any]] = [
@@ -88,13 +88,13 @@ def test_answers_of_each_format_get_their_scores_and_a_killed_call_resumes(
 
 def test_generated_answers_are_scored_without_their_thinking() -> None:
     answers = [{"completion": "5?4", "final_answer": "4"}, {"completion": "<think>5?</think>4"}, {"completion": "4"}]
-    first, *others = _generated({"prompt": "2 + 2?", "completions": answers})
+    first, *others = _parse_generated_row({"prompt": "2 + 2?", "completions": answers})
     assert others == [first, first]
 
 
 def test_a_prompt_completion_dataset_is_not_read_as_generated_output() -> None:
-    assert _generated({"prompt": [user("who?")], "completion": [bot("me")]}) == []
-    assert _generated({"prompt": "who?", "completions": [{"response": "me", "score": 1}]}) == []
+    assert _parse_generated_row({"prompt": [user("who?")], "completion": [bot("me")]}) == []
+    assert _parse_generated_row({"prompt": "who?", "completions": [{"response": "me", "score": 1}]}) == []
 
 
 def test_a_language_model_is_refused(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile
 from raylm.errors import RunDirError
-from raylm.inference.fingerprint import describe
+from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.result_log import ResultLog
 from raylm.runs.fingerprint import File, Model, fingerprint_content
 from raylm.serving.lora.checks import open_adapter_store
@@ -270,7 +270,7 @@ def test_a_hub_that_does_not_answer_is_no_change(
     def open_results(commit: str | None, split: str = "train") -> ResultLog:
         commits.append(commit)
         file = SourceFile("hf://org/rows", options=ReadOptions(split=split))
-        return ResultLog(str(tmp_path / "answers.jsonl"), describe(BaseConfig(), [], [file]))
+        return ResultLog(str(tmp_path / "answers.jsonl"), fingerprint_inference(BaseConfig(), [], [file]))
 
     with open_results(first) as results:
         results.add_lines(0, [{"id": 0}], 2)
