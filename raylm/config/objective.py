@@ -1,8 +1,11 @@
-"""The `objective` section: what training optimizes, and which kind of rows it needs."""
+"""The `objective` section: what training optimizes, and which kind of rows it needs.
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Annotated, Any, Literal, Self
+In YAML, the section is flat (`ObjectiveConfig`), and a key that is not set has the default of the selected objective.
+`ObjectiveConfig.settings` resolves it to a frozen dataclass with only the hyperparameters of that objective.
+"""
+
+from dataclasses import dataclass, fields, replace
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -14,8 +17,8 @@ LABELED = "labeled answers"
 PROMPTS = "prompts"
 ROW_KINDS = {
     SUPERVISED: "conversations or texts",
-    PAIRS: "preference pairs (a chosen and a rejected answer)",
-    LABELED: "answers with a label (true or false)",
+    PAIRS: "preference pairs (a chosen and a rejected completion)",
+    LABELED: "completions with a label (true or false)",
     PROMPTS: "prompts",
 }
 """Kind of training rows -> its name in messages."""
@@ -42,64 +45,153 @@ ObjectiveName = Literal[
 ]
 
 
+AdvantageEstimator = Literal["standardized", "centered", "leave_one_out", "best"]
+LossAverage = Literal["sequences", "tokens", "constant"]
+ImportanceSamplingLevel = Literal["token", "sequence", "none"]
+KlDirection = Literal["forward", "reverse"]
+
+# Each field of the following classes is a key of ObjectiveConfig, which documents it.
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SftSettings:
+    """Settings of supervised fine-tuning, with the next-token loss or a custom loss."""
+
+    function: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DpoSettings:
+    """Hyperparameters of DPO, offline and online."""
+
+    beta: float = 0.1
+    label_smoothing: float = 0.0
+    robust: bool = False
+    length_normalized: bool = False
+    nll_weight: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IpoSettings:
+    """Hyperparameters of IPO."""
+
+    beta: float = 0.1
+    nll_weight: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SimpoSettings:
+    """Hyperparameters of SimPO."""
+
+    beta: float = 2.5
+    margin: float = 1.375
+    nll_weight: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OrpoSettings:
+    """Hyperparameters of ORPO."""
+
+    beta: float = 0.1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KtoSettings:
+    """Hyperparameters of KTO."""
+
+    beta: float = 0.1
+    desirable_weight: float = 1.0
+    undesirable_weight: float = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RewardModelSettings:
+    """Hyperparameters of the training of a reward model."""
+
+    center_rewards_coefficient: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PolicyGradientSettings:
+    """Hyperparameters of GRPO and its variants. The defaults are those of GRPO."""
+
+    advantages: AdvantageEstimator = "standardized"
+    average: LossAverage = "sequences"
+    importance_sampling_level: ImportanceSamplingLevel = "token"
+    clip_low: float = 0.2
+    clip_high: float = 0.2
+    keep_clipped: bool = False
+    kl_weight: float = 0.0
+    mask_truncated_completions: bool = False
+    overlong_tokens: int = 0
+    dynamic_sampling: bool = False
+    teacher: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DistillationSettings:
+    """Settings of distillation, on a dataset or on-policy."""
+
+    teacher: str | None = None
+    divergence: KlDirection = "forward"
+
+
+PairSettings = DpoSettings | IpoSettings | SimpoSettings | OrpoSettings
+ObjectiveSettings = (
+    SftSettings | PairSettings | KtoSettings | RewardModelSettings | PolicyGradientSettings | DistillationSettings
+)
+
+
+@dataclass(frozen=True, slots=True)
 class ObjectiveSpec:
     """Properties of an objective.
 
-    rows: the kind of training rows, a key of ROW_KINDS.
-    settings: keys of the section that the objective uses -> default.
-    needs_reference: compares log-probabilities with those of the model before training.
+    row_kind: the kind of training rows, a key of ROW_KINDS.
+    defaults: its default settings. Their fields are the keys of the section that it accepts.
+    needs_reference: needs the log-probabilities of the dataset under the reference model.
     scores: trains a model that has a score head in place of the output layer.
     """
 
     row_kind: str
-    settings: Mapping[str, Any] = field(default_factory=dict)
+    defaults: ObjectiveSettings
     needs_reference: bool = False
     scores: bool = False
 
+    @property
+    def setting_names(self) -> list[str]:
+        """The keys of the section that the objective uses."""
+        return [field.name for field in fields(self.defaults)]
 
-def _policy(**settings: Any) -> ObjectiveSpec:
-    """Returns an objective that trains on rewarded answers of the model itself. settings: other defaults than GRPO."""
-    defaults = {
-        "advantages": "standardized",
-        "average": "sequences",
-        "importance_sampling_level": "token",
-        "clip_low": 0.2,
-        "clip_high": 0.2,
-        "keep_clipped": False,
-        "kl_weight": 0.0,
-        "mask_truncated_completions": False,
-        "overlong_tokens": 0,
-        "dynamic_sampling": False,
-        "teacher": None,
-    }
-    return ObjectiveSpec(row_kind=PROMPTS, settings=defaults | settings)
-
-
-_DPO = {"beta": 0.1, "label_smoothing": 0.0, "robust": False, "length_normalized": False, "nll_weight": 0.0}
 
 OBJECTIVES = {
-    "sft": ObjectiveSpec(row_kind=SUPERVISED, settings={"function": None}),
-    "dpo": ObjectiveSpec(row_kind=PAIRS, needs_reference=True, settings=_DPO),
-    "ipo": ObjectiveSpec(row_kind=PAIRS, needs_reference=True, settings={"beta": 0.1, "nll_weight": 0.0}),
-    "simpo": ObjectiveSpec(row_kind=PAIRS, settings={"beta": 2.5, "margin": 1.375, "nll_weight": 0.0}),
-    "orpo": ObjectiveSpec(row_kind=PAIRS, settings={"beta": 0.1}),
-    "kto": ObjectiveSpec(
-        row_kind=LABELED,
-        needs_reference=True,
-        settings={"beta": 0.1, "desirable_weight": 1.0, "undesirable_weight": 1.0},
+    "sft": ObjectiveSpec(SUPERVISED, SftSettings()),
+    "dpo": ObjectiveSpec(PAIRS, DpoSettings(), needs_reference=True),
+    "ipo": ObjectiveSpec(PAIRS, IpoSettings(), needs_reference=True),
+    "simpo": ObjectiveSpec(PAIRS, SimpoSettings()),
+    "orpo": ObjectiveSpec(PAIRS, OrpoSettings()),
+    "kto": ObjectiveSpec(LABELED, KtoSettings(), needs_reference=True),
+    "reward": ObjectiveSpec(PAIRS, RewardModelSettings(), scores=True),
+    "grpo": ObjectiveSpec(PROMPTS, PolicyGradientSettings()),
+    "dr_grpo": ObjectiveSpec(PROMPTS, PolicyGradientSettings(advantages="centered", average="constant")),
+    "rloo": ObjectiveSpec(PROMPTS, PolicyGradientSettings(advantages="leave_one_out", average="constant")),
+    "dapo": ObjectiveSpec(
+        PROMPTS,
+        PolicyGradientSettings(
+            average="tokens", clip_high=0.28, mask_truncated_completions=True, dynamic_sampling=True
+        ),
     ),
-    "reward": ObjectiveSpec(row_kind=PAIRS, settings={"center_rewards_coefficient": 0.0}, scores=True),
-    "grpo": _policy(),
-    "dr_grpo": _policy(advantages="centered", average="constant"),
-    "rloo": _policy(advantages="leave_one_out", average="constant"),
-    "dapo": _policy(average="tokens", clip_high=0.28, mask_truncated_completions=True, dynamic_sampling=True),
-    "gspo": _policy(importance_sampling_level="sequence", clip_low=3e-4, clip_high=4e-4),
-    "cispo": _policy(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True),
-    "raft": _policy(advantages="best", average="tokens", importance_sampling_level="none"),
-    "online_dpo": ObjectiveSpec(row_kind=PROMPTS, settings=_DPO),
-    "distill": ObjectiveSpec(row_kind=SUPERVISED, settings={"teacher": None, "divergence": "forward"}),
-    "online_distill": ObjectiveSpec(row_kind=PROMPTS, settings={"teacher": None, "divergence": "reverse"}),
+    "gspo": ObjectiveSpec(
+        PROMPTS, PolicyGradientSettings(importance_sampling_level="sequence", clip_low=3e-4, clip_high=4e-4)
+    ),
+    "cispo": ObjectiveSpec(
+        PROMPTS, PolicyGradientSettings(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True)
+    ),
+    "raft": ObjectiveSpec(
+        PROMPTS, PolicyGradientSettings(advantages="best", average="tokens", importance_sampling_level="none")
+    ),
+    "online_dpo": ObjectiveSpec(PROMPTS, DpoSettings()),
+    "distill": ObjectiveSpec(SUPERVISED, DistillationSettings(divergence="forward")),
+    "online_distill": ObjectiveSpec(PROMPTS, DistillationSettings(divergence="reverse")),
 }
 
 
@@ -108,34 +200,36 @@ class ObjectiveConfig(BaseConfig):
     in parentheses."""
 
     name: ObjectiveName = "sft"
-    """`sft`: next-token loss. `dpo`, `ipo`, `simpo` and `orpo`: preference training on pairs of a chosen and a rejected
-    answer. `kto`: preference training on single answers with a label, good or bad. `reward`: trains a reward model on
-    pairs. The others train on answers that the model generates, and need the section `rollout`
-    (docs/online-training.md). `grpo`, `dr_grpo`, `rloo`, `dapo`, `gspo` and `cispo`: policy gradients, which differ in
-    the defaults of the settings below. `raft`: next-token loss on the best answer to each prompt. `online_dpo`: DPO on
-    the best and the worst answer. `distill` and `online_distill`: the model learns the distribution of a larger one, on
-    the answers of the dataset or on its own (docs/distillation.md)."""
+    """`sft`: supervised fine-tuning (SFT) with the next-token loss. `dpo`, `ipo`, `simpo` and `orpo`: preference
+    training on pairs of a chosen and a rejected completion. `kto`: preference training on single completions with a
+    label, good or bad. `reward`: trains a reward model on pairs. The others are online RL: they train on completions
+    that the model generates, and need the section `rollout` (docs/online-training.md). `grpo`, `dr_grpo`, `rloo`,
+    `dapo`, `gspo` and `cispo`: policy gradients, which differ in the defaults of the settings below. `raft`: next-token
+    loss on the best completion of each prompt. `online_dpo`: DPO on the best and the worst completion. `distill` and
+    `online_distill`: the model learns the distribution of a larger one, on the completions of the dataset or on its own
+    (docs/distillation.md)."""
     function: Location | None = None
     """`sft`: your own loss, as `file.py:name`: a function of the log-probabilities of the trained tokens that returns
     the loss of each (docs/training.md). Evaluations still measure the next-token loss."""
     teacher: Location | None = None
     """`distill` and `online_distill`: the model to learn from: hub id, folder or run directory. Each token of the model
-    must have the same id in it. Policy gradients: the model of the KL term, in place of the model before training."""
+    must have the same id in it. Policy gradients: the reference model of the KL term, in place of the initial
+    weights."""
     teacher_revision: str | None = None
     """Branch, tag or commit of the teacher on the hub."""
     teacher_trust_remote_code: bool = False
     """Run Python code from the repository of the teacher. Enable it only for authors you trust."""
-    divergence: Literal["forward", "reverse"] | None = None
-    """`distill` and `online_distill`: direction of the KL divergence. `forward`: the model covers all that the teacher
-    may say (the default of `distill`). `reverse`: it avoids what the teacher would not say (the default of
-    `online_distill`)."""
+    divergence: KlDirection | None = None
+    """`distill` and `online_distill`: direction of the KL divergence. `forward` is mass-covering: the model learns all
+    tokens that the teacher finds likely (the default of `distill`). `reverse` is mode-seeking: it avoids tokens that
+    the teacher finds unlikely (the default of `online_distill`)."""
     beta: Annotated[float, Field(gt=0)] | None = None
     """`dpo` and `kto`: how strongly the model is kept close to the reference model (0.1). `ipo`: the same, called tau
     in the paper (0.1). `simpo`: scale of the rewards (2.5). `orpo`: weight of the odds-ratio term (0.1)."""
     margin: Annotated[float, Field(ge=0)] | None = None
-    """`simpo`: target difference between the rewards of the chosen and the rejected answer (1.375)."""
+    """`simpo`: target difference between the rewards of the chosen and the rejected completion (1.375)."""
     label_smoothing: Annotated[float, Field(ge=0, lt=0.5)] | None = None
-    """`dpo`: assumed fraction of pairs whose answers are swapped (0)."""
+    """`dpo`: assumed fraction of pairs whose completions are swapped (0)."""
     robust: bool | None = None
     """`dpo`: use the unbiased loss for swapped pairs (robust DPO) instead of the smoothed one, which is conservative
     DPO (false)."""
@@ -143,43 +237,43 @@ class ObjectiveConfig(BaseConfig):
     """`dpo`: use the mean log-probability of the tokens instead of the sum (false). It needs a larger `beta`, about 5.
     """
     nll_weight: Annotated[float, Field(ge=0)] | None = None
-    """`dpo`, `ipo` and `simpo`: weight of the next-token loss of the chosen answer (0). It keeps the probability of the
-    chosen answer from falling."""
+    """`dpo`, `ipo` and `simpo`: weight of the next-token loss of the chosen completion (0). It keeps the probability of
+    the chosen completion from falling."""
     center_rewards_coefficient: Annotated[float, Field(ge=0)] | None = None
     """`reward`: weight of the squared sum of both rewards (0), which keeps rewards near 0. A common value is 0.01."""
     desirable_weight: Annotated[float, Field(gt=0)] | None = None
-    """`kto`: weight of good answers (1)."""
+    """`kto`: weight of good completions (1)."""
     undesirable_weight: Annotated[float, Field(gt=0)] | None = None
-    """`kto`: weight of bad answers (1)."""
-    advantages: Literal["standardized", "centered", "leave_one_out", "best"] | None = None
-    """Policy gradients: how rewards become advantages. `centered`: reward minus the mean of the prompt's answers.
+    """`kto`: weight of bad completions (1)."""
+    advantages: AdvantageEstimator | None = None
+    """Policy gradients: how rewards become advantages. `centered`: reward minus the mean of the prompt's rollouts.
     `standardized`: the same, divided by their standard deviation. `leave_one_out`: reward minus the mean of the other
-    answers. `best`: 1 for the answer with the highest reward, 0 for the others."""
-    average: Literal["sequences", "tokens", "constant"] | None = None
-    """Policy gradients: `sequences`: mean over the tokens of each answer, then over answers. `tokens`: mean over all
-    tokens, so long answers have more weight. `constant`: sum over the tokens divided by `rollout.max_tokens`, then the
-    mean over answers."""
-    importance_sampling_level: Literal["token", "sequence", "none"] | None = None
-    """Policy gradients: importance ratio between the trained model and the one that generated the answers, for each
-    token or for each answer. `none`: no correction."""
+    rollouts. `best`: 1 for the rollout with the highest reward, 0 for the others."""
+    average: LossAverage | None = None
+    """Policy gradients: `sequences`: mean over the tokens of each rollout, then over rollouts. `tokens`: mean over all
+    tokens, so long rollouts have more weight. `constant`: sum over the tokens divided by `rollout.max_tokens`, then the
+    mean over rollouts."""
+    importance_sampling_level: ImportanceSamplingLevel | None = None
+    """Policy gradients: importance ratio between the current policy and the one that generated the rollouts, for each
+    token or for each sequence. `none`: no correction."""
     clip_low: Annotated[float, Field(ge=0, le=1)] | None = None
     """Policy gradients: the lower limit of the ratio is 1 - clip_low."""
     clip_high: Annotated[float, Field(gt=0)] | None = None
     """Policy gradients: the upper limit of the ratio is 1 + clip_high."""
     keep_clipped: bool | None = None
-    """Policy gradients: tokens beyond the limits keep their gradient, with the limited ratio as a constant weight. If
+    """Policy gradients: tokens beyond the limits keep their gradient, with the clipped ratio as a constant weight. If
     false, they have no gradient."""
     kl_weight: Annotated[float, Field(ge=0)] | None = None
-    """Policy gradients: weight of the KL divergence from the model before training (0). Above 0, each step needs a
+    """Policy gradients: weight of the KL divergence from the reference model (0). Above 0, each step needs a
     forward pass with the initial weights, of which each rank keeps a copy in host memory."""
     mask_truncated_completions: bool | None = None
-    """Policy gradients: do not train on answers that reached `rollout.max_tokens`, or on conversations that have
-    such an answer or that a limit has ended."""
+    """Policy gradients: do not train on completions that reached `rollout.max_tokens`, or on conversations that
+    have such a completion or that a limit has ended."""
     overlong_tokens: Annotated[int, Field(ge=0)] | None = None
     """Policy gradients: number of tokens before `rollout.max_tokens` within which the reward falls linearly by up to 1
     (0)."""
     dynamic_sampling: bool | None = None
-    """Policy gradients: replace prompts whose answers all have the same reward by other prompts, in up to three
+    """Policy gradients: replace prompts whose rollouts all have the same reward by other prompts, in up to three
     attempts. Such prompts have no gradient."""
 
     @property
@@ -189,39 +283,45 @@ class ObjectiveConfig(BaseConfig):
 
     @property
     def is_online(self) -> bool:
-        """Whether the model generates the answers during training."""
+        """Whether the model generates its completions during training."""
         return self.spec.row_kind == PROMPTS
 
     @property
     def distills(self) -> bool:
         """Whether the loss compares the model with a teacher."""
-        return "divergence" in self.spec.settings
+        return isinstance(self.spec.defaults, DistillationSettings)
 
     @property
     def needs_rewards(self) -> bool:
-        """Whether the answers of section `rollout` must have rewards. Otherwise, rewards are only measured."""
+        """Whether rollouts must have rewards. Otherwise, rewards are only measured."""
         return not (self.is_online and self.distills)
 
     @property
     def compares_online(self) -> bool:
-        """Whether generated answers are compared with the model before training."""
-        return self.name == "online_dpo" or bool(self.settings.get("kl_weight") and not self.teacher)
+        """Whether rollouts need log-probabilities under the initial weights, which are the reference model."""
+        if settings := self.policy_gradient:
+            return bool(settings.kl_weight) and not self.teacher
+        return self.name == "online_dpo"
 
     @property
-    def settings(self) -> dict[str, Any]:
-        """Settings that the objective uses, including defaults."""
-        return {
-            key: default if getattr(self, key) is None else getattr(self, key)
-            for key, default in self.spec.settings.items()
-        }
+    def settings(self) -> ObjectiveSettings:
+        """The settings that the objective uses, including defaults."""
+        overrides = {key: getattr(self, key) for key in self.spec.setting_names if getattr(self, key) is not None}
+        return replace(self.spec.defaults, **overrides)
+
+    @property
+    def policy_gradient(self) -> PolicyGradientSettings | None:
+        """`settings` if the objective is GRPO or one of its variants, else None."""
+        settings = self.settings
+        return settings if isinstance(settings, PolicyGradientSettings) else None
 
     def describe_kind_mismatch(self, kind: str) -> tuple[str, str] | None:
         """Returns the problem and the remedy if the objective cannot train on rows of this kind, else None."""
         if kind == self.spec.row_kind:
             return None
-        fitting = " or ".join(name for name, row in OBJECTIVES.items() if row.row_kind == kind)
+        alternatives = " or ".join(name for name, spec in OBJECTIVES.items() if spec.row_kind == kind)
         problem = f"{ROW_KINDS[kind]} cannot be used with objective.name={self.name}, which needs "
-        return f"{problem}{ROW_KINDS[self.spec.row_kind]}.", f"Set objective.name={fitting}, or use other data."
+        return f"{problem}{ROW_KINDS[self.spec.row_kind]}.", f"Set objective.name={alternatives}, or use other data."
 
     @model_validator(mode="after")
     def check_settings(self) -> Self:
@@ -229,8 +329,8 @@ class ObjectiveConfig(BaseConfig):
             if key.startswith("teacher_"):
                 if getattr(self, key) and not self.teacher:
                     raise ValueError(f"{key} needs objective.teacher. Set it, or remove {key}")
-            elif key != "name" and getattr(self, key) is not None and key not in self.spec.settings:
-                used = ", ".join(self.spec.settings) or "no other key"
+            elif key != "name" and getattr(self, key) is not None and key not in self.spec.setting_names:
+                used = ", ".join(self.spec.setting_names)
                 raise ValueError(f"{key} is not used by objective.name={self.name}, which uses {used}. Remove it")
         return self
 

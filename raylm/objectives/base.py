@@ -1,11 +1,12 @@
-"""The losses that `objective.name` selects, computed from the last hidden states of the decoder.
+"""The interface of objectives, and the functions that several of them use.
 
-Losses for preference training are functions of the reward of each answer. The reward is a scaled log-probability, or
-the output of a score head. All losses are sums. The training loop divides them by the number of labels or pairs in the
-global batch, so the gradient does not depend on packing, micro-batches or ranks.
+An objective computes its loss from the last hidden states of the decoder. All losses are sums. The training loop
+divides them by the number of labels or pairs in the global batch, so the gradient does not depend on packing, gradient
+accumulation or the number of ranks.
 """
 
-from typing import Any, Protocol
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Protocol
 
 import torch
 import torch.distributed as dist
@@ -14,6 +15,13 @@ from torch import Tensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import get_output_layer
 from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+
+PAIR_METRICS = ("accuracy", "rewards/margins", "rewards/chosen", "rewards/rejected")
+"""Metrics of the objectives that compare a chosen with a rejected completion, in the order of `sum_pair_metrics`."""
 
 
 class Objective(Protocol):
@@ -27,20 +35,19 @@ class Objective(Protocol):
     def count(self, batch: PackedBatch) -> int:
         """Returns the number of units (labels or pairs) in a batch. Loss and metrics are averaged over units."""
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
+    def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the sums of the loss and of each metric over the units of a batch, (1 + metrics,) fp32.
 
-        causal: the transformers model. hidden: (tokens, hidden_size), the last hidden states of its decoder.
+        model: the transformers model, without the wrapper of PEFT.
+        hidden: (tokens, hidden_size), the last hidden states of its decoder.
         """
 
 
-def compute_sequence_log_probs(causal: Any, hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
+def compute_sequence_log_probs(model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
     """Returns the summed log-probability of the labels in nats, and the number of labels (at least 1), for each
     sequence. Both are (sequences,) fp32."""
     labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = compute_token_log_probs(
-        hidden.index_select(0, labeled), get_output_layer(causal), batch.labels[labeled]
-    )
+    log_probs = compute_token_log_probs(hidden.index_select(0, labeled), get_output_layer(model), batch.labels[labeled])
     sums, counts = sum_by_sequence(log_probs, batch).unbind(1)
     return sums, counts.clamp(min=1)
 
@@ -52,19 +59,41 @@ def sum_by_sequence(values: Tensor, batch: PackedBatch) -> Tensor:
 
 
 def map_labels_to_sequences(batch: PackedBatch) -> Tensor:
-    """Returns the number of the sequence of each label, (labels,) int64."""
-    tokens = len(batch.labels)
-    group = batch.group
+    """Returns the index of the sequence of each label, (labels,) int64."""
+    num_tokens = len(batch.labels)
     device = batch.labels.device
-    parts, part = (1, 0) if group is None else (dist.get_world_size(group), dist.get_rank(group))
+    world_size = 1
+    rank = 0
+    if batch.group is not None:  # sequence parallelism: this rank has only a part of the tokens
+        world_size = dist.get_world_size(batch.group)
+        rank = dist.get_rank(batch.group)
     lengths = batch.seq_lengths.to(device, non_blocking=True)
-    numbers = torch.arange(len(lengths), device=device).repeat_interleave(lengths, output_size=tokens * parts)
-    return numbers[part * tokens :][find_labeled_positions(batch.labels, batch.loss_tokens)]
+    indices = torch.arange(len(lengths), device=device).repeat_interleave(lengths, output_size=num_tokens * world_size)
+    return indices[rank * num_tokens :][find_labeled_positions(batch.labels, batch.loss_tokens)]
+
+
+def reshape_to_pairs(values: Tensor, batch: PackedBatch) -> Tensor:
+    """Returns the values of the chosen and the rejected sequences, (pairs, 2). values: (sequences,).
+
+    Further sequences are dropped: micro-batches without labels have no pairs, and DeepSpeed adds a blank image.
+    """
+    return values[: 2 * batch.num_pairs].view(-1, 2)
+
+
+def stack_sums(losses: Tensor, metrics: Sequence[Tensor]) -> Tensor:
+    """Returns the result of an objective: the sum of the losses, then the sum of each metric without gradient."""
+    return torch.stack([losses.sum(), *(metric.detach().float().sum() for metric in metrics)])
+
+
+def sum_pair_metrics(losses: Tensor, chosen_rewards: Tensor, rejected_rewards: Tensor) -> Tensor:
+    """Returns the sums of the losses and of PAIR_METRICS. All arguments are (pairs,)."""
+    metrics = (chosen_rewards > rejected_rewards, chosen_rewards - rejected_rewards, chosen_rewards, rejected_rewards)
+    return stack_sums(losses, metrics)
 
 
 def compute_row_losses(objective: Objective, batch: PackedBatch) -> Tensor:
     """Returns the loss of each row of the last batch, (rows,) fp32: the mean over its labels, or that of the pair."""
-    if len(batch.margins_or_labels):
+    if batch.num_pairs:
         return objective.losses[: len(batch.rows)]
     sums = sum_by_sequence(objective.losses, batch)
     if batch.group is not None:  # sequence parallelism: other ranks have the other labels

@@ -1,10 +1,10 @@
 """The next-token loss and the log-probabilities of labels. Only positions with a label reach the output layer."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.function import FunctionCtx
 
 from raylm.data.schema import IGNORE_INDEX
 from raylm.models.structure import OutputLayer
@@ -19,44 +19,57 @@ def next_token_loss(
     label_smoothing: float = 0.0,
     dtype: torch.dtype | None = None,
     count: int | None = None,
-    each: Tensor | None = None,
+    token_losses: Tensor | None = None,
 ) -> Tensor:
     """Returns the summed cross-entropy in nats over labeled positions, 0-d fp32. The caller divides by the global
     count.
 
-    hidden: (tokens, hidden_size). labels: (tokens,) int64, the next token of each position, or IGNORE_INDEX for no
-    loss. label_smoothing: fraction of each target that is spread evenly over the vocabulary (arXiv:1512.00567, section
-    7). dtype: data type of the matrix products. Default: that of autocast, or of hidden. Loss and softmax are fp32.
-    count: see labeled_positions. each: (count,) fp32, receives the loss of each labeled position.
+    hidden: (tokens, hidden_size).
+    labels: (tokens,) int64, the next token of each position, or IGNORE_INDEX for no loss.
+    label_smoothing: fraction of each target that is spread evenly over the vocabulary (arXiv:1512.00567, section 7).
+    dtype: data type of the matrix products. Default: that of autocast, or of hidden. Loss and softmax are fp32.
+    count: number of labeled positions, if it is known. Otherwise, the host waits for the GPU.
+    token_losses: (count,) fp32, receives the loss of each labeled position.
 
     Gradients are computed together with the loss, chunk_tokens positions at a time. So logits are not stored, and peak
     memory is chunk_tokens x vocab_size x 8 bytes. Without labels, the loss is 0 and still has a gradient.
     """
-    carries = find_labeled_positions(labels, count)
+    labeled = find_labeled_positions(labels, count)
     dtype = dtype or get_matmul_dtype(hidden)
-    options = (head.cap, torch.is_grad_enabled(), chunk_tokens, dtype, label_smoothing, each)
-    states = hidden.index_select(0, carries)
-    loss: Tensor = _FusedLoss.apply(states, head.weight, head.bias, labels[carries], *options)
+    options = (head.cap, torch.is_grad_enabled(), chunk_tokens, dtype, label_smoothing, token_losses)
+    states = hidden.index_select(0, labeled)
+    loss: Tensor = _FusedCrossEntropy.apply(states, head.weight, head.bias, labels[labeled], *options)
     return loss
 
 
 def find_labeled_positions(labels: Tensor, count: int | None = None) -> Tensor:
     """Returns the positions of the labels with loss, (count,) int64. count: their number, if it is known. Otherwise,
     the host waits for a GPU."""
-    carries = labels != IGNORE_INDEX
-    return (carries.nonzero() if count is None else carries.nonzero_static(size=count)).squeeze(1)
+    is_labeled = labels != IGNORE_INDEX
+    if count is None:
+        return is_labeled.nonzero().squeeze(1)
+    return is_labeled.nonzero_static(size=count).squeeze(1)
 
 
 def compute_token_log_probs(hidden: Tensor, head: OutputLayer, labels: Tensor, *, chunk_tokens: int = 1024) -> Tensor:
     """Returns the log-probability of each label in nats, (n,) fp32.
 
-    hidden: (n, hidden_size). labels: (n,) int64, without IGNORE_INDEX. For the other arguments, see next_token_loss.
-    The factor of each log-probability is known only in the backward pass. If the output layer is trained, that pass
+    hidden: (n, hidden_size).
+    labels: (n,) int64, without IGNORE_INDEX.
+
+    The gradient of each log-probability is known only in the backward pass. If the output layer is trained, that pass
     computes the logits again, chunk_tokens positions at a time.
     """
     options = (head.cap, torch.is_grad_enabled(), chunk_tokens, get_matmul_dtype(hidden))
     log_probs: Tensor = _LogProbs.apply(hidden, head.weight, head.bias, labels, *options)
     return log_probs
+
+
+def apply_temperature(head: OutputLayer, temperature: float) -> OutputLayer:
+    """Returns the output layer that gives logits / temperature for hidden states that are divided by it too."""
+    bias = None if head.bias is None else head.bias / temperature
+    cap = None if head.cap is None else head.cap / temperature
+    return OutputLayer(head.weight, bias, cap)
 
 
 def get_matmul_dtype(hidden: Tensor) -> torch.dtype:
@@ -65,56 +78,56 @@ def get_matmul_dtype(hidden: Tensor) -> torch.dtype:
     return torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
 
 
-class _FusedLoss(torch.autograd.Function):
+class _FusedCrossEntropy(torch.autograd.Function):
     """Computes loss and gradients together: the gradient of the logits, softmax - target, is already known in the
     forward pass."""
 
     @staticmethod
     def forward(
-        ctx: Any,
+        ctx: FunctionCtx,
         hidden: Tensor,
         weight: Tensor,
         bias: Tensor | None,
         labels: Tensor,
         cap: float | None,
-        differentiated: bool,
-        chunk: int,
+        is_grad_enabled: bool,
+        chunk_tokens: int,
         dtype: torch.dtype,
         smoothing: float,
-        each: Tensor | None,
+        token_losses: Tensor | None,
     ) -> Tensor:
         # Under no_grad, needs_input_grad is still True for tensors that require a gradient.
-        needed = [need and differentiated for need in ctx.needs_input_grad[:3]]
+        needs_grad = [need and is_grad_enabled for need in ctx.needs_input_grad[:3]]
         states = hidden.to(dtype)
         head = weight.to(dtype)
         loss = torch.zeros((), dtype=torch.float32, device=hidden.device)
-        gradients = OutputGradients(needed, states, head, bias)
-        for start in range(0, len(labels), chunk):
-            part = states[start : start + chunk]
-            target = labels[start : start + chunk, None]
+        gradients = OutputGradients(needs_grad, states, head, bias)
+        for start in range(0, len(labels), chunk_tokens):
+            part = states[start : start + chunk_tokens]
+            target = labels[start : start + chunk_tokens, None]
             logits = compute_logits(part, OutputLayer(head, bias, cap))
             slope = compute_softcap_slope(logits, cap)
             log_probs = torch.log_softmax(logits, dim=-1)
-            of_target = log_probs.gather(1, target)
+            target_log_probs = log_probs.gather(1, target)
             del logits
-            losses = -of_target[:, 0]
+            losses = -target_log_probs[:, 0]
             if smoothing:
                 losses = (1 - smoothing) * losses - smoothing * log_probs.mean(-1)
             loss += losses.sum()
-            if each is not None:
-                each[start : start + chunk] = losses
-            if not any(needed):
+            if token_losses is not None:
+                token_losses[start : start + chunk_tokens] = losses
+            if not any(needs_grad):
                 continue
-            delta = log_probs.exp_()
+            grad_logits = log_probs.exp_()
             if smoothing:
-                delta -= smoothing / delta.shape[1]
-            delta.scatter_add_(1, target, delta.new_full((1, 1), smoothing - 1.0).expand(len(target), 1))
-            gradients.add(start, delta if slope is None else delta.mul_(slope))
-        ctx.grads = gradients.result(hidden.dtype, weight.dtype)
+                grad_logits -= smoothing / grad_logits.shape[1]
+            grad_logits.scatter_add_(1, target, grad_logits.new_full((1, 1), smoothing - 1.0).expand(len(target), 1))
+            gradients.add(start, grad_logits, slope)
+        ctx.grads = gradients.finish(hidden.dtype, weight.dtype)
         return loss
 
     @staticmethod
-    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: FunctionCtx, grad_output: Tensor) -> tuple[Tensor | None, ...]:
         grads = tuple(None if grad is None else grad.mul_(grad_output) for grad in ctx.grads)
         ctx.grads = None
         return (*grads, *(None,) * 7)
@@ -126,93 +139,109 @@ class _LogProbs(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any,
+        ctx: FunctionCtx,
         hidden: Tensor,
         weight: Tensor,
         bias: Tensor | None,
         labels: Tensor,
         cap: float | None,
-        differentiated: bool,
-        chunk: int,
+        is_grad_enabled: bool,
+        chunk_tokens: int,
         dtype: torch.dtype,
     ) -> Tensor:
         states = hidden.to(dtype)
         head = OutputLayer(weight.to(dtype), bias, cap)
-        log_probs, normalizers = (torch.empty(len(labels), device=hidden.device) for _ in range(2))
-        is_frozen = differentiated and ctx.needs_input_grad[:3] == (True, False, False)
+        log_probs = torch.empty(len(labels), device=hidden.device)
+        normalizers = torch.empty(len(labels), device=hidden.device)
+        is_frozen = is_grad_enabled and ctx.needs_input_grad[:3] == (True, False, False)
         gradients = OutputGradients((is_frozen, False, False), states, head.weight, bias)
-        for start in range(0, len(labels), chunk):
-            part = slice(start, start + chunk)
+        for start in range(0, len(labels), chunk_tokens):
+            part = slice(start, start + chunk_tokens)
             logits = compute_logits(states[part], head)
             slope = compute_softcap_slope(logits, cap) if is_frozen else None
-            of_label = logits.gather(1, labels[part, None]).squeeze(1)
-            largest = logits.amax(-1, keepdim=True)  # torch.logsumexp would make a second copy of the logits
-            sums = logits.sub_(largest).exp_().sum(-1, keepdim=True)
-            normalizers[part] = (sums.log() + largest).squeeze(1)
-            log_probs[part] = of_label - normalizers[part]
+            label_logits = logits.gather(1, labels[part, None]).squeeze(1)
+            max_logits = logits.amax(-1, keepdim=True)  # torch.logsumexp would make a second copy of the logits
+            sums = logits.sub_(max_logits).exp_().sum(-1, keepdim=True)
+            normalizers[part] = (sums.log() + max_logits).squeeze(1)
+            log_probs[part] = label_logits - normalizers[part]
             if is_frozen:
-                delta = logits.div_(sums.neg_())
-                delta.scatter_add_(1, labels[part, None], torch.ones_like(sums))
-                gradients.add(start, delta if slope is None else delta.mul_(slope))
-        ctx.of_states = gradients.result(hidden.dtype, weight.dtype)[0]
+                grad_logits = logits.div_(sums.neg_())
+                grad_logits.scatter_add_(1, labels[part, None], torch.ones_like(sums))
+                gradients.add(start, grad_logits, slope)
+        ctx.grad_states = gradients.finish(hidden.dtype, weight.dtype)[0]
         if is_frozen:
             return log_probs
         ctx.save_for_backward(hidden, weight, bias, labels, normalizers)
         ctx.cap = cap
-        ctx.chunk = chunk
+        ctx.chunk = chunk_tokens
         ctx.dtype = dtype
         return log_probs
 
     @staticmethod
-    def backward(ctx: Any, factors: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: FunctionCtx, grad_output: Tensor) -> tuple[Tensor | None, ...]:
         """The gradient of a log-probability with respect to the logits is the one-hot label minus the softmax."""
-        if ctx.of_states is not None:
-            return (ctx.of_states * factors[:, None].to(ctx.of_states.dtype), *(None,) * 7)
+        if ctx.grad_states is not None:
+            return (ctx.grad_states * grad_output[:, None].to(ctx.grad_states.dtype), *(None,) * 7)
         hidden, weight, bias, labels, normalizers = ctx.saved_tensors
         states = hidden.to(ctx.dtype)
         head = weight.to(ctx.dtype)
         gradients = OutputGradients(ctx.needs_input_grad[:3], states, head, bias)
         for start in range(0, len(labels), ctx.chunk):
             part = slice(start, start + ctx.chunk)
-            factor = factors[part, None]
+            factor = grad_output[part, None]
             logits = compute_logits(states[part], OutputLayer(head, bias, ctx.cap))
             slope = compute_softcap_slope(logits, ctx.cap)
-            delta = logits.sub_(normalizers[part, None]).exp_().mul_(-factor)
-            delta.scatter_add_(1, labels[part, None], factor)
-            gradients.add(start, delta if slope is None else delta.mul_(slope))
-        return (*gradients.result(hidden.dtype, weight.dtype), *(None,) * 5)
+            grad_logits = logits.sub_(normalizers[part, None]).exp_().mul_(-factor)
+            grad_logits.scatter_add_(1, labels[part, None], factor)
+            gradients.add(start, grad_logits, slope)
+        return (*gradients.finish(hidden.dtype, weight.dtype), *(None,) * 5)
 
 
 class OutputGradients:
     """The gradients of hidden states, weight and bias of the output layer, summed over chunks of positions."""
 
-    def __init__(self, needed: Sequence[bool], states: Tensor, weight: Tensor, bias: Tensor | None) -> None:
-        """needed: whether each of the three is needed. states, weight: in the data type of the products."""
+    def __init__(self, needs_grad: Sequence[bool], states: Tensor, weight: Tensor, bias: Tensor | None) -> None:
+        """needs_grad: whether each of the three is needed.
+        states, weight: in the data type of the matrix products.
+        """
         self._states = states
         self._weight = weight
-        blank = torch.empty_like if states.dtype == torch.float32 and len(states) else torch.zeros_like
-        self._of_states = torch.empty_like(states) if needed[0] else None
-        self._of_weight = blank(weight, dtype=torch.float32) if needed[1] else None
-        self._of_bias = torch.zeros_like(bias, dtype=torch.float32) if needed[2] and bias is not None else None
+        self._grad_states = torch.empty_like(states) if needs_grad[0] else None
+        self._grad_weight = None
+        if needs_grad[1] and states.dtype == torch.float32 and len(states):
+            self._grad_weight = torch.empty_like(weight, dtype=torch.float32)  # the first chunk overwrites it
+        elif needs_grad[1]:
+            self._grad_weight = torch.zeros_like(weight, dtype=torch.float32)
+        self._grad_bias = None
+        if needs_grad[2] and bias is not None:
+            self._grad_bias = torch.zeros_like(bias, dtype=torch.float32)
 
-    def add(self, start: int, delta: Tensor) -> None:
-        """Adds a chunk. start: its first position. delta: gradient of its logits, (n, vocab_size) fp32."""
-        part = slice(start, start + len(delta))
-        if self._of_bias is not None:
-            self._of_bias += delta.sum(0)
-        delta = delta.to(self._states.dtype)
-        if self._of_states is not None:
-            torch.mm(delta, self._weight, out=self._of_states[part])
-        if self._of_weight is not None:
-            if delta.dtype == torch.float32:  # beta=0 ignores the previous content
-                self._of_weight.addmm_(delta.t(), self._states[part], beta=float(start > 0))
+    def add(self, start: int, grad_logits: Tensor, slope: Tensor | None) -> None:
+        """Adds a chunk of positions.
+
+        start: its first position.
+        grad_logits: gradient of its logits, (n, vocab_size) fp32. It may be overwritten.
+        slope: the result of `compute_softcap_slope`.
+        """
+        if slope is not None:
+            grad_logits.mul_(slope)
+        part = slice(start, start + len(grad_logits))
+        if self._grad_bias is not None:
+            self._grad_bias += grad_logits.sum(0)
+        grad_logits = grad_logits.to(self._states.dtype)
+        if self._grad_states is not None:
+            torch.mm(grad_logits, self._weight, out=self._grad_states[part])
+        if self._grad_weight is not None:
+            if grad_logits.dtype == torch.float32:  # beta=0 ignores the previous content
+                self._grad_weight.addmm_(grad_logits.t(), self._states[part], beta=float(start > 0))
             else:
-                self._of_weight += delta.t() @ self._states[part]
+                self._grad_weight += grad_logits.t() @ self._states[part]
 
-    def result(self, states: torch.dtype, weight: torch.dtype) -> tuple[Tensor | None, ...]:
-        """Returns the three gradients. states, weight: data types of the first two."""
-        of_states = None if self._of_states is None else self._of_states.to(states)
-        return of_states, None if self._of_weight is None else self._of_weight.to(weight), self._of_bias
+    def finish(self, states_dtype: torch.dtype, weight_dtype: torch.dtype) -> tuple[Tensor | None, ...]:
+        """Returns the gradients of hidden states, weight and bias; None for those that are not needed."""
+        grad_states = None if self._grad_states is None else self._grad_states.to(states_dtype)
+        grad_weight = None if self._grad_weight is None else self._grad_weight.to(weight_dtype)
+        return grad_states, grad_weight, self._grad_bias
 
 
 def compute_logits(states: Tensor, head: OutputLayer) -> Tensor:
@@ -220,9 +249,11 @@ def compute_logits(states: Tensor, head: OutputLayer) -> Tensor:
     logits = (states @ head.weight.t()).float()
     if head.bias is not None:
         logits = logits.add_(head.bias)
-    return logits if head.cap is None else logits.div_(head.cap).tanh_().mul_(head.cap)
+    if head.cap is not None:  # logit soft-capping
+        logits = logits.div_(head.cap).tanh_().mul_(head.cap)
+    return logits
 
 
 def compute_softcap_slope(capped: Tensor, cap: float | None) -> Tensor | None:
-    """Returns the derivative of capped logits with respect to the logits before capping."""
+    """Returns the derivative of soft-capped logits with respect to the logits before capping; None without a cap."""
     return None if cap is None else 1 - (capped / cap).square_()

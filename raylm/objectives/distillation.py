@@ -1,135 +1,152 @@
 """Distillation: at each label, the model learns the distribution of a larger model, the teacher."""
 
-from typing import Any
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Protocol
 
 import torch
 from torch import Tensor
+from torch.autograd.function import FunctionCtx
 
-from raylm.config.objective import ObjectiveConfig
+from raylm.config.objective import DistillationSettings
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, get_output_layer
 from raylm.objectives.cross_entropy import (
     OutputGradients,
+    apply_temperature,
     compute_logits,
     compute_softcap_slope,
     find_labeled_positions,
     get_matmul_dtype,
 )
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+
+class TeacherModel(Protocol):
+    """The teacher as the objective uses it. training/callbacks/teacher.py loads it."""
+
+    def compute_states(self, batch: PackedBatch) -> AbstractContextManager[tuple[Tensor, OutputLayer]]:
+        """Provides the teacher's last hidden states, (tokens, hidden_size), and its output layer within a block."""
+
 
 class DistillObjective:
-    """The KL divergence between teacher p and model q at each label, over the whole vocabulary.
+    """The KL divergence between teacher p and student q at each label, over the whole vocabulary.
 
-    `forward`: KL(p, q), so the model covers all that the teacher may say (arXiv:1503.02531). `reverse`: KL(q, p), so it
-    avoids what the teacher would not say. On the model's own answers, this is on-policy distillation (arXiv:2306.13649,
-    section 3.1).
+    `forward` is KL(p, q), which is mass-covering (arXiv:1503.02531). `reverse` is KL(q, p), which is mode-seeking. On
+    the student's own completions, this is on-policy distillation (arXiv:2306.13649, section 3.1).
     """
 
     metrics: tuple[str, ...] = ("teacher_agrees",)
     """Fraction of the labels at which both models prefer the same token."""
 
-    def __init__(self, section: ObjectiveConfig, temperature: float = 1.0) -> None:
-        """temperature: the one of the answers. The distributions are those at this temperature."""
-        self._is_reverse = section.settings["divergence"] == "reverse"
+    def __init__(self, settings: DistillationSettings, temperature: float = 1.0) -> None:
+        """temperature: the sampling temperature of the completions, which also applies to both distributions."""
+        self._is_reverse = settings.divergence == "reverse"
         self._temperature = temperature
-        self.teacher: Any = None
-        """See training/callbacks/teacher.py. This class is no module, so the teacher is not part of checkpoints."""
+        self.teacher: TeacherModel | None = None
+        """A callback sets it. This class is not an nn.Module, so the teacher is not part of checkpoints."""
 
     def count(self, batch: PackedBatch) -> int:
-        """See Objective."""
+        """Returns the number of labels."""
         return batch.loss_tokens
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
-        """See Objective."""
+    def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
+        """Returns the sums of the KL divergence and of the metric over the labels of a batch."""
+        assert self.teacher is not None, "the teacher is missing"
+        temperature = self._temperature
         labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
         self.losses = torch.empty(len(labeled), device=hidden.device)
-        with self.teacher.states(batch) as (known, head):
-            own = hidden.index_select(0, labeled)
-            other = known.index_select(0, labeled)
-            mine = self._at_temperature(get_output_layer(causal))
-            theirs = self._at_temperature(head)
-            own = own / self._temperature
-            other = other / self._temperature
-            return compute_kl_divergence(own, mine, other, theirs, reverse=self._is_reverse, each=self.losses)
-
-    def _at_temperature(self, head: OutputLayer) -> OutputLayer:
-        bias, cap = (None if value is None else value / self._temperature for value in (head.bias, head.cap))
-        return OutputLayer(head.weight, bias, cap)
+        with self.teacher.compute_states(batch) as (teacher_hidden, teacher_head):
+            return compute_kl_divergence(
+                hidden.index_select(0, labeled) / temperature,
+                apply_temperature(get_output_layer(model), temperature),
+                teacher_hidden.index_select(0, labeled) / temperature,
+                apply_temperature(teacher_head, temperature),
+                reverse=self._is_reverse,
+                token_losses=self.losses,
+            )
 
 
 def compute_kl_divergence(
     hidden: Tensor,
     head: OutputLayer,
-    known: Tensor,
-    teacher: OutputLayer,
+    teacher_hidden: Tensor,
+    teacher_head: OutputLayer,
     *,
     reverse: bool,
     chunk_tokens: int = 512,
-    each: Tensor | None = None,
+    token_losses: Tensor | None = None,
 ) -> Tensor:
     """Returns the summed KL divergence in nats, and the number of positions at which both models prefer the same token,
     (2,) fp32.
 
-    hidden, known: (n, hidden_size) of the model and of the teacher, whose sizes may differ. If one output layer has
-    more rows, because it is padded, they are ignored. each: (n,) fp32, receives the divergence at each position.
+    hidden, teacher_hidden: (n, hidden_size) of the student and of the teacher, whose sizes may differ.
+    head, teacher_head: their output layers. If one has more tokens, because it is padded, these are ignored.
+    token_losses: (n,) fp32, receives the divergence at each position.
+
     Gradients are computed together with the divergence, so peak memory is about chunk_tokens x vocab_size x 20 bytes.
     """
-    options = (reverse, torch.is_grad_enabled(), chunk_tokens, each)
-    sums: Tensor = _Divergence.apply(hidden, head.weight, head.bias, head.cap, known, teacher, *options)
+    options = (reverse, torch.is_grad_enabled(), chunk_tokens, token_losses)
+    sums: Tensor = _FusedKlDivergence.apply(
+        hidden, head.weight, head.bias, head.cap, teacher_hidden, teacher_head, *options
+    )
     return sums
 
 
-class _Divergence(torch.autograd.Function):
+class _FusedKlDivergence(torch.autograd.Function):
+    """Computes the divergence and its gradients together, so that no logits are stored for the backward pass."""
+
     @staticmethod
     def forward(
-        ctx: Any,
+        ctx: FunctionCtx,
         hidden: Tensor,
         weight: Tensor,
         bias: Tensor | None,
         cap: float | None,
-        known: Tensor,
-        teacher: OutputLayer,
+        teacher_hidden: Tensor,
+        teacher_head: OutputLayer,
         reverse: bool,
-        differentiated: bool,
-        chunk: int,
-        each: Tensor | None,
+        is_grad_enabled: bool,
+        chunk_tokens: int,
+        token_losses: Tensor | None,
     ) -> Tensor:
         dtype = get_matmul_dtype(hidden)
         states = hidden.to(dtype)
         head = OutputLayer(weight.to(dtype), bias, cap)
-        known = known.to(dtype)
-        teacher = teacher._replace(weight=teacher.weight.to(dtype))
-        size = min(len(weight), len(teacher.weight))
-        needed = [need and differentiated for need in ctx.needs_input_grad[:3]]
-        gradients = OutputGradients(needed, states, head.weight, bias)
+        teacher_hidden = teacher_hidden.to(dtype)
+        teacher_head = teacher_head._replace(weight=teacher_head.weight.to(dtype))
+        vocab_size = min(len(weight), len(teacher_head.weight))
+        needs_grad = [need and is_grad_enabled for need in ctx.needs_input_grad[:3]]
+        gradients = OutputGradients(needs_grad, states, head.weight, bias)
         sums = torch.zeros(2, dtype=torch.float32, device=hidden.device)
-        for start in range(0, len(states), chunk):
-            part = slice(start, start + chunk)
+        for start in range(0, len(states), chunk_tokens):
+            part = slice(start, start + chunk_tokens)
             logits = compute_logits(states[part], head)
-            wanted = compute_logits(known[part], teacher)[:, :size]
+            teacher_logits = compute_logits(teacher_hidden[part], teacher_head)[:, :vocab_size]
             slope = compute_softcap_slope(logits, cap)
-            own = logits[:, :size].log_softmax(-1)
-            other = wanted.log_softmax(-1)
-            sums[1] += (own.argmax(-1) == other.argmax(-1)).sum()
-            delta = torch.zeros_like(logits)
+            log_probs = logits[:, :vocab_size].log_softmax(-1)
+            teacher_log_probs = teacher_logits.log_softmax(-1)
+            sums[1] += (log_probs.argmax(-1) == teacher_log_probs.argmax(-1)).sum()
+            grad_logits = torch.zeros_like(logits)
             if reverse:
-                gap = own - other
-                shares = own.exp()
-                losses = (shares * gap).sum(-1, keepdim=True)
-                delta[:, :size] = shares * (gap - losses)
+                log_ratios = log_probs - teacher_log_probs
+                probs = log_probs.exp()
+                losses = (probs * log_ratios).sum(-1, keepdim=True)
+                grad_logits[:, :vocab_size] = probs * (log_ratios - losses)
             else:
-                losses = (other.exp() * (other - own)).sum(-1, keepdim=True)
-                delta[:, :size] = own.exp() - other.exp()
+                losses = (teacher_log_probs.exp() * (teacher_log_probs - log_probs)).sum(-1, keepdim=True)
+                grad_logits[:, :vocab_size] = log_probs.exp() - teacher_log_probs.exp()
             sums[0] += losses.sum()
-            if each is not None:
-                each[part] = losses[:, 0]
-            gradients.add(start, delta if slope is None else delta * slope)
-        ctx.grads = gradients.result(hidden.dtype, weight.dtype)
+            if token_losses is not None:
+                token_losses[part] = losses[:, 0]
+            gradients.add(start, grad_logits, slope)
+        ctx.grads = gradients.finish(hidden.dtype, weight.dtype)
         return sums
 
     @staticmethod
-    def backward(ctx: Any, factors: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: FunctionCtx, grad_output: Tensor) -> tuple[Tensor | None, ...]:
         """The agreement has no gradient."""
-        grads = tuple(None if grad is None else grad.mul_(factors[0]) for grad in ctx.grads)
+        grads = tuple(None if grad is None else grad.mul_(grad_output[0]) for grad in ctx.grads)
         ctx.grads = None
         return (*grads, *(None,) * 7)

@@ -1,5 +1,5 @@
-"""Checks and loads every model that raylm runs in packed rows: the policy, a teacher, a reward model, and the models of
-`raylm score` and `raylm evaluate`. The reference model is the policy with its initial weights.
+"""Checks and loads every model that raylm runs on packed sequences: the policy, a teacher, a reward model, and the
+models of `raylm score` and `raylm evaluate`. The reference model is the policy with its initial weights.
 
 `check_model_use` makes the checks that need no weights. `load_checked` loads the weights, and checks the outputs after
 a strategy has placed them. The roles differ only in their `ModelUse`, so no role can miss a check.
@@ -7,7 +7,7 @@ a strategy has placed them. The roles differ only in their `ModelUse`, so no rol
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import torch
 
@@ -32,6 +32,9 @@ from raylm.models.quantized_layers import disable_input_quantization
 from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
 from raylm.objectives.roles import POLICY, ModelUse
 
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig, PreTrainedModel
+
 
 class PlacedModel(Protocol):
     """A model whose weights are where they are used: a Strategy or a FrozenModel."""
@@ -53,42 +56,46 @@ class FrozenModel:
     release: Callable[[], None] = lambda: None
 
     def call(self, function: Callable[[], None]) -> None:
-        """See PlacedModel."""
+        """Calls a function that runs the model without gradients, then frees the gathered weights."""
         self.module.call(function)
         self.release()
 
 
-def check_model_use(use: ModelUse) -> Any:
+def check_model_use(use: ModelUse) -> "PretrainedConfig":
     """Returns the transformers configuration of a model. Reads no weights.
 
     Raises ModelError if the model cannot be loaded or does not fit its use: its head, its context or its attention.
     """
-    section = use.config
+    config = use.config
     model_config = _load_config(use)
-    check_quantization(model_config, section.path)
+    check_quantization(model_config, config.path)
     _check_head(use, model_config)
     if use.max_seq_len:
         alternative = "extend the context with model.rope" if use.role is POLICY else "use another model"
-        check_max_seq_len(section, model_config, use.max_seq_len, use.role.length_setting, alternative)
+        check_max_seq_len(config, model_config, use.max_seq_len, use.role.length_setting, alternative)
     check_chunked_attention(model_config, use.row_tokens)
-    check_attention_support(section, model_config)
+    check_attention_support(config, model_config)
     if not use.scores:
-        check_generation_config(resolve_model_folder(section.path, section.revision), section.revision, section.path)
+        check_generation_config(resolve_model_folder(config.path, config.revision), config.revision, config.path)
     return model_config
 
 
-def load_checked(use: ModelUse, device: torch.device, precision: str, place: Callable[[Any], Placed]) -> Placed:
+def load_checked(
+    use: ModelUse, device: torch.device, precision: str, place: Callable[["PreTrainedModel"], Placed]
+) -> Placed:
     """Loads a model, places it, and checks its outputs. Returns the result of `place`. All ranks must call it.
 
-    precision: precision of a step. place: gets the result of `load_weights`, and adapts, converts or shards it. Raises
-    ModelError if no implementation of attention gives the right outputs.
+    precision: precision of a step.
+    place: gets the result of `load_weights`, and adds adapters, converts it or shards it.
+
+    Raises ModelError if no implementation of attention gives the right outputs.
     """
     placed = place(load_weights(use, device, precision))
     placed.call(lambda: _check_outputs(placed.module, use, precision))
     return placed
 
 
-def load_weights(use: ModelUse, device: torch.device, precision: str) -> Any:
+def load_weights(use: ModelUse, device: torch.device, precision: str) -> "PreTrainedModel":
     """Returns the transformers model in the data type of its files: on `device`, or memory-mapped on the CPU if
     `use.kept_rows` is set. Raises ModelError."""
     if use.kept_rows:
@@ -96,21 +103,21 @@ def load_weights(use: ModelUse, device: torch.device, precision: str) -> Any:
     return load_model(use.config, device, precision=precision, scores=use.scores, dtype=read_stored_dtype(use.config))
 
 
-def freeze_model(model: Any, precision: str) -> FrozenModel:
+def freeze_model(model: "PreTrainedModel", precision: str) -> FrozenModel:
     """Places a model that is neither trained nor sharded. Its matrices keep the data type of the files, which saves
-    half of the memory and changes no output (`weights_as_stored`)."""
+    half of the memory and changes no output (`select_weights_kept_as_stored`)."""
     model.requires_grad_(False)
     convert_weights(model, precision)
     return FrozenModel(LossModule(model).eval())
 
 
-def locate_tokenizer(section: ModelConfig) -> TokenizerSource:
+def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
     """Returns the location of a model's tokenizer, with the revision of the model and its permission to run code."""
-    folder = resolve_model_folder(section.path, section.revision)
-    return TokenizerSource(folder, section.path, section.revision, section.trust_remote_code)
+    folder = resolve_model_folder(config.path, config.revision)
+    return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code)
 
 
-def _load_config(use: ModelUse) -> Any:
+def _load_config(use: ModelUse) -> "PretrainedConfig":
     """Calls `load_model_config`. Its errors name the settings of the role instead of those of the section `model`."""
     try:
         return load_model_config(use.config)
@@ -121,7 +128,7 @@ def _load_config(use: ModelUse) -> Any:
         raise ModelError(error.where, error.problem, remedy) from None
 
 
-def _check_head(use: ModelUse, model_config: Any) -> None:
+def _check_head(use: ModelUse, model_config: "PretrainedConfig") -> None:
     path = use.config.path
     is_reward_model = has_score_head(model_config.architectures)
     if is_reward_model and not use.scores:

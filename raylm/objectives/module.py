@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -28,9 +28,13 @@ from raylm.objectives.sft import SftObjective
 from raylm.objectives.shared_prefix import share_prompts
 from raylm.utils.device import autocast
 
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel
+
 logger = logging.getLogger(__name__)
 
-Compute = Callable[[Any, Tensor, PackedBatch], Tensor]
+Compute = Callable[["PreTrainedModel", Tensor, PackedBatch], Tensor]
 """Function of the transformers model, the last hidden states (tokens, hidden_size) and the batch."""
 
 PROBE_LENGTHS = (5, 30, 17)
@@ -44,8 +48,12 @@ difference is above 0.3."""
 class LossModule(nn.Module):
     """A transformers or PEFT model whose forward pass computes a training objective."""
 
-    def __init__(self, model: Any, objective: Objective | None = None, *, neftune_alpha: float = 0.0) -> None:
-        """objective: by default the next-token loss. neftune_alpha: strength of the noise on the embeddings."""
+    def __init__(
+        self, model: "PreTrainedModel | PeftModel", objective: Objective | None = None, *, neftune_alpha: float = 0.0
+    ) -> None:
+        """objective: by default the next-token loss.
+        neftune_alpha: strength of the noise that NEFTune adds to the embeddings.
+        """
         super().__init__()
         self.model = model
         self.objective = objective or SftObjective()
@@ -53,22 +61,22 @@ class LossModule(nn.Module):
         self.compute_output: Callable[..., Tensor] = lambda function, *arguments: function(*arguments)
         """Calls a function that uses the output layer. FSDP replaces it, and gathers the layer for the call."""
         self.shares_prompts = False
-        """Whether the common beginning of several sequences is computed once (shared_prefix.py)."""
+        """Whether the common prefix of several sequences is computed once (shared_prefix.py)."""
         self._neftune_alpha = neftune_alpha
         embedding = unwrap_model(model).get_input_embeddings()
         embedding.register_forward_hook(lambda *call: call[-1].float())  # frozen ones may be stored in bf16
         if neftune_alpha:
-            embedding.register_forward_hook(self._with_noise)
+            embedding.register_forward_hook(self._add_neftune_noise)
         self._trainable = frozenset(name for name, p in model.named_parameters() if p.requires_grad)
         self._matrices = list_matrices(model)
         self._vision = get_vision_modules(unwrap_model(model))
         self._mixers = split_mixers(unwrap_model(model))
 
     def forward(self, batch: PackedBatch) -> Tensor:
-        """Returns the sums of the objective over the batch (Objective), or the result of the function that `computing`
-        has set."""
-        causal = unwrap_model(self.model)
-        return self.compute_output(self._compute, causal, self.compute_hidden_states(causal, batch), batch)
+        """Returns the sums of the objective over the batch (Objective), or the result of the function that
+        `override_objective` has set."""
+        model = unwrap_model(self.model)
+        return self.compute_output(self._compute, model, self.compute_hidden_states(model, batch), batch)
 
     def call(self, function: Callable[[], None]) -> None:
         """Calls a function that uses the weights outside of a forward pass. FSDP gathers the weights for this call."""
@@ -83,7 +91,7 @@ class LossModule(nn.Module):
         finally:
             self._compute = self.objective
 
-    def _with_noise(self, embedding: nn.Module, inputs: Any, embedded: Tensor) -> Tensor:
+    def _add_neftune_noise(self, embedding: nn.Module, inputs: tuple[Tensor, ...], embedded: Tensor) -> Tensor:
         """Adds noise to the embeddings (NEFTune, arXiv:2310.05914, Algorithm 1). Its strength depends on the length of
         each packed sequence."""
         if not self.training:
@@ -104,54 +112,59 @@ class LossModule(nn.Module):
         """Returns the floating-point operations of a step, for the parameters that currently require gradients."""
         return count_step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
 
-    def compute_hidden_states(self, causal: Any, batch: PackedBatch) -> Tensor:
+    def compute_hidden_states(self, model: "PreTrainedModel", batch: PackedBatch) -> Tensor:
         """Returns the last hidden states, (tokens, hidden_size), multiplied by the scale of the logits."""
         if not (self.shares_prompts and batch.group_sizes and not batch.images):
-            return self._run_decoder(causal, batch)
+            return self._run_decoder(model, batch)
         shared = share_prompts(batch)
-        return self._run_decoder(causal, shared.batch, shared.continues)[shared.copies]
+        return self._run_decoder(model, shared.batch, shared.continues)[shared.copies]
 
-    def _run_decoder(self, causal: Any, batch: PackedBatch, continues: Tensor | None = None) -> Tensor:
-        """See hidden. continues: see segments_attention."""
+    def _run_decoder(self, model: "PreTrainedModel", batch: PackedBatch, continues: Tensor | None = None) -> Tensor:
+        """Returns the scaled last hidden states of all tokens of a batch. continues: see SharedPrefixBatch."""
         ids = batch.input_ids
         lengths = batch.seq_lengths
         self._seq_lengths = lengths  # for the noise of NEFTune
         set_seq_lengths(self._mixers, lengths)
-        arguments = build_image_arguments(causal, ids, batch.position_ids, lengths, batch.images)
-        arguments |= build_packed_arguments(lengths, _attention_of(causal), ids.device, continues, batch.group)
-        output = _decoder(causal)(input_ids=ids, use_cache=False, **arguments)
-        scale = get_logit_scale(causal)
+        arguments = build_image_arguments(model, ids, batch.position_ids, lengths, batch.images)
+        arguments |= build_packed_arguments(lengths, _get_attention(model), ids.device, continues, batch.group)
+        output = _get_decoder(model)(input_ids=ids, use_cache=False, **arguments)
+        scale = get_logit_scale(model)
         states = output.last_hidden_state[0]
-        states = states if scale == 1 else states * scale
-        return states + make_zero_gradient_term(self._vision) if self._vision and not batch.images else states
+        if scale != 1:
+            states = states * scale
+        if self._vision and not batch.images:  # the vision tower needs gradients on all ranks
+            states = states + make_zero_gradient_term(self._vision)
+        return states
 
 
-def _attention_of(causal: Any) -> Any:
+def _get_attention(model: "PreTrainedModel") -> str:
     """Returns the attention implementation of the text decoder. A vision tower has its own."""
-    return causal.config.get_text_config()._attn_implementation
+    return model.config.get_text_config()._attn_implementation
 
 
 @torch.no_grad()
 def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
-    """Enables computing the common beginning of the sequences of a group only once, if the hidden states stay the same.
+    """Enables computing the common prefix of the sequences of a group only once, if the hidden states stay the same.
 
     Only the attention implementation `segments` supports this. Layers with a recurrent state, such as those of Mamba,
     do not. precision: precision of a step.
     """
-    causal = unwrap_model(module.model)
+    model = unwrap_model(module.model)
     device = next(module.parameters()).device
-    if _attention_of(causal) != SEGMENTS:
+    if _get_attention(model) != SEGMENTS:
         return
-    ids = np.random.default_rng(0).integers(0, causal.config.get_text_config().vocab_size, 60).astype(np.int32)
-    sides = [np.append(ids[:40], ids[40:47]), np.append(ids[:40], ids[47:])]
-    batch = replace(collate(sides, [np.ones(len(side), bool) for side in sides]), group_sizes=(2,)).to(device)
+    ids = np.random.default_rng(0).integers(0, model.config.get_text_config().vocab_size, 60).astype(np.int32)
+    sequences = [np.append(ids[:40], ids[40:47]), np.append(ids[:40], ids[47:])]
+    batch = replace(collate(sequences, [np.ones(len(sequence), bool) for sequence in sequences]), group_sizes=(2,)).to(
+        device
+    )
     was_training = module.training
     module.eval()
     with autocast(precision, device):
-        expected = module.compute_hidden_states(causal, batch)
+        expected = module.compute_hidden_states(model, batch)
         module.shares_prompts = True
-        module.shares_prompts = _close(
-            module.compute_hidden_states(causal, batch), expected, PROBE_TOLERANCE[precision]
+        module.shares_prompts = _is_close(
+            module.compute_hidden_states(model, batch), expected, PROBE_TOLERANCE[precision]
         )
     module.train(was_training)
 
@@ -168,86 +181,104 @@ def verify_model_outputs(
 ) -> None:
     """Compares the outputs of the model with those of eager attention, on short random sequences.
 
-    packing: whether to compare packed sequences too. precision: precision of a step. may_change: if the outputs are
-    wrong, use another implementation of attention instead of raising an error (`model.attention=auto`). remedy: advice
-    if no implementation is right. Raises ModelError if the outputs or the logits differ.
+    name: name of the model, for messages.
+    packing: whether to compare packed sequences too.
+    precision: precision of a step.
+    may_change: if the outputs are wrong, use another implementation of attention instead of raising an error
+      (`model.attention=auto`).
+    remedy: advice if no implementation is right.
+
+    Raises ModelError if the outputs or the logits differ.
     """
-    causal = unwrap_model(module.model)
+    model = unwrap_model(module.model)
     device = next(module.parameters()).device
     rng = np.random.default_rng(0)
-    text = causal.config.get_text_config()
-    used = _attention_of(causal)
-    sequences = [rng.integers(0, text.vocab_size, n).astype(np.int32) for n in PROBE_LENGTHS]
-    rows = [sequences] if packing else [[ids] for ids in sequences]
+    text_config = model.config.get_text_config()
+    attention = _get_attention(model)
+    sequences = [rng.integers(0, text_config.vocab_size, length).astype(np.int32) for length in PROBE_LENGTHS]
+    batches = [sequences] if packing else [[ids] for ids in sequences]
     was_training = module.training
     module.eval()
     tolerance = PROBE_TOLERANCE[precision]
+    working_fallbacks = []
     with autocast(precision, device):
-        states = torch.cat([_states(module, row, device) for row in rows])
-        text._attn_implementation = "eager"
+        states = torch.cat([_compute_probe_states(module, batch, device) for batch in batches])
+        text_config._attn_implementation = "eager"
         with torch.compiler.set_stance("force_eager"):  # otherwise, blocks would be compiled for each implementation
-            expected = torch.cat([_states(module, [ids], device) for ids in sequences])
-            is_plain = causal.get_output_embeddings() is None or _has_plain_output(causal, sequences[0], tolerance / 10)
-            is_wrong = not _close(states, expected, tolerance)
-            others = _fallbacks(causal) if is_wrong else []
-            right = [name for name in others if name != used and _is_right(module, name, rows, expected, tolerance)]
-        text._attn_implementation = used
+            expected = torch.cat([_compute_probe_states(module, [ids], device) for ids in sequences])
+            is_plain = model.get_output_embeddings() is None or _has_plain_output(model, sequences[0], tolerance / 10)
+            is_wrong = not _is_close(states, expected, tolerance)
+            if is_wrong:
+                working_fallbacks = [
+                    fallback
+                    for fallback in _list_fallbacks(model)
+                    if fallback != attention and _gives_expected_states(module, fallback, batches, expected, tolerance)
+                ]
+        text_config._attn_implementation = attention
     if not is_plain:
         raise ModelError(name, "computes its logits in a way that is not supported.")
-    if is_wrong and may_change and right:
-        shown = [str(one).removeprefix("raylm_") for one in (used, right[0])]
-        logger.warning("%s gives wrong outputs with %s attention: it uses %s attention instead", name, *shown)
-        text._attn_implementation = right[0]
-    elif is_wrong:
-        raise ModelError(
-            name,
-            f"gives wrong outputs with model.attention={str(used).removeprefix('raylm_')}"
-            + (", or attends across the boundaries of packed sequences." if packing else "."),
-            f"Set model.attention={right[0].removeprefix('raylm_')}." if right else remedy,
+    if is_wrong:
+        wrong_name = str(attention).removeprefix("raylm_")
+        problem = f"gives wrong outputs with model.attention={wrong_name}"
+        if packing:
+            problem += ", or attends across the boundaries of packed sequences"
+        if not working_fallbacks:
+            raise ModelError(name, f"{problem}.", remedy)
+        right_name = working_fallbacks[0].removeprefix("raylm_")
+        if not may_change:
+            raise ModelError(name, f"{problem}.", f"Set model.attention={right_name}.")
+        logger.warning(
+            "%s gives wrong outputs with %s attention: it uses %s attention instead", name, wrong_name, right_name
         )
+        text_config._attn_implementation = working_fallbacks[0]
     module.train(was_training)
 
 
-def _fallbacks(causal: Any) -> list[str]:
+def _list_fallbacks(model: "PreTrainedModel") -> list[str]:
     """Returns the implementations of attention that need no mask or build one, the fastest first."""
-    accepts_functions = getattr(causal, "_can_set_attn_implementation", lambda: False)()
-    return [*([register_segments()] if accepts_functions else []), "eager"]
+    accepts_functions = getattr(model, "_can_set_attn_implementation", lambda: False)()
+    if accepts_functions:
+        return [register_segments(), "eager"]
+    return ["eager"]
 
 
-def _is_right(module: LossModule, attention: str, rows: Sequence[Any], expected: Tensor, tolerance: float) -> bool:
-    """Returns whether the hidden states of some rows are as expected with an implementation of attention."""
-    causal = unwrap_model(module.model)
-    causal.config.get_text_config()._attn_implementation = attention
+def _gives_expected_states(
+    module: LossModule, attention: str, batches: Sequence[list[np.ndarray]], expected: Tensor, tolerance: float
+) -> bool:
+    """Returns whether the hidden states of some batches are as expected with an implementation of attention."""
+    model = unwrap_model(module.model)
+    model.config.get_text_config()._attn_implementation = attention
     try:
-        found = torch.cat([_states(module, row, expected.device) for row in rows])
+        states = torch.cat([_compute_probe_states(module, batch, expected.device) for batch in batches])
     except ModelError:  # `segments` does not support the model's arguments
         return False
-    return _close(found, expected, tolerance)
+    return _is_close(states, expected, tolerance)
 
 
-def _has_plain_output(causal: Any, input_ids: np.ndarray, tolerance: float) -> bool:
+def _has_plain_output(model: "PreTrainedModel", input_ids: np.ndarray, tolerance: float) -> bool:
+    """Returns whether the model's logits are those that `compute_logits` computes from the last hidden states."""
     states: list[Tensor] = []
-    hook = _decoder(causal).register_forward_hook(lambda *call: states.append(call[-1].last_hidden_state))
-    ids = torch.from_numpy(input_ids.astype(np.int64))[None].to(next(causal.parameters()).device)
-    logits = causal(input_ids=ids, use_cache=False).logits
+    hook = _get_decoder(model).register_forward_hook(lambda *call: states.append(call[-1].last_hidden_state))
+    ids = torch.from_numpy(input_ids.astype(np.int64))[None].to(next(model.parameters()).device)
+    logits = model(input_ids=ids, use_cache=False).logits
     hook.remove()
     if not states:  # OPT calls a module inside of it
         return False
-    return _close(compute_logits(states[0] * get_logit_scale(causal), get_output_layer(causal)), logits, tolerance)
+    return _is_close(compute_logits(states[0] * get_logit_scale(model), get_output_layer(model)), logits, tolerance)
 
 
-def _decoder(causal: Any) -> Any:
+def _get_decoder(model: "PreTrainedModel") -> nn.Module:
     """Returns the module that computes the hidden states. Llama 4 has a wrong prefix, and no such module for images."""
-    found = getattr(causal, causal.base_model_prefix, None) or getattr(causal, "model", None)
-    return found or _decoder(causal.get_decoder())
+    decoder = getattr(model, model.base_model_prefix, None) or getattr(model, "model", None)
+    return decoder or _get_decoder(model.get_decoder())
 
 
-def _states(module: LossModule, sequences: list[np.ndarray], device: torch.device) -> Tensor:
+def _compute_probe_states(module: LossModule, sequences: list[np.ndarray], device: torch.device) -> Tensor:
     batch = collate(sequences, [np.ones(len(ids), bool) for ids in sequences])
     return module.compute_hidden_states(unwrap_model(module.model), batch.to(device))
 
 
-def _close(one: Tensor, other: Tensor, tolerance: float) -> bool:
-    one = one.float()
-    other = other.float()
-    return bool((one - other).abs().max() <= tolerance * other.abs().max().clamp(min=1.0))
+def _is_close(actual: Tensor, expected: Tensor, tolerance: float) -> bool:
+    actual = actual.float()
+    expected = expected.float()
+    return bool((actual - expected).abs().max() <= tolerance * expected.abs().max().clamp(min=1.0))

@@ -1,66 +1,49 @@
-"""Scores conversations with a reward model, in packed rows without padding as in training."""
+"""The Bradley-Terry loss, which trains a reward model on preference pairs. reward_scoring.py uses the trained model."""
 
-from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
-import numpy as np
 import torch
+from torch import Tensor
+from torch.nn.functional import softplus
 
-from raylm.data.batching.batch import collate
-from raylm.data.batching.packing import pack_best_fit
-from raylm.data.schema import RowProblem
-from raylm.data.templates.segments import Segment
-from raylm.data.tokenization.encoder import Encoder, TokenSequence
-from raylm.models.rope import get_max_positions
-from raylm.objectives.load import freeze_model, load_checked
-from raylm.objectives.preference import compute_sequence_scores
-from raylm.objectives.roles import MAX_FORWARD_TOKENS, ModelUse
-from raylm.utils.device import autocast, resolve_precision
+from raylm.config.objective import RewardModelSettings
+from raylm.data.batching.batch import PackedBatch
+from raylm.objectives.base import PAIR_METRICS, reshape_to_pairs, sum_pair_metrics
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 
-class BoundedEncoder(Encoder):
-    """Rejects conversations that are too long for a reward model, whose scores would have no meaning."""
+class RewardModelObjective:
+    """The loss of a pair is -log sigmoid(x(chosen) - x(rejected) - margin) + c (x(chosen) + x(rejected))^2.
 
-    def __init__(self, tokenizer: Any, max_seq_len: int | None) -> None:
-        """max_seq_len: in tokens; None for no limit."""
-        super().__init__(tokenizer)
-        self._max_seq_len = max_seq_len
+    x is the output of the score head, the margin is that of the pair (arXiv:2307.09288, Eq. 2), and c is
+    `center_rewards_coefficient` (arXiv:2312.09244, Eq. 2).
+    """
 
-    def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
-        """See Encoder."""
-        return [self._check_length(tokens) for tokens in super().encode(rows)]
+    metrics: tuple[str, ...] = PAIR_METRICS
 
-    def _check_length(self, tokens: TokenSequence | RowProblem) -> TokenSequence | RowProblem:
-        if isinstance(tokens, TokenSequence) and self._max_seq_len and len(tokens.input_ids) > self._max_seq_len:
-            return RowProblem(f"has {len(tokens.input_ids)} tokens, more than max_seq_len={self._max_seq_len}.")
-        return tokens
+    def __init__(self, settings: RewardModelSettings) -> None:
+        self._settings = settings
+
+    def count(self, batch: PackedBatch) -> int:
+        """Returns the number of pairs."""
+        return batch.num_pairs
+
+    def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
+        """Returns the sums of the loss and the metrics over the pairs of a batch."""
+        chosen, rejected = reshape_to_pairs(compute_sequence_scores(model, hidden, batch), batch).unbind(1)
+        margins = batch.margins_or_labels
+        losses = softplus(margins - (chosen - rejected))  # softplus(-x) is -log sigmoid(x)
+        if coefficient := self._settings.center_rewards_coefficient:
+            losses = losses + coefficient * (chosen + rejected).square()
+        self.losses = losses.detach()
+        return sum_pair_metrics(losses, chosen, rejected)
 
 
-class RewardModel:
-    """A loaded reward model. max_seq_len: its context in tokens, or None if it has no limit."""
-
-    def __init__(self, use: ModelUse, device: torch.device) -> None:
-        """Raises ModelError."""
-        self._device = device
-        self._precision = resolve_precision("auto", device)
-        frozen = load_checked(use, device, self._precision, lambda model: freeze_model(model, self._precision))
-        self._module = frozen.module
-        self.max_seq_len = get_max_positions(self._module.model.config)
-
-    def score(self, sequences: Sequence[TokenSequence]) -> list[float]:
-        """Returns the score of each sequence. Sequences of similar length are packed into one forward pass."""
-        scores = [0.0] * len(sequences)
-        lengths = np.array([len(tokens.input_ids) for tokens in sequences], np.int64)
-        capacity = max(MAX_FORWARD_TOKENS, int(lengths.max(initial=0)))
-        for members in pack_best_fit(lengths, capacity):
-            parts = [sequences[place] for place in members]
-            packed = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
-            with (
-                torch.no_grad(),
-                autocast(self._precision, self._device),
-                self._module.override_objective(compute_sequence_scores),
-            ):
-                values = self._module(packed.to(self._device)).tolist()
-            for place, score in zip(members, values, strict=True):
-                scores[place] = score
-        return scores
+def compute_sequence_scores(model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
+    """Returns the output of the score head at the last token of each sequence, (sequences,) fp32."""
+    last_positions = batch.seq_lengths.cumsum(0).to(hidden.device) - 1
+    with torch.autocast(hidden.device.type, enabled=False):  # bf16 would round scores to 8 bits
+        scores: Tensor = model.score(hidden.index_select(0, last_positions).float())
+    return scores.squeeze(1)

@@ -35,7 +35,7 @@ COMMAND_MODEL = Role("the name of the model", "max_seq_len")
 
 @dataclass(frozen=True, slots=True)
 class ModelUse:
-    """A model, and the rows that it will read."""
+    """A model, and the batches that it will process."""
 
     role: Role
     config: ModelConfig
@@ -59,7 +59,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
     """Returns the use of the model that a run trains."""
     has_groups = (
         config.objective.spec.row_kind != SUPERVISED
-    )  # pairs and rollouts share a row, also without data.packing
+    )  # pairs and rollouts share a micro-batch, also without data.packing
     always_packs = has_groups or config.evaluation is not None
     use = ModelUse(
         POLICY,
@@ -69,46 +69,48 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         scores=config.objective.spec.scores,
         packs_sequences=always_packs or config.data.packing or config.training.micro_batch_size > 1,
         shares_prompts=has_groups,
-        kept_rows=_kept_rows(config) if config.shards_weights or config.method.quantized else None,
+        kept_rows=_make_row_selector(config) if config.shards_weights or config.method.quantized else None,
     )
     if has_groups:
         return use
     remedy = "Set data.packing=false and training.micro_batch_size=1"
-    return replace(use, packing_remedy=f"{remedy}, and remove section evaluation." if always_packs else f"{remedy}.")
+    if always_packs:
+        remedy += ", and remove section evaluation"
+    return replace(use, packing_remedy=f"{remedy}.")
 
 
 def make_teacher_use(config: TrainConfig) -> ModelUse:
     """Returns the use of `objective.teacher`, which reads the micro-batches of the policy. Only FSDP shards it."""
     objective = config.objective
     assert objective.teacher is not None
-    section = ModelConfig(
+    model_config = ModelConfig(
         path=find_exported_model(objective.teacher),
         revision=objective.teacher_revision,
         trust_remote_code=objective.teacher_trust_remote_code,
     )
-    kept_rows = _kept_rows(config) if config.strategy == "fsdp" else None
-    return replace(make_policy_use(config), role=TEACHER, config=section, kept_rows=kept_rows)
+    kept_rows = _make_row_selector(config) if config.strategy == "fsdp" else None
+    return replace(make_policy_use(config), role=TEACHER, config=model_config, kept_rows=kept_rows)
 
 
 def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:
     """Returns the use of a reward model of `rollout.rewards`. max_seq_len: length of the longest rollout in tokens."""
-    section = ModelConfig(
+    model_config = ModelConfig(
         path=find_exported_model(source.path), revision=source.revision, trust_remote_code=source.trust_remote_code
     )
-    return ModelUse(REWARD_MODEL, section, max_seq_len, max(MAX_FORWARD_TOKENS, max_seq_len or 0), scores=True)
+    return ModelUse(REWARD_MODEL, model_config, max_seq_len, max(MAX_FORWARD_TOKENS, max_seq_len or 0), scores=True)
 
 
-def make_command_model_use(section: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
+def make_command_model_use(model_config: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
     """Returns the use of the model of `raylm score` (scores=True) or `raylm evaluate`."""
     row_tokens = max(MAX_FORWARD_TOKENS, max_seq_len or 0)
-    return ModelUse(COMMAND_MODEL, section, max_seq_len, row_tokens, scores=scores, shares_prompts=not scores)
+    return ModelUse(COMMAND_MODEL, model_config, max_seq_len, row_tokens, scores=scores, shares_prompts=not scores)
 
 
-def _kept_rows(config: TrainConfig) -> Callable[[torch.Size], slice]:
+def _make_row_selector(config: TrainConfig) -> Callable[[torch.Size], slice]:
     """Returns a function from the shape of a weight to the rows of which this rank keeps elements. FSDP shards weights
     by rows, ZeRO-3 by elements."""
 
-    def rows(shape: torch.Size) -> slice:
+    def select_rows(shape: torch.Size) -> slice:
         if not config.shards_weights:
             return slice(None)
         rank = dist.get_rank()
@@ -121,4 +123,4 @@ def _kept_rows(config: TrainConfig) -> Callable[[torch.Size], slice]:
         num_rows = math.ceil(shape[0] / num_shards)
         return slice(rank % num_shards * num_rows, (rank % num_shards + 1) * num_rows)
 
-    return rows
+    return select_rows

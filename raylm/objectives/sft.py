@@ -1,6 +1,6 @@
 """Supervised fine-tuning (SFT) with the next-token loss, and custom losses of the user."""
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -12,25 +12,37 @@ from raylm.models.structure import get_output_layer
 from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions, next_token_loss
 from raylm.utils.imports import load_function
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 
 class SftObjective:
-    """The next-token loss. Terms of section `loss` are added in training mode only."""
+    """The next-token loss (cross-entropy). Label smoothing of the section `loss` applies in training mode only."""
 
     metrics: tuple[str, ...] = ()
 
-    def __init__(self, extras: LossConfig | None = None) -> None:
-        self._extras = extras or LossConfig()
+    def __init__(self, config: LossConfig | None = None) -> None:
+        self._config = config or LossConfig()
 
     def count(self, batch: PackedBatch) -> int:
-        """See Objective."""
+        """Returns the number of labels."""
         return batch.loss_tokens
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None) -> Tensor:
-        """See Objective. dtype: see next_token_loss."""
-        smoothing = self._extras.label_smoothing if causal.training else 0.0
+    def __call__(
+        self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None
+    ) -> Tensor:
+        """Returns the summed loss of the labels of a batch, (1,). dtype: data type of the matrix products."""
+        smoothing = self._config.label_smoothing if model.training else 0.0
         self.losses = torch.empty(batch.loss_tokens, device=hidden.device)
-        options: Any = {"label_smoothing": smoothing, "dtype": dtype, "count": batch.loss_tokens, "each": self.losses}
-        loss = next_token_loss(hidden, get_output_layer(causal), batch.labels, **options)
+        loss = next_token_loss(
+            hidden,
+            get_output_layer(model),
+            batch.labels,
+            label_smoothing=smoothing,
+            dtype=dtype,
+            count=batch.loss_tokens,
+            token_losses=self.losses,
+        )
         return torch.stack([loss])  # FSDP warns of views
 
 
@@ -42,13 +54,15 @@ class CustomLoss(SftObjective):
         self._path = path
         self._function = load_function(path, "objective.function")
 
-    def __call__(self, causal: Any, hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None) -> Tensor:
-        """See Objective."""
+    def __call__(
+        self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None
+    ) -> Tensor:
+        """Returns the summed loss of the labels of a batch, (1,). Raises ConfigError for a result of another shape."""
         labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-        if not causal.training or not len(labeled):
-            return super().__call__(causal, hidden, batch, dtype)
+        if not model.training or not len(labeled):
+            return super().__call__(model, hidden, batch, dtype)
         log_probs = compute_token_log_probs(
-            hidden.index_select(0, labeled), get_output_layer(causal), batch.labels[labeled]
+            hidden.index_select(0, labeled), get_output_layer(model), batch.labels[labeled]
         )
         losses = self._function(log_probs)
         if getattr(losses, "shape", None) != log_probs.shape:

@@ -1,8 +1,8 @@
-"""Computes the common beginning of sequences only once, such as the prompt of several answers.
+"""Prefix sharing: computes the common prefix of sequences only once, such as the prompt of several completions.
 
-In a causal model, hidden states depend only on the tokens before them, so the states of a common beginning are the
-same. It becomes one sequence, and the rest of each sequence becomes another one, which also attends to it. The states
-are then copied to their positions in the batch. Source of the idea: arXiv:2410.20305.
+In a causal model, hidden states depend only on the tokens before them, so the states of a common prefix are the same.
+The prefix becomes one sequence, and the suffix of each sequence becomes another one, which also attends to the prefix.
+The states are then copied to their positions in the batch. Source of the idea: arXiv:2410.20305.
 """
 
 from dataclasses import dataclass, replace
@@ -16,11 +16,12 @@ from raylm.data.batching.batch import PackedBatch
 
 
 @dataclass(frozen=True, slots=True)
-class SharedRow:
-    """A batch without repeated beginnings.
+class SharedPrefixBatch:
+    """A batch without repeated prefixes.
 
-    batch: the tokens to compute. continues: (s,) number of the sequence that a sequence continues, -1 for none. copies:
-    (tokens,) for each token of the original batch, its position in this one.
+    batch: the tokens to compute.
+    continues: (sequences,) index of the sequence that each sequence continues, -1 for none.
+    copies: (tokens,) for each token of the original batch, its position in this one.
     """
 
     batch: PackedBatch
@@ -28,36 +29,43 @@ class SharedRow:
     copies: Tensor
 
 
-def share_prompts(batch: PackedBatch) -> SharedRow:
-    """Removes repeated beginnings from the groups of a batch (`Batch.group_sizes`)."""
+def share_prompts(batch: PackedBatch) -> SharedPrefixBatch:
+    """Removes repeated prefixes from the groups of a batch (`PackedBatch.group_sizes`)."""
     ids = batch.input_ids[0].cpu().numpy()
     ends = batch.seq_lengths.cumsum(0).tolist()
-    places: list[np.ndarray] = []
+    positions: list[np.ndarray] = []
     continues: list[int] = []
     copies: list[np.ndarray] = []
 
-    def add(start: int, end: int, before: int) -> np.ndarray:
+    def add(start: int, end: int, prefix_index: int) -> np.ndarray:
         """Adds a sequence of tokens to compute. Returns their positions in the new batch."""
-        first = sum(map(len, places))
-        places.append(np.arange(start, end))
-        continues.append(before)
+        first = sum(map(len, positions))
+        positions.append(np.arange(start, end))
+        continues.append(prefix_index)
         return np.arange(first, first + end - start)
 
     sequences = iter(zip([0, *ends], ends, strict=False))
     for size in batch.group_sizes:
         group = list(islice(sequences, size))
-        common = count_common_prefix([ids[start:end] for start, end in group])
-        number, beginning = (len(places), add(group[0][0], group[0][0] + common, -1)) if common else (-1, ids[:0])
+        prefix_length = count_common_prefix([ids[start:end] for start, end in group])
+        prefix_index = -1
+        prefix_positions = ids[:0]
+        if prefix_length:
+            prefix_index = len(positions)
+            first_start = group[0][0]
+            prefix_positions = add(first_start, first_start + prefix_length, -1)
         for start, end in group:
-            copies += [beginning, add(start + common, end, number)]
-    computed, copied = (torch.from_numpy(np.concatenate(part)).to(batch.input_ids.device) for part in (places, copies))
-    row = replace(
+            copies += [prefix_positions, add(start + prefix_length, end, prefix_index)]
+    device = batch.input_ids.device
+    computed = torch.from_numpy(np.concatenate(positions)).to(device)
+    copied = torch.from_numpy(np.concatenate(copies)).to(device)
+    deduplicated = replace(
         batch,
         input_ids=batch.input_ids[:, computed],
         position_ids=batch.position_ids[:, computed],
-        seq_lengths=torch.tensor([len(part) for part in places]),
+        seq_lengths=torch.tensor([len(part) for part in positions]),
     )
-    return SharedRow(row, torch.tensor(continues), copied)
+    return SharedPrefixBatch(deduplicated, torch.tensor(continues), copied)
 
 
 def count_common_prefix(sequences: list[np.ndarray]) -> int:

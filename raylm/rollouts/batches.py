@@ -52,8 +52,8 @@ def build_step_batches(
         groups = last[pairs[has_signal(rewards)]].tolist()
     else:
         is_used = (counts > 0) & ~rows["agent_failed"].fill_null(False).to_numpy()
-        if not config.objective.distills:
-            advantages = compute_advantages(rewards, config.objective.settings["advantages"]).ravel()
+        if settings := config.objective.policy_gradient:
+            advantages = compute_advantages(rewards, settings.advantages).ravel()
             totals = np.bincount(answer_of, counts, len(first))
             is_truncated = rows["is_truncated"].to_numpy()[first]
             weights, is_trained = _weigh(rewards.ravel(), advantages, totals, is_truncated, config)
@@ -102,16 +102,17 @@ def _weigh(
     All arrays are (answers,). counts: number of sampled tokens.
     """
     assert config.rollout is not None
-    settings = config.objective.settings
+    settings = config.objective.policy_gradient
+    assert settings is not None
     number = len(counts)
-    is_masked = is_truncated & settings["mask_truncated_completions"]
+    is_masked = is_truncated & settings.mask_truncated_completions
     weights = {
         "tokens": np.full(number, 1 / max(1, counts[~is_masked].sum())),
         "sequences": 1 / (number * np.maximum(counts, 1)),
         "constant": np.full(number, 1 / (number * config.rollout.max_tokens)),
-    }[settings["average"]]
+    }[settings.average]
     is_used = np.isfinite(rewards) & ~is_masked & (counts > 0)
-    if not settings["kl_weight"]:
+    if not settings.kl_weight:
         is_used &= advantages != 0
     return weights * counts[is_used].sum(), is_used
 

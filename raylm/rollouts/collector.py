@@ -114,7 +114,7 @@ class RolloutCollector:
         assert config.rollout is not None
         self._config = config
         self._section = config.rollout
-        self._settings = config.objective.settings
+        self._policy_gradient = config.objective.policy_gradient
         self._folder = folder
         self._prompts = prompts
         self._plan = plan
@@ -173,7 +173,7 @@ class RolloutCollector:
         keys = [f"{step}:{index}" for step, index in indices]
         groups = self._sample([index for _, index in indices], keys, weights, number)
         self._limit.check(number, [group.scores for group in groups])
-        if self._settings.get("dynamic_sampling"):
+        if self._policy_gradient and self._policy_gradient.dynamic_sampling:
             self._refill(groups, number, weights)
         self._engines.rest()
         rows = [
@@ -235,7 +235,7 @@ class RolloutCollector:
             np.array([rating.score.reward for rating in ratings]),
             np.array([count_longest_turn(answer) for answer in answers]),
             max_tokens=self._section.max_tokens,
-            overlong_tokens=self._settings.get("overlong_tokens", 0),
+            overlong_tokens=self._policy_gradient.overlong_tokens if self._policy_gradient else 0,
         )
         rows = []
         for sample, (answer, rating) in enumerate(zip(answers, ratings, strict=True)):

@@ -1,4 +1,4 @@
-"""The identity of a run: the settings and the data that determine its steps.
+"""The fingerprint of a run: the settings and the data that determine its steps.
 
 Each attempt and each checkpoint contains it, so that a run resumes only with the same one (`check_fingerprint` in
 runs/checkpoints/layout.py).
@@ -6,10 +6,12 @@ runs/checkpoints/layout.py).
 
 import hashlib
 from collections.abc import Mapping
+from dataclasses import asdict
 from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
+from raylm.config.data import SourceConfig
 from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.sources.feedback import is_recorded
@@ -22,7 +24,7 @@ from raylm.utils.urls import hide_secrets
 _DATE = "data.date (in templates)"
 """Checkpoints of version 0.1.0 have no date."""
 _UNTIL = "data.train (until)"
-_SETTINGS: Any = {
+_SETTINGS: dict[str, Any] = {
     "model": {"path", "rope"},
     "run": {"seed"},
     "data": {"max_seq_len", "packing", "shuffle", "template", "loss_on", "window_tokens"},
@@ -35,12 +37,17 @@ _SETTINGS: Any = {
     },
     **dict.fromkeys(("optimizer", "schedule", "loss"), True),
 }
+"""The settings that are part of the fingerprint as they are, in the form of `include` of pydantic's `model_dump`."""
 
 
 def compute_run_fingerprint(config: TrainConfig, table: TokenTable, *, loss_tokens: int) -> dict[str, Any]:
-    """Returns the settings and the digest of the data that determine the results of steps. A resumed run may change
-    only those in MAY_CHANGE (runs/checkpoints/layout.py). table: the training rows. loss_tokens: number of their
-    labels."""
+    """Returns the settings and the digest of the data that determine the results of steps.
+
+    A resumed run may change only those in MAY_CHANGE (runs/checkpoints/layout.py).
+
+    table: the training rows.
+    loss_tokens: number of their labels.
+    """
     rows = hashlib.sha256(table.lengths.tobytes() + str(loss_tokens).encode())
     if config.objective.spec.row_kind != SUPERVISED:  # pairs with swapped sides have the same lengths
         rows.update(table.digests.tobytes())
@@ -49,32 +56,35 @@ def compute_run_fingerprint(config: TrainConfig, table: TokenTable, *, loss_toke
 
 
 def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
-    """Returns the part of the identity that is known before the data."""
+    """Returns the part of the fingerprint that is known before the data."""
     objective = {
         "name": config.objective.name,
-        **{key: value for key, value in config.objective.settings.items() if key != "teacher"},
+        **{key: value for key, value in asdict(config.objective.settings).items() if key != "teacher"},
         "adapter of the reference model": fingerprint_reference_adapter(config),
     }
     templates = [config.data.template, *(source.template for source in config.data.train)]
     until = [format_timestamp(source.until) for source in config.data.train if source.until]
     teacher = config.objective.teacher
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
-    return {
-        **hide_secrets(config.model_dump(mode="json", include=_SETTINGS)),
-        CONTENT: fingerprint_content(
-            Model(config.model.path, config.model.revision, "sample" if needs_base else "none")
-        ),
-        **({} if config.data.train else {SESSION: True}),
-        _DATE: config.data.date.isoformat(),
-        **({_UNTIL: max(until)} if until else {}),
+    fingerprint = dict(hide_secrets(config.model_dump(mode="json", include=_SETTINGS)))
+    model = Model(config.model.path, config.model.revision, "sample" if needs_base else "none")
+    fingerprint[CONTENT] = fingerprint_content(model)
+    if not config.data.train:
+        fingerprint[SESSION] = True
+    fingerprint[_DATE] = config.data.date.isoformat()
+    if until:
+        fingerprint[_UNTIL] = max(until)
+    if not config.objective.is_online:  # the section then only affects evaluations
+        fingerprint["rollout"] = None
+    if teacher:
+        teacher = fingerprint_content(Model(teacher, config.objective.teacher_revision, "sample"))
+    return fingerprint | {
         "data.template (its content)": fingerprint_templates(templates),
         "data.train (weights)": [source.weight for source in config.data.train],
         "training.freeze": list(config.training.freeze) or None,
         "objective": objective if config.objective.name != "sft" else None,
-        **({} if config.objective.is_online else {"rollout": None}),  # which then only measures
         "objective.function": config.objective.function,
-        "objective.teacher": teacher
-        and fingerprint_content(Model(teacher, config.objective.teacher_revision, "sample")),
+        "objective.teacher": teacher,
         "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
         "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
     }
@@ -88,20 +98,21 @@ def fingerprint_reference_adapter(config: TrainConfig) -> str | None:
     return fingerprint_content(File(f"{adapter}/adapter_model.safetensors"))[:16]
 
 
-def pin_dates(config: TrainConfig, known: Mapping[str, Any], *, now: datetime) -> TrainConfig:
-    """Returns the configuration with the date of the run's first start, and the time until which recorded answers are
-    used, unless the user has set them. known: identity of the run; empty for a new one, which uses those until
-    `now`."""
-    until = datetime.fromisoformat(known[_UNTIL]) if _UNTIL in known else now
-    changes: dict[str, Any] = {}
+def pin_dates(config: TrainConfig, fingerprint: Mapping[str, Any], *, now: datetime) -> TrainConfig:
+    """Sets `data.date` and the `until` of recorded chats to those of the run's first attempt, unless the user set them.
+
+    fingerprint: that of the earlier run. Empty for a new run, which uses the chats recorded until `now`.
+    """
+    until = datetime.fromisoformat(fingerprint[_UNTIL]) if _UNTIL in fingerprint else now
+    changes: dict[str, tuple[SourceConfig, ...] | date] = {}
     for name in ("train", "eval"):
         sources = getattr(config.data, name)
         changes[name] = tuple(
             source.model_copy(update={"until": until}) if not source.until and is_recorded(source) else source
             for source in sources
         )
-    if _DATE in known and "date" not in config.data.model_fields_set:
-        changes["date"] = date.fromisoformat(known[_DATE])
+    if _DATE in fingerprint and "date" not in config.data.model_fields_set:
+        changes["date"] = date.fromisoformat(fingerprint[_DATE])
     return config.model_copy(update={"data": config.data.model_copy(update=changes)})
 
 

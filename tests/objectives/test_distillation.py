@@ -83,4 +83,4 @@ def test_online_distillation_needs_no_rollout_settings(tmp_path: Path) -> None:
     settings = ["objective.name=online_distill", "objective.teacher=x", "data.max_seq_len=512"]
     config = make_config(tmp_path, tmp_path, *settings)
     assert config.rollout is not None
-    assert ObjectiveConfig(name="distill", teacher="x").settings["divergence"] == "forward"
+    assert ObjectiveConfig(name="distill", teacher="x").settings.divergence == "forward"

@@ -14,7 +14,7 @@ from torch.nn.functional import log_softmax
 from transformers import PreTrainedConfig
 
 from raylm.config.load import load_config
-from raylm.config.objective import OBJECTIVES, ObjectiveConfig
+from raylm.config.objective import OBJECTIVES, ObjectiveConfig, PolicyGradientSettings
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, RolloutInputs
 from raylm.data.schema import IGNORE_INDEX
@@ -28,7 +28,7 @@ VOCABULARY = 6
 WIDTH = 5
 ANSWERS = torch.tensor(list(product(range(VOCABULARY), repeat=2)))
 """All answers of two tokens, (36, 2)."""
-POLICIES = [name for name, row in OBJECTIVES.items() if "advantages" in row.settings]
+POLICIES = [name for name, spec in OBJECTIVES.items() if isinstance(spec.defaults, PolicyGradientSettings)]
 
 
 class TinyPolicy(nn.Module):
@@ -88,7 +88,7 @@ def test_the_expected_gradient_is_that_of_the_expected_reward(name: str) -> None
     probabilities = log_probs.sum(1).exp()
     expected = gradient(-(probabilities * rewards).sum(), policy)
     samples = RolloutInputs(log_probs.detach().flatten(), per_token(rewards), per_token(probabilities))
-    objective = PolicyGradientObjective(ObjectiveConfig(name=name), temperature=0.6)
+    objective = PolicyGradientObjective(ObjectiveConfig(name=name).settings, temperature=0.6)
     loss = objective(policy, policy.hidden(), batch_of_all(samples))[0]
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
 
@@ -105,7 +105,7 @@ def test_the_gradient_of_the_kl_term_is_that_of_the_divergence_at_each_token() -
     expected = gradient((prefixes * divergences).sum(), policy)
     weights = log_probs.detach().sum(1).exp()
     samples = RolloutInputs(log_probs.detach().flatten(), torch.zeros(72), per_token(weights), reference.flatten())
-    objective = PolicyGradientObjective(ObjectiveConfig(name="grpo", kl_weight=1.0), temperature=1.0)
+    objective = PolicyGradientObjective(PolicyGradientSettings(kl_weight=1.0), temperature=1.0)
     loss, *metrics = objective(policy, policy.hidden(), batch_of_all(samples))
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
     assert dict(zip(objective.metrics, metrics, strict=True))["sampling_logp_difference"] < 1e-5
@@ -134,7 +134,7 @@ def test_ratios_are_limited_as_in_the_papers(
     batch = PackedBatch(
         torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, rollout_inputs=samples
     )
-    objective = PolicyGradientObjective(ObjectiveConfig(**settings), temperature=1.0)
+    objective = PolicyGradientObjective(ObjectiveConfig(**settings).settings, temperature=1.0)
     assert objective(causal, torch.ones(2, 1), batch)[0].item() == pytest.approx(expected, abs=1e-5)
 
 

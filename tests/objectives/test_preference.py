@@ -10,15 +10,16 @@ import torch
 from torch import Tensor
 from torch.nn.functional import log_softmax
 
-from raylm.config.objective import ObjectiveConfig
+from raylm.config.objective import DpoSettings, KtoSettings, ObjectiveConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.models.structure import OutputLayer
 from raylm.objectives.cross_entropy import compute_token_log_probs
+from raylm.objectives.dpo import DpoObjective, make_pair_objective
+from raylm.objectives.kto import KtoObjective
 from raylm.objectives.module import LossModule
-from raylm.objectives.preference import KtoObjective, PairObjective
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.training.callbacks import Run, reference
 from raylm.training.callbacks.kto import KtoBaseline
@@ -60,7 +61,8 @@ def test_log_probabilities_and_gradients_equal_log_softmax(
 
 def _module(folder: Path, **settings: Any) -> LossModule:
     module = LossModule(
-        load_model(ModelConfig(path=str(folder)), CPU), PairObjective(ObjectiveConfig.model_validate(settings))
+        load_model(ModelConfig(path=str(folder)), CPU),
+        make_pair_objective(ObjectiveConfig.model_validate(settings).settings),
     )
     values = torch.randn(len(ROWS.sides), 2, generator=torch.Generator().manual_seed(1)) - 40
     module.objective.reference = ReferenceLogProbs(np.arange(len(ROWS.sides), dtype=np.uint64), values)  # type: ignore[attr-defined]
@@ -72,14 +74,14 @@ def _log_sigmoid(value: Tensor) -> Tensor:
 
 
 def _log_prob(model: Any, ids: np.ndarray, mask: np.ndarray) -> Tensor:
-    """Returns the log-probability of the answer in a sequence, from its logits."""
+    """Returns the log-probability of the completion in a sequence, from its logits."""
     tokens = torch.from_numpy(ids.astype(np.int64))
     found = log_softmax(model(tokens[None]).logits[0, :-1].double(), -1).gather(1, tokens[1:, None])[:, 0]
     return found[torch.from_numpy(mask[1:])].sum()
 
 
 def _by_formula(name: str, model: Any, row: int, before: Tensor) -> Tensor:
-    """Returns the loss of one pair with the formula of the paper, from the logits of each answer."""
+    """Returns the loss of one pair with the formula of the paper, from the logits of each completion."""
     sums = []
     means = []
     for ids, mask in ROWS.sides[row]:
@@ -153,31 +155,29 @@ def test_metrics_are_those_of_the_rewards(tiny_model_dir: Path) -> None:
 def test_dpo_reaches_its_closed_form_optimum(tiny_model_dir: Path) -> None:
     """The numbers of pairs follow the Bradley-Terry model with rewards 0, log 3 and 2 log 3. The optimum is the
     reference model times exp(reward / beta): arXiv:2305.18290, Eq. 4."""
-    answers = (50, 60, 70)
+    completions = (50, 60, 70)
     prompt = np.array([5, 9, 7], np.int32)
-    shares = {(1, 0): 3, (0, 1): 1, (2, 1): 3, (1, 2): 1, (2, 0): 9, (0, 2): 1}
+    counts = {(1, 0): 3, (0, 1): 1, (2, 1): 3, (1, 2): 1, (2, 0): 9, (0, 2): 1}
     rows = PairRows(0)
-    for pair, count in shares.items():
-        side = tuple((np.append(prompt, answers[place]).astype(np.int32), np.arange(4) == 3) for place in pair)
+    for pair, count in counts.items():
+        side = tuple((np.append(prompt, completions[place]).astype(np.int32), np.arange(4) == 3) for place in pair)
         rows.sides += [side] * count
     rows.margins = np.zeros(len(rows.sides), np.float32)
-    section = ObjectiveConfig(name="dpo", beta=1.0)
-    module = LossModule(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), PairObjective(section)).train()
+    settings = DpoSettings(beta=1.0)
+    module = LossModule(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), DpoObjective(settings)).train()
 
     def log_probs() -> Tensor:
         with torch.no_grad():
             logits = module.model(torch.from_numpy(prompt.astype(np.int64))[None]).logits[0, -1]
-        return log_softmax(logits, -1)[list(answers)]
+        return log_softmax(logits, -1)[list(completions)]
 
     before = log_probs()
-    places = torch.tensor([pair for pair, count in shares.items() for _ in range(count)])
+    places = torch.tensor([pair for pair, count in counts.items() for _ in range(count)])
     digests = np.arange(len(rows.sides), dtype=np.uint64)
     module.objective.reference = ReferenceLogProbs(digests, before[places])  # type: ignore[attr-defined]
     strategy = SingleStrategy(module, lambda named: torch.optim.Adam([p for _, p in named], lr=3e-3), CPU)
     batch = rows.batch(range(len(rows.sides)))
-    losses = [
-        train_step(strategy, [batch], max_grad_norm=1e9, precision="fp32", step=step)[0][0] for step in range(150)
-    ]
+    losses = [train_step(strategy, [batch], max_grad_norm=1e9, precision="fp32", step=step).loss for step in range(150)]
     assert losses[0] == pytest.approx(math.log(2), abs=1e-6)
     expected = torch.softmax(before + torch.tensor([0, math.log(3), 2 * math.log(3)]), 0)
     assert 0.5 * (torch.softmax(log_probs(), 0) - expected).abs().sum() < 0.01
@@ -202,7 +202,7 @@ def test_a_resumed_run_is_bit_equal_and_computes_no_reference_again(
     config = make_config(tiny_model_dir, tmp_path / "killed", *settings)
     run_in_process(config, ROWS, stop_after=1)
     computed: list[PackedBatch] = []
-    monkeypatch.setattr(reference, "sequence_log_probs", lambda *states: computed.append(states[-1]))
+    monkeypatch.setattr(reference, "compute_sequence_log_probs", lambda *states: computed.append(states[-1]))
     first = list_checkpoints(tmp_path / "killed/checkpoints")[0]
     run_in_process(config, ROWS, start_from=first, start=1)
     found = read_checkpoint(list_checkpoints(tmp_path / "killed/checkpoints")[-1])
@@ -235,11 +235,11 @@ def test_two_ranks_take_the_steps_of_one(
 
 
 def test_kto_has_one_baseline_for_the_whole_batch(tiny_model_dir: Path) -> None:
-    """Compared with the formula. The second sequence of a row has the answer of another row."""
+    """Compared with the formula. The second sequence of a row has the completion of another row."""
     rows = PairRows(7)
     rows.margins = np.array([1, -1, 1, 1, -1, -1, 1], np.float32)
-    section = ObjectiveConfig(name="kto", beta=0.3, undesirable_weight=1.5)
-    module = LossModule(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), KtoObjective(section)).train()
+    settings = KtoSettings(beta=0.3, undesirable_weight=1.5)
+    module = LossModule(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), KtoObjective(settings)).train()
     after = torch.stack([torch.stack([_log_prob(module.model, *side) for side in sides]) for sides in rows.sides])
     before = after.detach().float() - torch.randn(7, 2, generator=torch.Generator().manual_seed(1)) - 1
     module.objective.reference = ReferenceLogProbs(np.arange(7, dtype=np.uint64), before)  # type: ignore[attr-defined]
@@ -274,7 +274,7 @@ def test_kto_trains_with_any_number_of_rows_in_a_micro_batch(tiny_model_dir: Pat
     assert lines[-1]["train/accuracy"] > 0.9
 
 
-def test_an_own_loss_is_a_function_of_log_probabilities(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_a_custom_loss_is_a_function_of_log_probabilities(tiny_model_dir: Path, tmp_path: Path) -> None:
     """Negated, they are the next-token loss."""
     (tmp_path / "own.py").write_text(
         "def nll(log_probs):\n    return -log_probs\n\ndef mean(x):\n    return x.mean()\n"

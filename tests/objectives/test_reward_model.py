@@ -20,7 +20,7 @@ from raylm.models.lora.files import adopt_adapter_settings
 from raylm.models.lora.load import continue_adapter, load_base_with_adapter
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
-from raylm.objectives.preference import PairObjective, compute_sequence_scores
+from raylm.objectives.reward_model import RewardModelObjective, compute_sequence_scores
 from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_meta
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
@@ -35,8 +35,10 @@ ROWS = PairRows(12)
 
 
 def _module(folder: Path, **settings: float) -> LossModule:
-    section = ObjectiveConfig.model_validate({"name": "reward", **settings})
-    return LossModule(load_model(ModelConfig(path=str(folder)), CPU, scores=True), PairObjective(section))
+    config = ObjectiveConfig.model_validate({"name": "reward", **settings})
+    return LossModule(
+        load_model(ModelConfig(path=str(folder)), CPU, scores=True), RewardModelObjective(config.settings)
+    )
 
 
 def _scores(model: torch.nn.Module, row: int) -> list[torch.Tensor]:
@@ -61,7 +63,7 @@ def test_the_loss_is_bradley_terry_with_margin_and_centering(tiny_model_dir: Pat
         torch.testing.assert_close(one, other, rtol=1e-3, atol=float(other.abs().max()) * 1e-4)
 
 
-def test_before_training_all_answers_are_equally_good(tiny_model_dir: Path) -> None:
+def test_before_training_all_completions_are_equally_good(tiny_model_dir: Path) -> None:
     rows = PairRows(4)
     rows.margins[:] = 0
     loss = _module(tiny_model_dir)(rows.batch(range(4)))[0]

@@ -7,12 +7,12 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from raylm.config.objective import ObjectiveConfig
+from raylm.config.objective import SimpoSettings
 from raylm.config.shared import ModelConfig
 from raylm.models.attention.packed import SEGMENTS, resolve_attention
 from raylm.models.load import load_model
+from raylm.objectives.dpo import SimpoObjective
 from raylm.objectives.module import LossModule, try_shared_prompts
-from raylm.objectives.preference import PairObjective
 from raylm.objectives.shared_prefix import share_prompts
 from tests.training.support import PairRows
 
@@ -35,9 +35,7 @@ def test_a_row_has_each_common_beginning_once() -> None:
 @pytest.mark.parametrize("settings", [{}, {"model_type": "mistral", "sliding_window": 5}], ids=["full", "window"])
 def test_losses_and_gradients_are_the_same(settings: dict[str, object], tiny_model_dir: Path) -> None:
     rows = PairRows(8)
-    module = LossModule(
-        load_model(ModelConfig(path=str(tiny_model_dir)), CPU), PairObjective(ObjectiveConfig(name="simpo"))
-    )
+    module = LossModule(load_model(ModelConfig(path=str(tiny_model_dir)), CPU), SimpoObjective(SimpoSettings()))
     if settings:
         config = AutoConfig.for_model(**{**module.model.config.to_dict(), **settings})
         config._attn_implementation = resolve_attention("segments", CPU)

@@ -14,7 +14,7 @@ from raylm.data.tokenization.table import TokenTable
 
 
 class BatchIndices(NamedTuple):
-    """The stored rows of a forward pass. `gather` returns their tokens.
+    """The stored rows of a forward pass. `gather_sequences` returns their tokens.
 
     rows: (n,) indices in the table.
     step: counted from 0.

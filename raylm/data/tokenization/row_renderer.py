@@ -78,14 +78,15 @@ class RowRenderer:
 
         There are several if the template rewrites earlier turns.
         """
-        self._images.check_marks(row)
+        if row.kind != "tokens" and not row.has_images:
+            self._images.check_marks(row.value, row.ignored_columns)
         template = self._templates[file]
-        end_tokens = template.end_tokens() if template else []
+        end_tokens = template.get_end_tokens() if template else []
         if segments := self._split_rendered_prompt(row, file):
             return self._render_chat_text(segments, end_tokens)
         if row.kind in ("conversation", "image_text"):
-            rendering = self.render_conversation(row.value, file)
-            prompts = (message["content"] for message in row.value["messages"] if message["role"] == "user")
+            rendering = self.render_conversation(row.fields, file)
+            prompts = (message["content"] for message in row.fields["messages"] if message["role"] == "user")
             if row.has_text_prompt and any(map(self._written.find_foreign_markup, prompts)):
                 return Rendering(rendering.sequences, rendering.dropped or _FOREIGN_MARKUP)
             return rendering
@@ -94,7 +95,7 @@ class RowRenderer:
         if row.kind not in ("text", "text2text"):
             raise RowProblem(f"is a row of kind {row.kind}, which training cannot use yet.")
         if row.kind == "text" and template is not None:
-            chat_segments = template.split_rendered(row.value)
+            chat_segments = template.split_rendered(row.text)
             if chat_segments:
                 return self._render_chat_text(chat_segments, end_tokens)
         return self._render_plain_text(row, end_tokens)
@@ -108,7 +109,7 @@ class RowRenderer:
             )
         if not any(message["role"] == "assistant" for message in conversation["messages"]):
             raise RowProblem("has no assistant message, so nothing to train on.")
-        end_tokens = template.end_tokens()
+        end_tokens = template.get_end_tokens()
         messages = [dict(message) for message in conversation["messages"]]
         for message in messages:
             if message["role"] == "assistant":
@@ -130,16 +131,20 @@ class RowRenderer:
     def _add_system_prompt(self, row: ParsedRow, file: int) -> ParsedRow:
         """Adds `data.system` to a conversation without a system prompt. Returns other rows unchanged."""
         system = self._config.system
-        if not system or row.kind not in ("conversation", "image_text") or row.value["messages"][0]["role"] == "system":
+        if (
+            not system
+            or row.kind not in ("conversation", "image_text")
+            or row.fields["messages"][0]["role"] == "system"
+        ):
             return row
         if self._split_rendered_prompt(row, file):
             return row
-        messages = [{"role": "system", "content": system}, *row.value["messages"]]
-        return replace(row, value={**row.value, "messages": messages})
+        messages = [{"role": "system", "content": system}, *row.fields["messages"]]
+        return replace(row, value={**row.fields, "messages": messages})
 
     def _render_plain_text(self, row: ParsedRow, end_tokens: Sequence[str]) -> Rendering:
         """Renders a row of kind `text` or `text2text` without a chat template."""
-        texts = ("", row.value) if row.kind == "text" else row.value
+        texts = ("", row.text) if row.kind == "text" else row.text_pair
         prompt, completion = (text.removeprefix(self._bos_to_strip) for text in texts)
         completion = self._written.strip_ends(completion, end_tokens)
         pieces = self._written.split_documents(completion) if row.kind == "text" else [completion]
@@ -166,9 +171,9 @@ class RowRenderer:
         if template is None:
             return []
         if row.kind == "text2text":
-            prompt, completion = row.value
-        elif row.kind == "conversation" and row.has_text_prompt and row.value.keys() == {"messages"}:
-            messages = row.value["messages"]
+            prompt, completion = row.text_pair
+        elif row.kind == "conversation" and row.has_text_prompt and row.fields.keys() == {"messages"}:
+            messages = row.fields["messages"]
             if len(messages) != 2 or any(message.keys() != {"role", "content"} for message in messages):
                 return []
             prompt, completion = (message["content"] for message in messages)
@@ -176,7 +181,7 @@ class RowRenderer:
             return []
         if not template.is_rendered_prompt(prompt):
             return []
-        end_tokens = template.end_tokens()
+        end_tokens = template.get_end_tokens()
         escaped, replaced = self._escaper.replace_tokens(self._written.strip_ends(completion, end_tokens))
         end_token = next(iter(end_tokens), "")
         return [Segment(prompt, False), *restore_tokens([Segment(escaped + end_token, True, turn=0)], replaced)]

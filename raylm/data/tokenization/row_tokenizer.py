@@ -233,7 +233,7 @@ class RowTokenizer:
 
     def _read_pretokenized(self, row: ParsedRow) -> TokenSequence:
         """Returns the tokens of a row of kind `tokens`. Raises RowProblem if its ids do not fit the model."""
-        *arrays, text = row.value
+        *arrays, text = row.tokens
         ids, labels = (np.array(values, np.int64) for values in arrays)
         if len(ids) and not 0 <= ids.min() <= ids.max() < self._vocab_size:
             raise RowProblem(
@@ -263,7 +263,7 @@ class RowTokenizer:
         if truncation == "keep_end" and row.kind in ("text", "tokens"):
             return [_slice_sequence(tokens, -limit)]
         if truncation == "keep_end":
-            return self._keep_last_turns(row.value, {segment.turn for segment in segments if segment.loss}, file)
+            return self._keep_last_turns(row.fields, {segment.turn for segment in segments if segment.loss}, file)
         return []
 
     def _keep_start(self, tokens: TokenSequence) -> list[TokenSequence]:

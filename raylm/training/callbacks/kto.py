@@ -1,22 +1,22 @@
 """The baseline of KTO: an estimate of the KL divergence between the model and the reference model.
 
-Source: arXiv:2402.01306, section 4.1. It is the mean log-probability ratio over the global batch, with the answers of
-other rows for each prompt. It needs no gradient, so it is computed before each step.
+Source: arXiv:2402.01306, section 4.1. It is the mean log-probability ratio over the global batch, with the completions
+of other rows for each prompt. It needs no gradient, so it is computed before each step.
 """
 
 import torch
 
 from raylm.data.batching.batch import keep_first_sequences
-from raylm.objectives.preference import KtoObjective
+from raylm.objectives.kto import KtoObjective
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
 
 
 class KtoBaseline(Callback):
-    """Sets the baseline of the objective, and removes the answers of other rows from the micro-batches."""
+    """Sets the baseline of the objective, and removes the completions of other rows from the micro-batches."""
 
     def before_step(self, run: Run) -> None:
-        """See Callback."""
+        """Computes the baseline on the global batch of the step."""
         objective = run.strategy.module.objective
         assert isinstance(objective, KtoObjective)
         totals = torch.zeros(2, device=run.strategy.device)

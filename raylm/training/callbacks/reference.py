@@ -1,14 +1,14 @@
-"""Log-probabilities of the training answers under the reference model, which is the model before training.
+"""Log-probabilities of preference data under the reference model, for DPO, IPO and KTO.
 
-They are computed in evaluation mode before the first step and before a checkpoint is read, so no second model is
-needed. They are stored by the content of each row, in the run directory and in the data cache. Other runs of the same
-model reuse them, such as the trials of a sweep over beta.
+The reference model has the weights from before the first step. So the log-probabilities are computed once, in
+evaluation mode and before a checkpoint is read, and no second model is needed. They are stored by the content of each
+row, in the run directory and in the data cache. Other runs of the same model reuse them, such as the trials of a sweep
+over beta.
 """
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -20,6 +20,8 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.data.tokenization.cache import Cache
 from raylm.errors import last_line
 from raylm.objectives.base import compute_sequence_log_probs
+from raylm.objectives.dpo import PairObjective
+from raylm.objectives.kto import KtoObjective
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
 from raylm.utils.formatting import format_count
@@ -31,11 +33,12 @@ _SCHEMA = pa.schema([("digest", pa.uint64()), ("first", pa.float32()), ("second"
 
 @dataclass(frozen=True, slots=True)
 class ReferenceLogProbs:
-    """digests: (rows,) uint64, ascending. values: (rows, 2) fp32, log-probabilities of both sequences of a row in
-    nats."""
+    """A lookup table of reference log-probabilities by the digest of a row."""
 
     digests: np.ndarray
+    """(rows,) uint64, ascending."""
     values: Tensor
+    """(rows, 2) fp32: the log-probabilities of both sequences of a row, in nats."""
 
     def __call__(self, batch: PackedBatch) -> Tensor:
         """Returns the log-probabilities of the sequences in a batch, (sequences,)."""
@@ -48,13 +51,16 @@ class Reference(Callback):
     """Computes the reference log-probabilities and passes them to the objective."""
 
     def __init__(self, read: Callable[[np.ndarray], Iterable[PackedBatch]], caches: Sequence[Cache]) -> None:
-        """read: returns this rank's share of the rows of the run, except those with the given digests. caches: where
-        the log-probabilities are stored."""
+        """Computes nothing yet.
+
+        read: returns this rank's part of the rows of the run, except those with the given digests.
+        caches: where the log-probabilities are stored.
+        """
         self._read = read
         self._caches = caches
 
     def start(self, run: Run) -> None:
-        """See Callback."""
+        """Reads the stored log-probabilities, and computes and stores the missing ones."""
         caches = [replace(cache, key=f"{cache.key}-{run.precision}") for cache in self._caches]
         stored = [_load(cache) for cache in caches] if run.strategy.rank == 0 else []
         known = run.strategy.broadcast(_join(stored))
@@ -63,10 +69,11 @@ class Reference(Callback):
         if computed := table.num_rows - known.num_rows:
             logger.info("reference log-probabilities of %s computed", format_count(computed, "row"))
         if run.strategy.rank == 0:
-            for cache, former in zip(caches, stored, strict=True):
-                _store_new_rows(cache, table, former)
+            for cache, stored_table in zip(caches, stored, strict=True):
+                _store_new_rows(cache, table, stored_table)
         values = torch.tensor(np.stack([table[name].to_numpy() for name in ("first", "second")], axis=1))
-        objective: Any = run.strategy.module.objective
+        objective = run.strategy.module.objective
+        assert isinstance(objective, PairObjective | KtoObjective)
         objective.reference = ReferenceLogProbs(table["digest"].to_numpy(), values)
 
     def _compute(self, run: Run, known: np.ndarray) -> list[pa.Table]:
@@ -107,8 +114,8 @@ def _store_new_rows(cache: Cache, table: pa.Table, stored: pa.Table) -> None:
         logger.warning("%s: cannot be written: %s", cache.where, last_line(error))
 
 
-def _gather(run: Run, value: Any) -> list[Any]:
-    values = [value] * run.strategy.world_size
+def _gather(run: Run, table: pa.Table) -> list[pa.Table]:
+    tables = [table] * run.strategy.world_size
     if run.strategy.world_size > 1:
-        dist.all_gather_object(values, value)
-    return values
+        dist.all_gather_object(tables, table)
+    return tables

@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,70 +11,70 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, get_output_layer, unwrap_model
 from raylm.objectives.distillation import DistillObjective
 from raylm.objectives.load import load_checked, locate_tokenizer
+from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.roles import make_teacher_use
 from raylm.training.callbacks.base import Callback, Run
+from raylm.training.callbacks.online_reference import add_reference_log_probs
 from raylm.utils.device import autocast
 
 
 class Teacher(Callback):
-    """A second model on each rank, which is not trained. With FSDP, the ranks share it like the trained one."""
+    """A second model on each rank, which is not trained. With FSDP, it is sharded like the trained one."""
 
     def start(self, run: Run) -> None:
-        """See Callback."""
+        """Loads the teacher, and passes it to a distillation objective."""
         run.show("loading the teacher")
         strategy = run.strategy
         use = make_teacher_use(run.config)
         self._teacher = load_checked(
             use, strategy.device, run.precision, lambda model: strategy.place_frozen(model, run.precision)
         )
-        objective: Any = strategy.module.objective
+        objective = strategy.module.objective
         if isinstance(objective, DistillObjective):
-            self._num_rows = _num_shared_rows(run.config.model, use.config)
+            self._num_shared_tokens = _count_shared_tokens(run.config.model, use.config)
             objective.teacher = self
 
     def before_step(self, run: Run) -> None:
-        """Adds the log-probabilities of the teacher to the answers of policy gradients, in place of those of the model
-        before training (online_reference.py)."""
-        objective: Any = run.strategy.module.objective
+        """For policy gradients, adds the teacher's log-probabilities to the rollouts: it is the reference model."""
+        objective = run.strategy.module.objective
         if isinstance(objective, DistillObjective):
             return
+        assert isinstance(objective, PolicyGradientObjective)
         module = self._teacher.module
         device = run.strategy.device
         batches = []
         for batch in run.micro_batches:
-            run.beat("computes the log-probabilities of the teacher")
+            run.heartbeat("computes the log-probabilities of the teacher")
             with (
                 torch.no_grad(),
                 autocast(run.precision, device),
                 module.override_objective(objective.compute_log_probs),
             ):
-                reference = module(batch.to(device)).cpu()
-            batches.append(
-                replace(
-                    batch, rollout_inputs=batch.rollout_inputs and replace(batch.rollout_inputs, reference=reference)
-                )
-            )
+                log_probs = module(batch.to(device))
+            batches.append(add_reference_log_probs(batch, log_probs))
         run.micro_batches = batches
         self._teacher.release()
 
     @contextmanager
-    def states(self, batch: PackedBatch) -> Iterator[tuple[Tensor, OutputLayer]]:
+    def compute_states(self, batch: PackedBatch) -> Iterator[tuple[Tensor, OutputLayer]]:
         """Yields the last hidden states of the teacher, (tokens, hidden_size), and its output layer without the tokens
         that the model lacks."""
         module = self._teacher.module
-        with torch.no_grad(), module.override_objective(lambda causal, hidden, batch: hidden):
+        with torch.no_grad(), module.override_objective(lambda model, hidden, batch: hidden):
             hidden = module(batch)
         try:
             head = get_output_layer(unwrap_model(module.model))
-            bias = None if head.bias is None else head.bias[: self._num_rows]
-            yield hidden, OutputLayer(head.weight[: self._num_rows], bias, head.cap)
+            bias = None if head.bias is None else head.bias[: self._num_shared_tokens]
+            yield hidden, OutputLayer(head.weight[: self._num_shared_tokens], bias, head.cap)
         finally:
             self._teacher.release()
 
 
-def _num_shared_rows(model: ModelConfig, teacher: ModelConfig) -> int | None:
-    """Returns the number of the model's tokens if the teacher has more, else None. The model can have padding rows at
-    the ids of the additional tokens, and must not learn to generate them."""
+def _count_shared_tokens(model: ModelConfig, teacher: ModelConfig) -> int | None:
+    """Returns the number of the model's tokens if the teacher has more, else None.
+
+    The model's embedding can have padding at the ids of the additional tokens. It must not learn to generate them.
+    """
     num_tokens: int = max(locate_tokenizer(model).load().get_vocab().values()) + 1
     has_more = max(locate_tokenizer(teacher).load().get_vocab().values()) >= num_tokens
     return num_tokens if has_more else None
