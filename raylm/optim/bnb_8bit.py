@@ -13,18 +13,20 @@ class _Restorable:
     """Accepts state from a checkpoint: bitsandbytes counts steps in integers, and paged state must be in its pages."""
 
     param_groups: list[dict[str, Any]]
-    state: Any
+    state: dict[torch.Tensor, dict[str, Any]]
     is_paged: bool
     _cpu_paged_warned = True
     """Turns off the warning that CPUs do not support pages. Their state is in host memory anyway."""
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:
-        """Performs one step."""
+        """Converts restored state to the form that bitsandbytes needs, and performs one step."""
         for parameter, state in self.state.items():
-            if isinstance(state.get("step"), torch.Tensor):
-                state["step"] = int(state["step"])
-                for name in {"state1", "state2"} & state.keys() if self.is_paged else ():
+            if not isinstance(state.get("step"), torch.Tensor):
+                continue
+            state["step"] = int(state["step"])
+            if self.is_paged:
+                for name in {"state1", "state2"} & state.keys():
                     pages = self.get_state_buffer(parameter, dtype=state[name].dtype)  # type: ignore[attr-defined]
                     state[name] = pages.copy_(state[name])
         super().step()  # type: ignore[misc]

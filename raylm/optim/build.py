@@ -5,80 +5,87 @@ import importlib
 import inspect
 import re
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError, suggest_name
 from raylm.optim.registry import get_optimizer_spec
 from raylm.optim.step_counts import count_per_parameter
 
+if TYPE_CHECKING:
+    from torch.nn import Parameter
+    from torch.optim import Optimizer
 
-def check_optimizer(section: OptimizerConfig) -> None:
+
+def check_optimizer(config: OptimizerConfig) -> None:
     """Raises ConfigError for an unknown optimizer, an unknown option or an invalid value. Imports the optimizer's
     package."""
-    known = list_option_names(section.name)
-    for option in section.options:
+    known = list_option_names(config.name)
+    for option in config.options:
         if option not in known:
             raise ConfigError(
-                "optimizer.options", f"{section.name} has no option {option}.", suggest_name(option, known)
+                "optimizer.options", f"{config.name} has no option {option}.", suggest_name(option, known)
             )
-    if section.options:
+    if config.options:
         import torch
 
         try:  # only the constructor can check the values
-            plain = section.model_copy(update={"learning_rates": {}})
-            build_optimizer([("0.weight", torch.nn.Parameter(torch.zeros(2, 2)))], plain)
+            without_patterns = config.model_copy(update={"learning_rates": {}})
+            build_optimizer([("0.weight", torch.nn.Parameter(torch.zeros(2, 2)))], without_patterns)
         except (TypeError, ValueError, IndexError, AssertionError) as error:
-            values = ", ".join(f"{name}={value!r}" for name, value in section.options.items())
-            raise ConfigError("optimizer.options", f"{section.name} does not accept {values}: {error}.") from None
+            values = ", ".join(f"{name}={value!r}" for name, value in config.options.items())
+            raise ConfigError("optimizer.options", f"{config.name} does not accept {values}: {error}.") from None
 
 
 def list_option_names(name: str) -> set[str]:
     """Returns the names that `optimizer.options` accepts for an optimizer."""
-    kinds = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    arguments = inspect.signature(_factory(name)).parameters.values()
-    named = {argument.name for argument in arguments if argument.kind not in kinds}
+    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    arguments = inspect.signature(_import_optimizer_class(name)).parameters.values()
+    named = {argument.name for argument in arguments if argument.kind not in variadic}
     return (named | get_optimizer_spec(name).options.keys()) - {"params", "lr", "weight_decay"}
 
 
 def build_optimizer(
-    named_parameters: Iterable[tuple[str, Any]], section: OptimizerConfig, *, head_dim: int | None = None
-) -> Any:
+    named_parameters: Iterable[tuple[str, "Parameter"]], config: OptimizerConfig, *, head_dim: int | None = None
+) -> "Optimizer":
     """Returns an optimizer with a parameter group for each learning rate and weight decay. Matrices decay, norms and
     biases do not. Embeddings decay if `decay_embeddings` is set.
 
-    named_parameters: all parameters that require gradients; each one gets into exactly one group. head_dim: rows of an
-    attention head, which some optimizers treat as a block. Raises ConfigError if a pattern of `learning_rates` matches
-    no parameter.
+    named_parameters: all parameters that require gradients. Each belongs to exactly one group.
+    head_dim: rows of an attention head, which some optimizers treat as a block.
+
+    Raises ConfigError if a pattern of `learning_rates` matches no parameter.
     """
-    row = get_optimizer_spec(section.name)
-    unused = set(section.learning_rates)
-    groups: dict[tuple[tuple[str, Any], ...], list[Any]] = {}
+    spec = get_optimizer_spec(config.name)
+    unused = set(config.learning_rates)
+    groups: dict[tuple[tuple[str, float], ...], list[Parameter]] = {}
     for name, parameter in named_parameters:
-        patterns = [pattern for pattern in section.learning_rates if matches_name_parts(name, pattern)]
+        patterns = [pattern for pattern in config.learning_rates if matches_name_parts(name, pattern)]
         unused -= set(patterns)
-        decays = is_matrix(name, parameter.ndim) and (section.decay_embeddings or not _EMBEDDING.search(name))
+        decays = is_matrix(name, parameter.ndim) and (config.decay_embeddings or not _EMBEDDING.search(name))
         settings = {
-            "lr": section.learning_rates[patterns[0]] if patterns else section.learning_rate,
-            "weight_decay": section.weight_decay if decays else 0.0,
+            "lr": config.learning_rates[patterns[0]] if patterns else config.learning_rate,
+            "weight_decay": config.weight_decay if decays else 0.0,
         }
-        if row.group_hidden:
+        if spec.group_hidden:
             settings["hidden"] = is_hidden(name, parameter.ndim)
-        if row.group_heads:
+        if spec.group_heads:
             settings["block_rows"] = head_dim if head_dim and _has_heads(name, parameter.shape, head_dim) else 1
         groups.setdefault(tuple(settings.items()), []).append(parameter)
     if unused:
         raise ConfigError("optimizer.learning_rates", f"{sorted(unused)[0]!r} matches no trainable parameter.")
     # The group with the default learning rate comes first, because that of the first group is logged.
-    ordered = sorted(groups.items(), key=lambda item: dict(item[0])["lr"] != section.learning_rate)
-    factory = _factory(section.name)
-    optimizer = (count_per_parameter(factory, row.counters) if row.counters else factory)(
+    ordered = sorted(groups.items(), key=lambda item: dict(item[0])["lr"] != config.learning_rate)
+    optimizer_class = _import_optimizer_class(config.name)
+    if spec.counters:
+        optimizer_class = count_per_parameter(optimizer_class, spec.counters)
+    optimizer = optimizer_class(
         [{"params": members, **dict(settings)} for settings, members in ordered],
-        lr=section.learning_rate,
-        **{**row.options, **section.options},
+        lr=config.learning_rate,
+        **{**spec.options, **config.options},
     )
     optimizer.state.clear()  # torch.optim.Adagrad creates state here, and again in a parameter's first step
-    optimizer.needs_full_weights = bool(row.from_full_weight)  # then strategies that shard weights gather them
+    optimizer.needs_full_weights = bool(spec.from_full_weight)  # then strategies that shard weights gather them
     return optimizer
 
 
@@ -87,12 +94,12 @@ def matches_name_parts(name: str, pattern: str) -> bool:
     return fnmatch.fnmatchcase(f".{name}.", f"*.{pattern.strip('.')}.*")
 
 
-def get_averaging_beta(section: OptimizerConfig) -> float | None:
+def get_averaging_beta(config: OptimizerConfig) -> float | None:
     """Returns the fraction of the averaged weights in the trained weights; None if the optimizer does not average."""
-    row = get_optimizer_spec(section.name)
-    if not row.averages:
+    spec = get_optimizer_spec(config.name)
+    if not spec.averages:
         return None
-    options = {**row.options, **section.options}
+    options = {**spec.options, **config.options}
     return float(options["betas"][0] if "betas" in options else options["momentum"])
 
 
@@ -111,17 +118,17 @@ def is_matrix(name: str, ndim: int) -> bool:
 def is_hidden(name: str, ndim: int) -> bool:
     """Returns whether a parameter is a matrix of a decoder block, or the matrices of its experts, (experts, rows,
     columns). Names of parameters in blocks contain the number of the block."""
-    matrices = ndim == 2 or (ndim == 3 and _EXPERTS.search(name) is not None)
-    return matrices and is_matrix(name, ndim) and re.search(r"(^|\.)\d+\.", name) is not None
+    has_matrix_shape = ndim == 2 or (ndim == 3 and _EXPERTS.search(name) is not None)
+    return has_matrix_shape and is_matrix(name, ndim) and re.search(r"(^|\.)\d+\.", name) is not None
 
 
 def _has_heads(name: str, shape: Sequence[int], head_dim: int) -> bool:
     """Returns whether a parameter is a matrix of only queries or only keys."""
-    named = re.search(r"\b(q_proj|k_proj|query|key)\.weight$", name) is not None
-    return named and len(shape) == 2 and shape[0] % head_dim == 0
+    is_query_or_key = re.search(r"\b(q_proj|k_proj|query|key)\.weight$", name) is not None
+    return is_query_or_key and len(shape) == 2 and shape[0] % head_dim == 0
 
 
-def _factory(name: str) -> Any:
+def _import_optimizer_class(name: str) -> type["Optimizer"]:
     module, _, attribute = get_optimizer_spec(name).factory.partition(":")
     try:
         return getattr(importlib.import_module(module), attribute)

@@ -1,4 +1,4 @@
-"""Checks whether an optimizer supports the other settings of a training."""
+"""Checks whether an optimizer supports the other settings of a run."""
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -10,47 +10,48 @@ def check_optimizer_use(config: TrainConfig) -> None:
     averaging."""
     name = config.optimizer.name
     schedule = config.schedule.name
-    row = get_optimizer_spec(name)
+    spec = get_optimizer_spec(name)
     is_lisa = config.training.method == "lisa"
     usable = ", ".join(other for other in OPTIMIZERS if supports_strategy(other, config.strategy))
-    excluded = (
+    exclusions = (
         (
             not supports_strategy(name, config.strategy),
             f"training.strategy={config.strategy}, under which its averaged weights are not available",
             f"Set training.strategy=single or ddp or fsdp, or another optimizer: {usable}.",
         ),
         (
-            row.from_full_weight and config.fsdp_or_default.shard_size is not None,
+            spec.from_full_weight and config.fsdp_or_default.shard_size is not None,
             "fsdp.shard_size: its updates need full matrices, which are spread over all ranks",
             "Use adamw, or drop the setting.",
         ),
-        (row.averages and is_lisa, "training.method=lisa, which frees the averages of frozen blocks", "Use adamw."),
+        (spec.averages and is_lisa, "training.method=lisa, which frees the averages of frozen blocks", "Use adamw."),
         (
-            row.averages and config.training.ema_decay is not None,
+            spec.averages and config.training.ema_decay is not None,
             "training.ema_decay: it averages weights itself",
             "Remove training.ema_decay.",
         ),
         (
-            row.averages and schedule != "constant",
+            spec.averages and schedule != "constant",
             f"schedule.name={schedule}: averaging replaces the decay of the learning rate",
             "Set schedule.name=constant. You can use schedule.warmup_ratio.",
         ),
         (
-            row.estimates_curvature and config.objective.name != "sft",
+            spec.estimates_curvature and config.objective.name != "sft",
             f"objective.name={config.objective.name}: its curvature is estimated for the next-token loss",
             "Use adamw.",
         ),
         (
-            row.paged and is_lisa,
+            spec.paged and is_lisa,
             "training.method=lisa: bitsandbytes never frees the pages of frozen blocks",
             f"Set optimizer.name={name.removeprefix('paged_')}.",
         ),
     )
-    for applies, problem, remedy in excluded:
+    for applies, problem, remedy in exclusions:
         if applies:
             raise ConfigError("optimizer.name", f"{name} excludes {problem}.", remedy)
-    if row.estimates_curvature and is_lisa:
-        every = int({**row.options, **config.optimizer.options}["hessian_interval_steps"])
-        if (interval := config.lisa_or_default.interval_steps) % every:
-            problem = f"{interval} is not a multiple of {name}'s hessian_interval_steps={every}"
+    if spec.estimates_curvature and is_lisa:
+        hessian_interval = int({**spec.options, **config.optimizer.options}["hessian_interval_steps"])
+        interval = config.lisa_or_default.interval_steps
+        if interval % hessian_interval:
+            problem = f"{interval} is not a multiple of {name}'s hessian_interval_steps={hessian_interval}"
             raise ConfigError("lisa.interval_steps", f"{problem}: blocks would start without an estimate.")

@@ -21,7 +21,9 @@ class UpdateRule(torch.optim.Optimizer, ABC):
     """Updates one parameter at a time. The table (optim/registry.py) has the options of each rule and their
     defaults."""
 
-    def __init__(self, params: Iterable[Any], lr: float, weight_decay: float = 0.0, **options: Any) -> None:
+    def __init__(
+        self, params: Iterable[Tensor] | Iterable[dict[str, Any]], lr: float, weight_decay: float = 0.0, **options: Any
+    ) -> None:
         """Raises ValueError for an option outside its range."""
         for name, value in options.items():
             if name == "betas" and (len(value) != 2 or not all(0 <= beta < 1 for beta in value)):
@@ -37,7 +39,9 @@ class UpdateRule(torch.optim.Optimizer, ABC):
     def step(self, closure: None = None) -> None:
         """Performs one step."""
         for group in self.param_groups:
-            for parameter in group["params"] if group.get("hidden", True) else ():
+            if not group.get("hidden", True):  # MatrixRule updates these groups with AdamW
+                continue
+            for parameter in group["params"]:
                 if parameter.grad is not None:
                     self.update(group, parameter, parameter.grad, self.state[parameter])
 
@@ -55,7 +59,7 @@ def compute_adam_direction(group: dict[str, Any], gradient: Tensor, state: dict[
         state["exp_avg_sq"] = torch.zeros_like(gradient)
     state["step"] += 1
     count = int(state["step"])
-    (beta1, beta2) = group["betas"]
+    beta1, beta2 = group["betas"]
     state["exp_avg"].lerp_(gradient, 1 - beta1)
     state["exp_avg_sq"].mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
     # The corrections of both biases are in the scalars, which saves passes over the moments.
@@ -72,27 +76,31 @@ class AdamMini(UpdateRule):
     """
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
-        """See UpdateRule."""
-        rows = math.prod(parameter.shape[:-1]) // group.get("block_rows", 1) if parameter.ndim > 1 else 1
+        """Applies Adam with the mean of the squared gradients of each block as its second moment."""
+        num_blocks = 1
+        if parameter.ndim > 1:
+            num_blocks = math.prod(parameter.shape[:-1]) // group.get("block_rows", 1)
         if "exp_avg" not in state:
             state["step"] = torch.tensor(0.0)
             state["exp_avg"] = torch.zeros_like(parameter)
-            state["exp_avg_sq"] = parameter.new_zeros(rows)
+            state["exp_avg_sq"] = parameter.new_zeros(num_blocks)
         state["step"] += 1
         count = int(state["step"])
-        (beta1, beta2) = group["betas"]
+        beta1, beta2 = group["betas"]
         state["exp_avg"].lerp_(gradient, 1 - beta1)
-        state["exp_avg_sq"].lerp_(gradient.reshape(rows, -1).square().mean(1), 1 - beta2)
+        state["exp_avg_sq"].lerp_(gradient.reshape(num_blocks, -1).square().mean(1), 1 - beta2)
         scale = (state["exp_avg_sq"] / (1 - beta2**count)).sqrt_().add_(group["eps"]).mul_(1 - beta1**count)
         parameter.mul_(1 - group["lr"] * group["weight_decay"])
-        parameter.view(rows, -1).addcdiv_(state["exp_avg"].view(rows, -1), scale[:, None], value=-group["lr"])
+        parameter.view(num_blocks, -1).addcdiv_(
+            state["exp_avg"].view(num_blocks, -1), scale[:, None], value=-group["lr"]
+        )
 
 
 class Lamb(UpdateRule):
-    """arXiv:1904.00962, Algorithm 2, with phi the identity."""
+    """arXiv:1904.00962, Algorithm 2, with phi as the identity function."""
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
-        """See UpdateRule."""
+        """Applies Adam's update with weight decay, scaled by the trust ratio: weight norm / update norm."""
         direction = compute_adam_direction(group, gradient, state).add_(parameter, alpha=group["weight_decay"])
         weight_norm = parameter.norm()
         norm = direction.norm()
@@ -109,13 +117,14 @@ class Sophia(UpdateRule):
     """
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
-        """See UpdateRule."""
+        """Updates the estimate of the Hessian's diagonal if `num_sampled_labels` is set, and otherwise the
+        parameter."""
         if "hessian" not in state:
             state["exp_avg"] = torch.zeros_like(parameter)
             state["hessian"] = torch.zeros_like(parameter)
         beta1, beta2 = group["betas"]
-        if labels := group.get("num_sampled_labels"):
-            state["hessian"].mul_(beta2).addcmul_(gradient, gradient, value=(1 - beta2) * labels)
+        if num_labels := group.get("num_sampled_labels"):
+            state["hessian"].mul_(beta2).addcmul_(gradient, gradient, value=(1 - beta2) * num_labels)
             return
         momentum = state["exp_avg"].lerp_(gradient, 1 - beta1)
         scale = (state["hessian"] * group["gamma"]).clamp_(min=group["eps"])

@@ -7,37 +7,42 @@ ranks, so they decide alike without another collective. torch's class checks onl
 
 import math
 from collections.abc import Mapping
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from raylm.errors import TrainingError
 
-INITIAL, GROWTH, BACKOFF, GROWTH_INTERVAL = 65536.0, 2.0, 0.5, 2000
-"""Defaults of torch.amp.GradScaler."""
+# The first four are the defaults of torch.amp.GradScaler.
+INITIAL_SCALE = 65536.0
+GROWTH_FACTOR = 2.0
+BACKOFF_FACTOR = 0.5
+GROWTH_INTERVAL = 2000
 MIN_SCALE = 1.0
 _KEYS = ("scale", "growth_tracker", "overflows")
 
 
 class LossScaler:
-    """The loss scale of a run. overflows: number of skipped steps. growth_tracker: steps since the last change of the
-    scale."""
+    """The loss scale of a run.
 
-    def __init__(self, *, initial: float = INITIAL, growth_interval: int = GROWTH_INTERVAL) -> None:
+    overflows: number of skipped steps.
+    growth_tracker: number of steps since the last change of the scale.
+    """
+
+    def __init__(self, *, initial: float = INITIAL_SCALE, growth_interval: int = GROWTH_INTERVAL) -> None:
         self.scale = initial
         self.growth_tracker = 0
         self.overflows = 0
         self._interval = growth_interval
 
-    def unscale(self, optimizer: Any) -> None:
+    def unscale(self, optimizer: torch.optim.Optimizer) -> None:
         """Divides the gradients of an optimizer's parameters by the scale."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
                     parameter.grad.mul_(1.0 / self.scale)
 
-    def accepts(self, grad_norm: float, optimizer: Any, *, step: int) -> bool:
+    def accepts(self, grad_norm: float, optimizer: torch.optim.Optimizer, *, step: int) -> bool:
         """Returns whether to take the step, and updates the scale. Deletes the gradients of a skipped step.
 
         Raises TrainingError if the gradients are not finite even without scaling.
@@ -45,11 +50,13 @@ class LossScaler:
         if math.isfinite(grad_norm):
             self.growth_tracker += 1
             if self.growth_tracker == self._interval:
-                self.scale = self.scale * GROWTH
+                self.scale = self.scale * GROWTH_FACTOR
                 self.growth_tracker = 0
             return True
         optimizer.zero_grad(set_to_none=True)
-        self.scale, self.growth_tracker, self.overflows = self.scale * BACKOFF, 0, self.overflows + 1
+        self.scale = self.scale * BACKOFF_FACTOR
+        self.growth_tracker = 0
+        self.overflows += 1
         if self.scale < MIN_SCALE:
             raise TrainingError(
                 f"step {step}",
@@ -69,6 +76,6 @@ class LossScaler:
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores the state, if the checkpoint was written by an fp16 run."""
         if "scaler/scale" in state:
-            self.scale, tracker, overflows = (float(state[f"scaler/{key}"]) for key in _KEYS)
-            self.growth_tracker = int(tracker)
-            self.overflows = int(overflows)
+            self.scale = float(state["scaler/scale"])
+            self.growth_tracker = int(state["scaler/growth_tracker"])
+            self.overflows = int(state["scaler/overflows"])

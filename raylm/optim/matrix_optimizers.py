@@ -7,6 +7,7 @@ paper scales the full gradient.
 """
 
 from abc import abstractmethod
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -25,16 +26,16 @@ class MatrixRule(UpdateRule):
     counts_on_device = True
     """Fused AdamW reads the step count on the device."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
+    def __init__(self, params: Iterable[dict[str, Any]], lr: float, weight_decay: float = 0.0, **options: Any) -> None:
+        super().__init__(params, lr, weight_decay, **options)
         # Each step passes it the groups and the state of this optimizer.
         self._adamw = torch.optim.AdamW([torch.zeros(1)], fused=True)
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:
         """Performs one step."""
-        others = [group for group in self.param_groups if not group["hidden"]]
-        self._adamw.param_groups = [{**self._adamw.defaults, **group} for group in others]
+        adamw_groups = [group for group in self.param_groups if not group["hidden"]]
+        self._adamw.param_groups = [{**self._adamw.defaults, **group} for group in adamw_groups]
         self._adamw.state = self.state
         self._adamw.step()
         super().step()
@@ -47,7 +48,7 @@ class Muon(MatrixRule):
     """
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
-        """See UpdateRule."""
+        """Applies the orthogonalized momentum."""
         if "momentum_buffer" not in state:
             state["momentum_buffer"] = torch.zeros_like(parameter)
         buffer = state["momentum_buffer"].lerp_(gradient, 1 - group["momentum"])
@@ -65,15 +66,15 @@ def orthogonalize(matrix: Tensor, steps: int) -> Tensor:
     a = 3.4445
     b = -4.7750
     c = 2.0315
-    tall = matrix.shape[-2] > matrix.shape[-1]
+    is_tall = matrix.shape[-2] > matrix.shape[-1]
     x = matrix.to(torch.bfloat16 if has_native_bf16(matrix.device) else matrix.dtype)
-    x = x.mT if tall else x
+    x = x.mT if is_tall else x
     x = x / torch.linalg.matrix_norm(x, keepdim=True).clamp(min=1e-7)
     product = torch.addmm if x.ndim == 2 else torch.baddbmm
     for _ in range(steps):
         gram = x @ x.mT
         x = product(x, product(gram, gram, gram, beta=b, alpha=c), x, beta=a)
-    return x.mT if tall else x
+    return x.mT if is_tall else x
 
 
 class _LowRank(MatrixRule):
@@ -81,26 +82,30 @@ class _LowRank(MatrixRule):
     projection is replaced every `interval_steps` steps."""
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
-        """See UpdateRule."""
-        tall = gradient.shape[-2] >= gradient.shape[-1]
-        gradient = gradient.mT if tall else gradient  # (…, short, long) from here on
-        number, steps_since = divmod(int(state.get("step", 0)), group["interval_steps"])
+        """Projects the gradient, applies Adam to the projection, and maps the result to the full matrix."""
+        is_tall = gradient.shape[-2] >= gradient.shape[-1]
+        gradient = gradient.mT if is_tall else gradient  # (…, short, long) from here on
+        projection_index, steps_since = divmod(int(state.get("step", 0)), group["interval_steps"])
         if steps_since == 0:
-            state["projection"] = self._projection(gradient, min(group["rank"], gradient.shape[-2]), number)
-        low = state["projection"].mT @ gradient  # (…, rank, long)
-        update = self._full_update(group, gradient, low, compute_adam_direction(group, low, state), state)
+            state["projection"] = self._make_projection(
+                gradient, min(group["rank"], gradient.shape[-2]), projection_index
+            )
+        projected = state["projection"].mT @ gradient  # (…, rank, long)
+        update = self._compute_full_update(
+            group, gradient, projected, compute_adam_direction(group, projected, state), state
+        )
         parameter.mul_(1 - group["lr"] * group["weight_decay"])
-        parameter.add_(update.mT if tall else update, alpha=-group["lr"] * group["scale"])
+        parameter.add_(update.mT if is_tall else update, alpha=-group["lr"] * group["scale"])
 
     @abstractmethod
-    def _projection(self, gradient: Tensor, rank: int, number: int) -> Tensor:
-        """Returns (…, short, rank), or (short, rank) for all matrices. number: of the projection, counted from 0."""
+    def _make_projection(self, gradient: Tensor, rank: int, projection_index: int) -> Tensor:
+        """Returns (…, short, rank), or (short, rank) for all matrices. projection_index: counted from 0."""
 
     @abstractmethod
-    def _full_update(
-        self, group: dict[str, Any], gradient: Tensor, low: Tensor, direction: Tensor, state: dict[str, Any]
+    def _compute_full_update(
+        self, group: dict[str, Any], gradient: Tensor, projected: Tensor, direction: Tensor, state: dict[str, Any]
     ) -> Tensor:
-        """Returns the update, (…, short, long). low: projected gradient; direction: Adam's update for it."""
+        """Returns the update, (…, short, long). direction: Adam's update for the projected gradient."""
 
 
 class GaLore(_LowRank):
@@ -109,12 +114,12 @@ class GaLore(_LowRank):
     interval_steps is the paper's subspace change frequency T, scale its alpha.
     """
 
-    def _projection(self, gradient: Tensor, rank: int, number: int) -> Tensor:
+    def _make_projection(self, gradient: Tensor, rank: int, projection_index: int) -> Tensor:
         vectors: Tensor = torch.linalg.svd(gradient, full_matrices=False)[0]
         return vectors[..., :rank].contiguous()
 
-    def _full_update(
-        self, group: dict[str, Any], gradient: Tensor, low: Tensor, direction: Tensor, state: dict[str, Any]
+    def _compute_full_update(
+        self, group: dict[str, Any], gradient: Tensor, projected: Tensor, direction: Tensor, state: dict[str, Any]
     ) -> Tensor:
         update: Tensor = state["projection"] @ direction
         return update
@@ -127,23 +132,24 @@ class Apollo(_LowRank):
     max_growth limits the growth of the update's norm from one step to the next: the paper's gamma.
     """
 
-    def _projection(self, gradient: Tensor, rank: int, number: int) -> Tensor:
-        """Depends on number and shape only, so all ranks and resumed runs draw the same."""
+    def _make_projection(self, gradient: Tensor, rank: int, projection_index: int) -> Tensor:
+        """Depends only on the index and the shape, so all ranks and resumed runs draw the same."""
         short, long = gradient.shape[-2:]
-        generator = torch.Generator().manual_seed((number * 1_000_003 + short) * 1_000_003 + long)
+        generator = torch.Generator().manual_seed((projection_index * 1_000_003 + short) * 1_000_003 + long)
         drawn = torch.randn(short, rank, generator=generator, dtype=torch.float64) / rank**0.5
         return drawn.to(gradient.device, gradient.dtype)
 
-    def _full_update(
-        self, group: dict[str, Any], gradient: Tensor, low: Tensor, direction: Tensor, state: dict[str, Any]
+    def _compute_full_update(
+        self, group: dict[str, Any], gradient: Tensor, projected: Tensor, direction: Tensor, state: dict[str, Any]
     ) -> Tensor:
-        over = -2 if group["scale_type"] == "channel" else (-2, -1)
-        length = torch.linalg.vector_norm(low, dim=over, keepdim=True).clamp_(1e-30)
-        update = gradient * (torch.linalg.vector_norm(direction, dim=over, keepdim=True) / length)
+        dims = -2 if group["scale_type"] == "channel" else (-2, -1)
+        length = torch.linalg.vector_norm(projected, dim=dims, keepdim=True).clamp_(1e-30)
+        update = gradient * (torch.linalg.vector_norm(direction, dim=dims, keepdim=True) / length)
         norm = torch.linalg.matrix_norm(update, keepdim=True)
-        if (before := state.get("update_norm")) is not None:
-            limit = (before * group["max_growth"] / norm.clamp(1e-30)).clamp_(max=1.0)
-            limit = torch.where(before > 0, limit, 1.0)
+        previous_norm = state.get("update_norm")
+        if previous_norm is not None:
+            limit = (previous_norm * group["max_growth"] / norm.clamp(1e-30)).clamp_(max=1.0)
+            limit = torch.where(previous_norm > 0, limit, 1.0)
             update *= limit
             norm *= limit
         state["update_norm"] = norm

@@ -15,7 +15,8 @@ class OptimizerSpec:
     options: keyword arguments, with the defaults of `source`.
     learning_rates: suggested range of the peak learning rate for fine-tuning.
     decay: "decoupled", or "L2" if it is added to the gradient.
-    state: numbers per weight of a matrix, in fp32 unless noted. eight_bit: number of 8-bit tensors.
+    state: numbers per weight of a matrix, in fp32 unless noted.
+    eight_bit: number of 8-bit tensors in the state.
     from_full_weight: values that it computes from a full weight. Empty for elementwise updates. If it is set, one rank
     gathers each sharded weight and updates it.
     counters: values that the library keeps per group, and `count_per_parameter` per parameter.
@@ -314,13 +315,13 @@ OPTIMIZERS = {
 }
 
 for _name in ("adamw_8bit", "lion_8bit"):
-    _row = OPTIMIZERS[_name]
+    _spec = OPTIMIZERS[_name]
     _note = f"{_name} with state in pages that the driver moves between GPU and host memory."
-    OPTIMIZERS[f"paged_{_name}"] = replace(_row, options={**_row.options, "is_paged": True}, note=_note)
+    OPTIMIZERS[f"paged_{_name}"] = replace(_spec, options={**_spec.options, "is_paged": True}, note=_note)
 
 
 def get_optimizer_spec(name: str) -> OptimizerSpec:
-    """Returns the row of an optimizer. Raises ConfigError for an unknown name."""
+    """Returns the properties of an optimizer. Raises ConfigError for an unknown name."""
     if name not in OPTIMIZERS:
         raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", suggest_name(name, OPTIMIZERS))
     return OPTIMIZERS[name]

@@ -32,16 +32,15 @@ class Soap(SOAP):
     def _to_lists(self, group: dict[str, Any], parameter: Tensor, state: dict[str, Any]) -> None:
         if "exp_avg" not in state:
             return
-        dimensions = 1 if parameter.ndim == 1 else parameter.ndim
         for name, slot in _LISTS.items():
-            state[name] = [state.pop(f"{slot}_{number}", []) for number in range(dimensions)]
+            state[name] = [state.pop(f"{slot}_{dim}", []) for dim in range(parameter.ndim)]
         state["precondition_frequency"] = group["precondition_frequency"]
         state["shampoo_beta"] = group["betas"][1] if group["shampoo_beta"] is None else group["shampoo_beta"]
 
     def _to_tensors(self, state: dict[str, Any]) -> None:
         for name, slot in _LISTS.items():
-            for number, value in enumerate(state.pop(name, [])):
+            for dim, value in enumerate(state.pop(name, [])):
                 if isinstance(value, Tensor):
-                    state[f"{slot}_{number}"] = value.contiguous()
+                    state[f"{slot}_{dim}"] = value.contiguous()
         for name in _FROM_GROUP:
             state.pop(name, None)

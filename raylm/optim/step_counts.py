@@ -13,7 +13,7 @@ import torch
 
 
 @lru_cache
-def count_per_parameter(cls: Any, names: tuple[str, ...]) -> Any:
+def count_per_parameter(cls: type[torch.optim.Optimizer], names: tuple[str, ...]) -> type[torch.optim.Optimizer]:
     """Returns a subclass of an optimizer that stores these values of a group, such as `step`, for each parameter. They
     must be numbers."""
     return type(cls.__name__, (_CountsPerParameter, cls), {"_counters": names})
@@ -24,7 +24,7 @@ class _CountsPerParameter:
 
     _counters: tuple[str, ...]
     param_groups: list[dict[str, Any]]
-    state: Any
+    state: dict[torch.Tensor, dict[str, Any]]
     defaults: dict[str, Any]
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -36,41 +36,41 @@ class _CountsPerParameter:
     def step(self, closure: None = None) -> None:
         """Performs one step. Parameters without a gradient keep their state."""
         groups = self.param_groups
-        parts = [part for group in groups for part in self._split(group)]
-        self.param_groups = parts
+        subgroups = [subgroup for group in groups for subgroup in self._split(group)]
+        self.param_groups = subgroups
         if hasattr(self, "base_lrs"):  # AdaBound has one for each group
-            self.base_lrs = [part["peak_lr"] for part in parts]
+            self.base_lrs = [subgroup["peak_lr"] for subgroup in subgroups]
         try:
             super().step()  # type: ignore[misc]
         finally:
             self.param_groups = groups
-        for part in parts:
-            for parameter in part["params"]:
-                slots = self.state[parameter]
+        for subgroup in subgroups:
+            for parameter in subgroup["params"]:
+                state = self.state[parameter]
                 for name in self._counters:
-                    if name in slots:
-                        slots[name].fill_(part[name])
+                    if name in state:
+                        state[name].fill_(subgroup[name])
                     else:
-                        slots[name] = torch.tensor(float(part[name]), dtype=torch.float64)
+                        state[name] = torch.tensor(float(subgroup[name]), dtype=torch.float64)
 
     def _split(self, group: dict[str, Any]) -> list[dict[str, Any]]:
-        members: dict[tuple[float, ...], list[Any]] = {}
+        members: dict[tuple[float, ...], list[torch.Tensor]] = {}
         for parameter in group["params"]:
             if parameter.grad is not None:
-                members.setdefault(self._counts(parameter), []).append(parameter)
+                members.setdefault(self._get_counts(parameter), []).append(parameter)
         return [
             {**group, **dict(zip(self._counters, counts, strict=True)), "params": parameters}
             for counts, parameters in members.items()
         ]
 
-    def _counts(self, parameter: Any) -> tuple[float, ...]:
-        slots = self.state.get(parameter, {})
+    def _get_counts(self, parameter: torch.Tensor) -> tuple[float, ...]:
+        state = self.state.get(parameter, {})
         counts = []
         for name in self._counters:
-            if name not in slots:
+            if name not in state:
                 counts.append(self.defaults.get(name, 0))
                 continue
-            slots[name] = slots[name].cpu()  # restored state may be on the device
-            value = float(slots[name])
+            state[name] = state[name].cpu()  # restored state may be on the device
+            value = float(state[name])
             counts.append(int(value) if name == "step" else value)
         return tuple(counts)
