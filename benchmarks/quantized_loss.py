@@ -17,8 +17,8 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.folder_loss import measure_loss
 from raylm.evaluation.tasks import read_source_rows
-from raylm.weights.hub import resolve_source_folder
 from raylm.weights.quantization import quantize
+from raylm.weights.source import resolve_source_folder
 
 
 def main() -> None:

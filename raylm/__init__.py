@@ -132,9 +132,9 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> "Ggu
     model: run directory, folder or hub id. type: f32, f16, bf16, q8_0 or q4_0; auto is bf16, or the type of an export
     whose change bf16 would lose. Raises RaylmError.
     """
-    from raylm.weights.gguf_export import export_gguf as export_file
+    from raylm.weights.gguf_export import run_gguf_export
 
-    return export_file(str(model), Path(file).expanduser(), type)
+    return run_gguf_export(str(model), Path(file).expanduser(), type)
 
 
 def quantize(model: str | Path, output: str | Path, type: str = "int4", data: str | None = None) -> "QuantizeResult":
@@ -144,9 +144,9 @@ def quantize(model: str | Path, output: str | Path, type: str = "int4", data: st
     the rollouts or the training data of the run. The loss is measured on the evaluation data of the run, or else on
     `data`. Raises RaylmError, and then leaves no folder.
     """
-    from raylm.weights.quantization.quantize import quantize as quantize_model
+    from raylm.weights.quantization.quantize import run_quantization
 
-    return quantize_model(str(model), Path(output).expanduser().resolve(), type, data)
+    return run_quantization(str(model), Path(output).expanduser().resolve(), type, data)
 
 
 def push_to_hub(model: str | Path, repository: str) -> str:
@@ -156,9 +156,9 @@ def push_to_hub(model: str | Path, repository: str) -> str:
 
     model: run directory or folder. repository: such as `my-org/my-model`. Raises RaylmError.
     """
-    from raylm.weights.hub import push_to_hub as upload
+    from raylm.weights.hub import upload_model
 
-    return upload(str(model), repository)
+    return upload_model(str(model), repository)
 
 
 def explain(

@@ -62,9 +62,9 @@ LOAD_TWICE = """
 import sys
 from raylm.models.tokenizer import load_tokenizer
 from raylm.errors import ModelError
-from raylm.models.load import ModelConfig, load_config
+from raylm.models.load import ModelConfig, load_model_config
 
-for load in (load_tokenizer, lambda folder: load_config(ModelConfig(path=folder))):
+for load in (load_tokenizer, lambda folder: load_model_config(ModelConfig(path=folder))):
     try:
         load(sys.argv[1])
     except ModelError as error:

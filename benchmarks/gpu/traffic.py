@@ -65,7 +65,7 @@ def main() -> None:
     with (
         pretended_gpu(tensors=False),
         mock.patch.object(FakeTensorMode, "avoid_device_init", True),
-        mock.patch.object(module_file, "packed_arguments", return_value={}),
+        mock.patch.object(module_file, "build_packed_arguments", return_value={}),
         mock.patch.object(attention, "scaled_dot_product_attention", lambda q, k, v, **_: q + (k.sum() + v.sum())),
         FakeTensorMode(allow_non_fake_inputs=True),
     ):

@@ -10,12 +10,16 @@ repeats are not counted either, because MFU measures progress.
 """
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch import nn
 
 from raylm.models.nf4 import count_elements
 from raylm.models.structure import get_head, unwrap_model
+
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 _EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
 """Names for the number of experts per token in configurations of transformers."""
@@ -23,54 +27,63 @@ _EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
 
 @dataclass(frozen=True, slots=True)
 class Matrix:
-    """elements: number of elements that multiply one token. of_labels: True for the output layer, which multiplies only
-    positions with a label."""
+    """A weight matrix of a model.
+
+    elements: number of elements that multiply one token.
+    is_head: True for the output layer, which multiplies only positions with a label.
+    """
 
     elements: float
-    of_labels: bool
+    is_head: bool
 
 
-def list_matrices(model: Any) -> dict[str, Matrix]:
+def list_matrices(model: "PreTrainedModel | PeftModel") -> dict[str, Matrix]:
     """Returns the matrices of a transformers or PEFT model by parameter name. Must be called before weights are
     sharded."""
-    causal = unwrap_model(model)
-    head = {id(parameter) for parameter in get_head(causal).parameters()}
-    tables = [causal.get_input_embeddings(), *(part for part in model.modules() if isinstance(part, nn.Embedding))]
+    unwrapped = unwrap_model(model)
+    head = {id(parameter) for parameter in get_head(unwrapped).parameters()}
+    tables = [unwrapped.get_input_embeddings(), *(part for part in model.modules() if isinstance(part, nn.Embedding))]
     looked_up = {id(parameter) for table in tables for parameter in table.parameters()} - head
     return {
-        name: Matrix(count_elements(parameter) * _active_share(name, parameter, causal.config), id(parameter) in head)
+        name: Matrix(
+            count_elements(parameter) * _compute_active_fraction(name, parameter, unwrapped.config),
+            id(parameter) in head,
+        )
         for name, parameter in model.named_parameters()
         if parameter.ndim >= 2 and id(parameter) not in looked_up
     }
 
 
-def count_step_flops(model: Any, matrices_by_name: dict[str, Matrix], *, tokens: float, loss_tokens: float) -> float:
+def count_step_flops(
+    model: nn.Module, matrices_by_name: dict[str, Matrix], *, tokens: float, loss_tokens: float
+) -> float:
     """Returns the operations of a forward and backward pass, for the parameters that currently require gradients.
 
-    matrices_by_name: result of `list_matrices` for this model. loss_tokens: number of labels.
+    matrices_by_name: result of `list_matrices` for this model.
+    loss_tokens: number of labels.
     """
     requires_grad = {name: parameter.requires_grad for name, parameter in model.named_parameters()}
     total = 0.0
     trained_before = False
     for name, trained in requires_grad.items():
         matrix = matrices_by_name.get(name)
-        if matrix is not None:
-            input_gradient = any(requires_grad.values()) if matrix.of_labels else trained_before
-            count = loss_tokens if matrix.of_labels else tokens
-            total += 2 * matrix.elements * count * (1 + input_gradient + trained)
+        if matrix is not None and matrix.is_head:
+            total += 2 * matrix.elements * loss_tokens * (1 + any(requires_grad.values()) + trained)
+        elif matrix is not None:
+            total += 2 * matrix.elements * tokens * (1 + trained_before + trained)
         trained_before |= trained
     return total
 
 
-def _active_share(name: str, parameter: nn.Parameter, config: Any) -> float:
+def _compute_active_fraction(name: str, parameter: nn.Parameter, hf_config: "PreTrainedConfig") -> float:
     """Returns the fraction of a matrix that multiplies one token. Below 1 for experts, which are stored as (experts,
     rows, columns)."""
     if parameter.ndim != 3 or "experts" not in name.split("."):
         return 1.0
-    return float((get_experts_per_token(config) or parameter.shape[0]) / parameter.shape[0])
+    return float((get_experts_per_token(hf_config) or parameter.shape[0]) / parameter.shape[0])
 
 
-def get_experts_per_token(config: Any) -> int | None:
+def get_experts_per_token(hf_config: "PreTrainedConfig") -> int | None:
     """Returns the number of experts that process a token, or None if the configuration of the model has none."""
-    text = config.get_text_config()
-    return next((getattr(text, key) for key in _EXPERTS_PER_TOKEN if getattr(text, key, None)), None)
+    text_config = hf_config.get_text_config()
+    return next((getattr(text_config, key) for key in _EXPERTS_PER_TOKEN if getattr(text_config, key, None)), None)

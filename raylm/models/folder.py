@@ -1,7 +1,7 @@
 """Model folders: resolves `model.path` to one that transformers and vLLM can load, and writes new ones completely.
 
 GGUF files are dequantized once into a Hugging Face folder in the user's cache. vLLM's GGUF reader does not support
-every processor, and training, serving and evaluation should use the same weights. The cost is two bytes of disk space
+every device, and training, serving and evaluation should use the same weights. The cost is two bytes of disk space
 per weight, or four for a file in f32.
 """
 
@@ -19,12 +19,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from raylm.errors import ModelError
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
+from raylm.models.generation_config import list_eos_token_ids
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_atomically
 from raylm.utils.locks import lock_file, work_folder
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 logger = logging.getLogger(__name__)
 
@@ -105,8 +109,10 @@ def fetch_model_files(names: Sequence[str], model: str, revision: str | None = N
     """
     from transformers.utils import cached_file
 
+    if Path(model).is_dir():
+        return model
     folder = model
-    for name in names if not Path(model).is_dir() else ():
+    for name in names:
         with contextlib.suppress(OSError):  # not every model has all of these files
             folder = str(Path(cached_file(model, name, revision=revision)).parent)
     return folder
@@ -129,10 +135,10 @@ def find_downloaded_commit(path: str, revision: str | None = None) -> str | None
     """Returns the commit of a hub model. Returns `revision` for other models, and if the model is not downloaded."""
     from transformers.utils.hub import try_to_load_from_cache
 
-    config = (
-        try_to_load_from_cache(path, "config.json", revision=revision) if locate_model(path).kind == "hub" else None
-    )
-    return Path(config).parent.name if isinstance(config, str) else revision
+    if locate_model(path).kind != "hub":
+        return revision
+    config_file = try_to_load_from_cache(path, "config.json", revision=revision)
+    return Path(config_file).parent.name if isinstance(config_file, str) else revision
 
 
 def resolve_commit(path: str, revision: str | None = None) -> str | None:
@@ -145,7 +151,7 @@ def resolve_commit(path: str, revision: str | None = None) -> str | None:
 
 
 def fingerprint_model(path: str, revision: str | None = None, *, with_weights: bool = True) -> str:
-    """Returns a text that changes with the content of a model, but not with its folder or the sharding of its weights.
+    """Returns a fingerprint that changes with the content of a model, but not with its folder or its sharding.
 
     Reads configuration and tokenizer and, with_weights, one row of each weight and one expert of each layer. Names the
     downloaded commit of a hub model.
@@ -192,12 +198,11 @@ def is_embedding_model(model: str) -> bool:
 def list_model_files(folder: Path) -> list[Path]:
     """Returns the files in a model or adapter folder that an export writes. Other files, such as a license or a
     conversion to another format, belong to the user."""
+    files = [path for path in folder.iterdir() if any(fnmatch.fnmatch(path.name, pattern) for pattern in _MODEL_FILES)]
     card = folder / "README.md"
-    ours = (
-        [card] if card.is_file() and card.read_text() == sign_card(card.read_text().rpartition(_SIGNATURE)[0]) else []
-    )
-    names = [path for path in folder.iterdir() if any(fnmatch.fnmatch(path.name, pattern) for pattern in _MODEL_FILES)]
-    return names + ours
+    if card.is_file() and card.read_text() == sign_card(card.read_text().rpartition(_SIGNATURE)[0]):
+        files.append(card)
+    return files
 
 
 def sign_card(card: str) -> str:
@@ -210,13 +215,13 @@ def list_code_files(folder: Path) -> set[Path]:
     classes = json.dumps([read_json(file).get("auto_map") for file in folder.glob("*config.json")])
     # REPOSITORY--module.Class has no file here
     modules = re.findall(r'"(\w+)\.\w+"', classes)
-    found = set[Path]()
+    files = set[Path]()
     while modules:
         path = folder / f"{modules.pop()}.py"
-        if path.is_file() and path not in found:
-            found.add(path)
+        if path.is_file() and path not in files:
+            files.add(path)
             modules += re.findall(r"^\s*from\s+\.(\w+)", path.read_text(encoding="utf-8"), re.MULTILINE)
-    return found
+    return files
 
 
 def read_config_json(model: str) -> dict[str, Any]:
@@ -230,10 +235,10 @@ def read_json(file: Path) -> dict[str, Any]:
     if not file.is_file():
         return {}
     try:
-        tree: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
+        content: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
     except ValueError as error:
         raise ModelError(str(file), f"is not valid JSON: {error}.", "Copy the model folder again.") from None
-    return tree
+    return content
 
 
 def is_adapter(folder: str) -> bool:
@@ -244,10 +249,12 @@ def is_adapter(folder: str) -> bool:
 def _check_folder(folder: Path) -> None:
     if not (folder / "config.json").is_file() and not (folder / "adapter_config.json").is_file():
         export = next((name for name in _EXPORTS if (folder / name / "config.json").is_file()), None)
-        remedy = f"Its model is {folder / export}." if export else ""
-        if not export and (folder / "adapter" / "adapter_config.json").is_file():  # the base model is quantized
+        remedy = ""
+        if export:
+            remedy = f"Its model is {folder / export}."
+        elif (folder / "adapter" / "adapter_config.json").is_file():  # the base model is quantized
             remedy = f"Use the base model of this run with the adapter {folder / 'adapter'}."
-        elif not export and (folder / "checkpoints").is_dir():
+        elif (folder / "checkpoints").is_dir():
             remedy = f"Export the model of this run: raylm export {folder}"
         raise ModelError(str(folder), "has no config.json, so it is not a model folder.", remedy)
     # tokenizer.model and similar files are read only if there is no tokenizer.json.
@@ -306,18 +313,21 @@ def hide_deepspeed() -> Iterator[None]:
 
 
 @contextmanager
-def write_model_folder(target: Path, model_config: Any = None) -> Iterator[Path]:
+def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None) -> Iterator[Path]:
     """Yields a temporary folder, which replaces `target` when the block ends without an error. Files that the user has
     added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it.
 
-    model_config: the transformers configuration that the block writes. config.json then keeps the keys of its base.
+    hf_config: the transformers configuration that the block writes. config.json then keeps the keys of its base.
     """
 
     def keep_files(work: Path) -> None:
         replaced = work / "replaced"
-        if replaced.exists() and not target.exists():
+        if not replaced.exists():
+            return
+        if not target.exists():
             replaced.rename(target)
-        for path in set(replaced.iterdir()) - set(list_model_files(replaced)) if replaced.exists() else ():
+            return
+        for path in set(replaced.iterdir()) - set(list_model_files(replaced)):
             if not (target / path.name).exists():
                 path.rename(target / path.name)
 
@@ -326,26 +336,29 @@ def write_model_folder(target: Path, model_config: Any = None) -> Iterator[Path]
         with hide_deepspeed():
             yield scratch
         check_weight_files(scratch)
-        _add_older_keys(scratch, model_config)
+        _add_legacy_keys(scratch, hf_config)
+        config_file = scratch / "config.json"
+        mode = config_file.stat().st_mode if config_file.is_file() else 0o644
         for file in scratch.rglob("*.safetensors"):  # created for their owner only
-            file.chmod((scratch / "config.json").stat().st_mode if (scratch / "config.json").is_file() else 0o644)
+            file.chmod(mode)
         if target.exists():
             target.rename(work / "replaced")
         scratch.rename(target)
 
 
-def _add_older_keys(folder: Path, model_config: Any) -> None:
+def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None:
     """Adds the keys that transformers 4 reads (models/export/legacy_keys.py)."""
-    config, tokenizer = (read_json(folder / name) for name in ("config.json", "tokenizer_config.json"))
+    config = read_json(folder / "config.json")
+    tokenizer_config = read_json(folder / "tokenizer_config.json")
     base = {}
-    if getattr(model_config, "name_or_path", ""):
+    if hf_config is not None and getattr(hf_config, "name_or_path", ""):
         with contextlib.suppress(ValueError):  # a folder that was deleted is no valid hub id
-            base = read_config_json(model_config.name_or_path)
-    add_config_keys(config, base, model_config)
-    add_tokenizer_keys(tokenizer)
-    for name, tree in (("config.json", config), ("tokenizer_config.json", tokenizer)):
-        if tree:
-            (folder / name).write_text(json.dumps(tree, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+            base = read_config_json(hf_config.name_or_path)
+    add_config_keys(config, base, hf_config)
+    add_tokenizer_keys(tokenizer_config)
+    for name, content in (("config.json", config), ("tokenizer_config.json", tokenizer_config)):
+        if content:
+            (folder / name).write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
 def get_user_cache(kind: str = "models") -> Path:
@@ -357,20 +370,20 @@ def get_user_cache(kind: str = "models") -> Path:
 def digest_file(file: Path) -> str:
     """Returns the SHA-256 of a file. The cache stores that of a large file by path, size and times, because every
     process of a run needs it, and hashing 40 GB takes minutes."""
-    state = file.stat()
-    if state.st_size < _LARGE_BYTES:
+    stat = file.stat()
+    if stat.st_size < _LARGE_BYTES:
         return hashlib.sha256(file.read_bytes()).hexdigest()
-    marks = f"{file.resolve()}:{state.st_size}:{state.st_mtime_ns}:{state.st_ctime_ns}"  # a copy can keep the mtime
-    stored = get_user_cache() / "hashes" / hashlib.sha256(marks.encode()).hexdigest()[:24]
-    if stored.is_file():
-        return stored.read_text()
-    if state.st_size > 2**30:
+    cache_key = f"{file.resolve()}:{stat.st_size}:{stat.st_mtime_ns}:{stat.st_ctime_ns}"  # a copy can keep the mtime
+    cache_file = get_user_cache() / "hashes" / hashlib.sha256(cache_key.encode()).hexdigest()[:24]
+    if cache_file.is_file():
+        return cache_file.read_text()
+    if stat.st_size > 2**30:
         logger.info("computing the digest of %s, once", file)
     with file.open("rb") as handle:
         digest = hashlib.file_digest(handle, "sha256").hexdigest()
     with contextlib.suppress(OSError):  # the cache may be read-only
-        stored.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(stored, digest)
+        cache_file.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(cache_file, digest)
     return digest
 
 
@@ -395,8 +408,7 @@ def _convert_gguf(file: Path, target: Path) -> None:
             quantization_config=GgufConfig(dequantize=True),
         )
         model._weight_conversions = None  # `save_pretrained` would convert the weights back to GGUF
-        ends = model.generation_config.eos_token_id
-        ends = ends if isinstance(ends, list) else [] if ends is None else [ends]
+        ends = list_eos_token_ids(model.generation_config.eos_token_id)
         model.generation_config.eos_token_id = list(dict.fromkeys([*ends, *read_end_of_turn_ids(file)])) or None
         model.save_pretrained(scratch)
         tokenizer.save_pretrained(scratch)

@@ -6,9 +6,12 @@ transformers loads some settings that it refuses to save, for example a temperat
 
 import logging
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.errors import ModelError, first_line
+
+if TYPE_CHECKING:
+    from transformers import GenerationConfig
 
 logger = logging.getLogger(__name__)
 
@@ -32,14 +35,14 @@ def check_generation_config(folder: str, revision: str | None, name: str) -> Non
         raise ModelError(name, problem, "Correct the file, or delete it.") from None
 
 
-def repair_generation_config(settings: Any) -> Any:
+def repair_generation_config(generation_config: "GenerationConfig") -> "GenerationConfig":
     """Returns a copy without the entries that transformers refuses to save.
 
     If a sampling value is set, `do_sample` becomes true, because vLLM uses these values regardless of `do_sample`.
     """
     from transformers import GenerationConfig
 
-    entries = {**settings.to_diff_dict(), "do_sample": has_sampling(settings)}
+    entries = {**generation_config.to_diff_dict(), "do_sample": has_sampling(generation_config)}
     valid: dict[str, Any] = {}
     while accepted := next((key for key in entries if _is_valid({**valid, key: entries[key]})), None):
         valid[accepted] = entries.pop(accepted)
@@ -48,12 +51,19 @@ def repair_generation_config(settings: Any) -> Any:
     return GenerationConfig(**valid)
 
 
-def has_sampling(settings: Any) -> bool:
+def has_sampling(generation_config: "GenerationConfig") -> bool:
     """Returns whether the settings enable sampling."""
-    if settings.temperature == 0:
+    if generation_config.temperature == 0:
         return False
-    named = (getattr(settings, key, None) not in (None, *neutral) for key, neutral in _NEUTRAL.items())
-    return settings.do_sample is True or any(named)
+    is_set = (getattr(generation_config, key, None) not in (None, *neutral) for key, neutral in _NEUTRAL.items())
+    return generation_config.do_sample is True or any(is_set)
+
+
+def list_eos_token_ids(eos_token_id: int | list[int] | None) -> list[int]:
+    """Returns the `eos_token_id` of a configuration as a list."""
+    if eos_token_id is None:
+        return []
+    return eos_token_id if isinstance(eos_token_id, list) else [eos_token_id]
 
 
 def _is_valid(entries: dict[str, Any]) -> bool:

@@ -1,7 +1,7 @@
 """Reads and writes the tokenizers of GGUF files.
 
 transformers reads vocabulary and merges from GGUF files, but ignores settings that change token ids: the names of some
-pre-tokenizers, `add_bos_token`, `add_eos_token`, `add_space_prefix`, and control tokens outside the byte alphabet, such
+pre-tokenizers, `add_bos_token`, `add_eos_token`, `add_space_prefix`, and special tokens outside the byte alphabet, such
 as DeepSeek's. So this module builds byte-level tokenizers itself. For SentencePiece vocabularies, it applies these
 settings to the tokenizer that transformers builds.
 """
@@ -9,9 +9,14 @@ settings to the tokenizer that transformers builds.
 import json
 import re
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.errors import ModelError
+
+if TYPE_CHECKING:
+    from gguf import GGUFWriter
+    from pydantic import JsonValue
+    from transformers import PreTrainedTokenizerFast
 
 _KEY = "tokenizer.ggml."
 # gguf.TokenType
@@ -38,50 +43,50 @@ class PreTokenizer(NamedTuple):
     """True if texts start with the BOS token unless the file has `add_bos_token`."""
 
 
-def _byte_level(use_regex: bool) -> dict[str, Any]:
+def _make_byte_level(use_regex: bool) -> dict[str, Any]:
     return {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": use_regex}
 
 
-def _sequence(*steps: dict[str, Any]) -> dict[str, Any]:
+def _make_sequence(*steps: dict[str, Any]) -> dict[str, Any]:
     return {"type": "Sequence", "pretokenizers": list(steps)}
 
 
-def _split(regex: str) -> dict[str, Any]:
+def _make_split(regex: str) -> dict[str, Any]:
     split = {"type": "Split", "pattern": {"Regex": regex}, "behavior": "Isolated", "invert": False}
-    return _sequence(split, _byte_level(use_regex=False))
+    return _make_sequence(split, _make_byte_level(use_regex=False))
 
 
 _NFC = {"type": "NFC"}
-_DIGITS = _sequence({"type": "Digits", "individual_digits": True}, _byte_level(use_regex=True))
+_DIGITS = _make_sequence({"type": "Digits", "individual_digits": True}, _make_byte_level(use_regex=True))
 _CONTRACTION = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _SIGNS_AND_SPACES = r" ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-_LLAMA_3 = _split(rf"{_CONTRACTION}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}|{_SIGNS_AND_SPACES}")
-_QWEN_2 = _split(rf"{_CONTRACTION}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}|{_SIGNS_AND_SPACES}")
-_QWEN_35 = _split(
+_LLAMA_3 = _make_split(rf"{_CONTRACTION}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}|{_SIGNS_AND_SPACES}")
+_QWEN_2 = _make_split(rf"{_CONTRACTION}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}|{_SIGNS_AND_SPACES}")
+_QWEN_35 = _make_split(
     rf"{_CONTRACTION}|[^\r\n\p{{L}}\p{{N}}]?[\p{{L}}\p{{M}}]+|\p{{N}}"
     r"| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
 
 
-def _split_at_case(ending: str, digits: str) -> dict[str, Any]:
+def _make_case_split(ending: str, digits: str) -> dict[str, Any]:
     """Returns the pre-tokenizer of OpenAI's o200k and Mistral's Tekken, which also split words before capital
     letters."""
     upper = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]"
     lower = r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
     start = r"[^\r\n\p{L}\p{N}]?"
-    return _split(
+    return _make_split(
         f"{start}{upper}*{lower}+{ending}|{start}{upper}+{lower}*{ending}|{digits}"
         r"| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
     )
 
 
-_GPT_4O = _split_at_case(f"{_CONTRACTION}?", r"\p{N}{1,3}")
-_TEKKEN = _split_at_case("", r"\p{N}")
+_GPT_4O = _make_case_split(f"{_CONTRACTION}?", r"\p{N}{1,3}")
+_TEKKEN = _make_case_split("", r"\p{N}")
 
 PRE_TOKENIZERS: dict[str, PreTokenizer] = {
-    name: row
-    for names, row in {
-        ("gpt-2", "phi-2", "mpt", "olmo", "jais", "exaone4"): PreTokenizer(_byte_level(use_regex=True)),
+    name: spec
+    for names, spec in {
+        ("gpt-2", "phi-2", "mpt", "olmo", "jais", "exaone4"): PreTokenizer(_make_byte_level(use_regex=True)),
         ("smollm", "starcoder", "refact", "codeshell", "command-r", "exaone", "minerva-7b"): PreTokenizer(_DIGITS),
         ("llama-bpe", "llama3", "llama-v3", "falcon3", "falcon-h1", "midm-2.0", "lfm2"): PreTokenizer(
             _LLAMA_3, ignore_merges=True, add_bos=True
@@ -99,7 +104,7 @@ PRE_TOKENIZERS: dict[str, PreTokenizer] = {
 (src/llama-vocab.cpp)."""
 
 
-def load_gguf_tokenizer(file: Path) -> Any:
+def load_gguf_tokenizer(file: Path) -> "PreTrainedTokenizerFast":
     """Returns the tokenizer of a GGUF file as a transformers tokenizer.
 
     Raises ModelError if the tokenizer is byte-level and PRE_TOKENIZERS does not have its pre-tokenizer.
@@ -111,60 +116,61 @@ def load_gguf_tokenizer(file: Path) -> Any:
     metadata, _ = read_gguf_metadata(str(file), (f"{_KEY}tokens", f"{_KEY}merges"))
     tokens = metadata[f"{_KEY}tokens"]
     if metadata[f"{_KEY}model"] == "gpt2":
-        row = _pre_tokenizer(file, metadata)
-        tree = _byte_level_tree(metadata, row)
-        adds_bos = row.add_bos
+        spec = _find_pre_tokenizer(file, metadata)
+        tree = _build_byte_level_tree(metadata, spec)
+        adds_bos = spec.add_bos
     else:
-        tree = _sentencepiece_tree(file, metadata)
+        tree = _build_sentencepiece_tree(file, metadata)
         adds_bos = True
-    tree["added_tokens"] = _added_tokens(metadata, tree["model"]["vocab"])
+    tree["added_tokens"] = _list_added_tokens(metadata, tree["model"]["vocab"])
     named = {role: metadata.get(f"{_KEY}{key}") for role, key in _SPECIAL_TOKENS.items()}
     return PreTrainedTokenizerFast(
         tokenizer_object=Tokenizer.from_str(json.dumps(tree)),
         chat_template=metadata.get("tokenizer.chat_template"),
         add_bos_token=metadata.get(f"{_KEY}add_bos_token", adds_bos),
         add_eos_token=metadata.get(f"{_KEY}add_eos_token", False),
-        **{role: tokens[number] for role, number in named.items() if number is not None},
+        **{role: tokens[token_id] for role, token_id in named.items() if token_id is not None},
     )
 
 
 def read_end_of_turn_ids(file: Path) -> list[int]:
-    """Returns the ids of tokens that end an answer in addition to the EOS token, such as Gemma's <end_of_turn>."""
+    """Returns the ids of tokens that end a completion in addition to the EOS token, such as Gemma's <end_of_turn>."""
     from transformers.integrations.gguf import read_gguf_metadata
 
     metadata, _ = read_gguf_metadata(str(file))
     return [metadata[key] for key in (f"{_KEY}eot_token_id", f"{_KEY}eom_token_id") if key in metadata]
 
 
-def _pre_tokenizer(file: Path, metadata: dict[str, Any]) -> PreTokenizer:
+def _find_pre_tokenizer(file: Path, metadata: dict[str, Any]) -> PreTokenizer:
     name = metadata.get(f"{_KEY}pre")
     if name in PRE_TOKENIZERS:
         return PRE_TOKENIZERS[name]
+    problem = "does not name its pre-tokenizer (tokenizer.ggml.pre)"
+    if name:
+        problem = f"has the unknown pre-tokenizer {name!r}"
     raise ModelError(
         str(file),
-        f"has the unknown pre-tokenizer {name!r}: texts would get wrong token ids."
-        if name
-        else "does not name its pre-tokenizer (tokenizer.ggml.pre): texts would get wrong token ids.",
+        f"{problem}: texts would get wrong token ids.",
         "Use the original model from the hub, or a GGUF file with one of these: " + ", ".join(PRE_TOKENIZERS) + ".",
     )
 
 
-def _byte_level_tree(metadata: dict[str, Any], row: PreTokenizer) -> dict[str, Any]:
+def _build_byte_level_tree(metadata: dict[str, Any], spec: PreTokenizer) -> dict[str, Any]:
     return {
         "version": "1.0",
-        "normalizer": row.normalizer,
-        "pre_tokenizer": row.tree,
-        "decoder": _byte_level(use_regex=True),
+        "normalizer": spec.normalizer,
+        "pre_tokenizer": spec.tree,
+        "decoder": _make_byte_level(use_regex=True),
         "model": {
             "type": "BPE",
-            "vocab": {token: number for number, token in enumerate(metadata[f"{_KEY}tokens"])},
+            "vocab": {token: token_id for token_id, token in enumerate(metadata[f"{_KEY}tokens"])},
             "merges": [merge.split(" ") for merge in metadata[f"{_KEY}merges"]],
-            "ignore_merges": row.ignore_merges,
+            "ignore_merges": spec.ignore_merges,
         },
     }
 
 
-def _sentencepiece_tree(file: Path, metadata: dict[str, Any]) -> dict[str, Any]:
+def _build_sentencepiece_tree(file: Path, metadata: dict[str, Any]) -> dict[str, Any]:
     from transformers.integrations.gguf import convert_gguf_tokenizer, get_gguf_tokenizer
 
     architecture, vocabulary, _ = get_gguf_tokenizer(str(file))
@@ -176,56 +182,64 @@ def _sentencepiece_tree(file: Path, metadata: dict[str, Any]) -> dict[str, Any]:
     return tree
 
 
-def _added_tokens(metadata: dict[str, Any], vocabulary: dict[str, int]) -> list[dict[str, Any]]:
+def _list_added_tokens(metadata: dict[str, Any], vocabulary: dict[str, int]) -> list[dict[str, Any]]:
     """Returns `added_tokens` of tokenizer.json: tokens that are matched before the text is split into words."""
     kinds = metadata.get(f"{_KEY}token_type") or ()
     flags = dict.fromkeys(("normalized", "single_word", "lstrip", "rstrip"), False)
     return [
-        {"id": number, "content": token, "special": kind == _CONTROL, **flags}
-        for number, (token, kind) in enumerate(zip(metadata[f"{_KEY}tokens"], kinds, strict=False))
+        {"id": token_id, "content": token, "special": kind == _CONTROL, **flags}
+        for token_id, (token, kind) in enumerate(zip(metadata[f"{_KEY}tokens"], kinds, strict=False))
         # transformers writes Gemma's tokens of several spaces with "▁". Merges produce them, so they are omitted here.
-        if kind in (_CONTROL, _USER_DEFINED) and vocabulary.get(token) == number
+        if kind in (_CONTROL, _USER_DEFINED) and vocabulary.get(token) == token_id
     ]
 
 
-def write_gguf_tokenizer(writer: Any, tokenizer: Any, name: str, *, num_rows: int, ends: list[int]) -> None:
+def write_gguf_tokenizer(
+    writer: "GGUFWriter", tokenizer: "PreTrainedTokenizerFast", name: str, *, vocab_size: int, ends: list[int]
+) -> None:
     """Writes a tokenizer and its chat template to a gguf.GGUFWriter.
 
-    name: of the model, for messages. num_rows: rows of the embedding. ends: ids of the tokens that end answers. Raises
-    ModelError if llama.cpp would split texts in another way.
+    name: the model, for messages.
+    vocab_size: number of tokens in the embedding.
+    ends: ids of the tokens that end completions.
+
+    Raises ModelError if llama.cpp would split texts in another way.
     """
     tree = json.loads(tokenizer.backend_tokenizer.to_str())
     model = tree["model"]
     added = {token["id"]: token for token in tree["added_tokens"]}
-    tokens = {number: token for token, number in tokenizer.get_vocab().items()}
+    tokens = {token_id: token for token, token_id in tokenizer.get_vocab().items()}
     is_byte_level = not model.get("byte_fallback")
     if model["type"] != "BPE":
         raise ModelError(name, f"has a {model['type']} tokenizer, which GGUF exports do not support.")
     merges = [merge if isinstance(merge, list) else merge.split(" ") for merge in model["merges"]]
     if is_byte_level:
         writer.add_tokenizer_model("gpt2")
-        writer.add_tokenizer_pre(_pre_tokenizer_name(tree, name))
+        writer.add_tokenizer_pre(_find_pre_tokenizer_name(tree, name))
         writer.add_token_merges([" ".join(merge) for merge in merges])
     else:  # llama.cpp joins the pair whose result has the highest score
         writer.add_tokenizer_model("llama")
         writer.add_tokenizer_pre("default")
         scores = {"".join(merge): -float(rank) for rank, merge in reversed(list(enumerate(merges)))}
-        writer.add_token_scores([scores.get(tokens.get(number, ""), -1e9) for number in range(num_rows)])
+        writer.add_token_scores([scores.get(tokens.get(token_id, ""), -1e9) for token_id in range(vocab_size)])
         writer.add_add_space_prefix(tokenizer.tokenize("a")[0] != "a")
-    writer.add_token_list([tokens.get(number, f"[unused {number}]") for number in range(num_rows)])
-    writer.add_token_types([_token_type(tokens.get(number), added.get(number), model) for number in range(num_rows)])
+    writer.add_token_list([tokens.get(token_id, f"[unused {token_id}]") for token_id in range(vocab_size)])
+    writer.add_token_types(
+        [_get_token_type(tokens.get(token_id), added.get(token_id), model) for token_id in range(vocab_size)]
+    )
     for role, key in _SPECIAL_TOKENS.items():
-        if (number := getattr(tokenizer, f"{role}_id")) is not None:
-            writer.add_uint32(f"{_KEY}{key}", number)
-    others = [number for number in ends if number != tokenizer.eos_token_id]
-    for number, key in zip(others, ("eot_token_id", "eom_token_id"), strict=False):
-        writer.add_uint32(f"{_KEY}{key}", number)
+        token_id = getattr(tokenizer, f"{role}_id")
+        if token_id is not None:
+            writer.add_uint32(f"{_KEY}{key}", token_id)
+    others = [token_id for token_id in ends if token_id != tokenizer.eos_token_id]
+    for token_id, key in zip(others, ("eot_token_id", "eom_token_id"), strict=False):
+        writer.add_uint32(f"{_KEY}{key}", token_id)
     writer.add_add_bos_token(tokenizer("a")["input_ids"][0] == tokenizer.bos_token_id)
     if tokenizer.chat_template:
         writer.add_chat_template(tokenizer.get_chat_template())
 
 
-def _token_type(token: str | None, added: dict[str, Any] | None, model: dict[str, Any]) -> int:
+def _get_token_type(token: str | None, added: dict[str, Any] | None, model: dict[str, Any]) -> int:
     from gguf import TokenType
 
     if token is None:
@@ -237,11 +251,11 @@ def _token_type(token: str | None, added: dict[str, Any] | None, model: dict[str
     return TokenType.BYTE if model.get("byte_fallback") and re.fullmatch("<0x..>", token) else TokenType.NORMAL
 
 
-def _pre_tokenizer_name(tree: dict[str, Any], name: str) -> str:
+def _find_pre_tokenizer_name(tree: dict[str, Any], name: str) -> str:
     """Returns the name of the pre-tokenizer in `tokenizer.ggml.pre`. llama.cpp's own script derives it from a hash,
     which does not work for extended vocabularies."""
-    splits = _without_offsets(tree["pre_tokenizer"])
-    same = [known for known, row in PRE_TOKENIZERS.items() if _without_offsets(row.tree) == splits]
+    splits = _drop_offsets(tree["pre_tokenizer"])
+    same = [known for known, spec in PRE_TOKENIZERS.items() if _drop_offsets(spec.tree) == splits]
     if not same:
         raise ModelError(
             name,
@@ -252,8 +266,10 @@ def _pre_tokenizer_name(tree: dict[str, Any], name: str) -> str:
     return next((known for known in same if PRE_TOKENIZERS[known].ignore_merges == merges), same[0])
 
 
-def _without_offsets(step: Any) -> Any:
+def _drop_offsets(step: "JsonValue") -> "JsonValue":
     """Returns a pre-tokenizer without settings that do not change tokens."""
     if isinstance(step, dict):
-        return {key: _without_offsets(value) for key, value in step.items() if key != "trim_offsets"}
-    return [_without_offsets(part) for part in step] if isinstance(step, list) else step
+        return {key: _drop_offsets(value) for key, value in step.items() if key != "trim_offsets"}
+    if isinstance(step, list):
+        return [_drop_offsets(part) for part in step]
+    return step

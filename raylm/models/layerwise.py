@@ -2,33 +2,37 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 
 from raylm.models.structure import unwrap_model
 
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel
+
 
 def pad_token_ids(sequences: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
-    """Returns token ids and whether they are no padding, both (sequences, longest)."""
-    ids = nn.utils.rnn.pad_sequence([torch.tensor(one) for one in sequences], batch_first=True)
-    return ids, torch.arange(ids.shape[1]) < torch.tensor([len(one) for one in sequences])[:, None]
+    """Pads sequences on the right. Returns the token ids and the boolean attention mask, both (sequences, longest)."""
+    ids = nn.utils.rnn.pad_sequence([torch.tensor(sequence) for sequence in sequences], batch_first=True)
+    return ids, torch.arange(ids.shape[1]) < torch.tensor([len(sequence) for sequence in sequences])[:, None]
 
 
 @contextmanager
-def run_in_fp32(model: Any) -> Iterator[None]:
+def run_in_fp32(model: "PreTrainedModel | PeftModel") -> Iterator[None]:
     """Within the block, a model runs with `upcast_weights`, eager attention and no dropout."""
-    settings = unwrap_model(model).config.get_text_config()
+    text_config = unwrap_model(model).config.get_text_config()
     was_training = model.training
-    attention = settings._attn_implementation
-    settings._attn_implementation = "eager"
+    attention = text_config._attn_implementation
+    text_config._attn_implementation = "eager"
     model.eval()
     try:
         with upcast_weights(model):
             yield
     finally:
-        settings._attn_implementation = attention
+        text_config._attn_implementation = attention
         model.train(was_training)
 
 
@@ -38,14 +42,14 @@ def upcast_weights(model: nn.Module) -> Iterator[None]:
     Hooks that are added in the block see the converted weights."""
     stored: dict[nn.Parameter, Tensor] = {}
 
-    def convert(module: nn.Module, _: Any) -> None:
-        for weight in _used_weights(module):
+    def convert(module: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        for weight in _iterate_used_weights(module):
             if weight.is_floating_point() and weight not in stored:
                 stored[weight] = weight.data
                 weight.data = weight.data.float()
 
-    def restore(module: nn.Module, *_: Any) -> None:
-        for weight in _used_weights(module):
+    def restore(module: nn.Module, *_: tuple[Tensor, ...] | Tensor) -> None:
+        for weight in _iterate_used_weights(module):
             weight.data = stored.pop(weight, weight.data)
 
     hooks = [module.register_forward_pre_hook(convert) for module in model.modules()]
@@ -57,6 +61,7 @@ def upcast_weights(model: nn.Module) -> Iterator[None]:
             hook.remove()
 
 
-def _used_weights(module: nn.Module) -> Iterator[nn.Parameter]:
-    """PEFT's trainable tokens use the weights of their base layer without calling it."""
+def _iterate_used_weights(module: nn.Module) -> Iterator[nn.Parameter]:
+    """Yields the weights that a module uses itself. PEFT's trainable tokens use the weights of their base layer without
+    calling it."""
     return module.parameters(recurse=hasattr(module, "get_merged_weights"))

@@ -1,4 +1,4 @@
-"""Models with 4-bit weights: NF4 with double quantization, by bitsandbytes.
+"""Quantizes the base model for QLoRA: 4-bit NF4 with double quantization, by bitsandbytes.
 
 Source: arXiv:2305.14314, section 3. Each weight is one of 16 values, multiplied by the largest magnitude in its block
 of 64 weights. These magnitudes are stored with 8 bits each, so a weight needs 4.127 bits. Only the linear modules of
@@ -8,7 +8,7 @@ Weights are quantized after the adapters were added, and one after the other whe
 So a device never has all weights of the files.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
@@ -16,6 +16,11 @@ from torch import nn
 from raylm.errors import ModelError
 from raylm.models.kernels import find_package_problem
 from raylm.models.structure import get_decoder_blocks
+
+if TYPE_CHECKING:
+    from bitsandbytes.nn import Linear4bit
+    from peft import PeftModel
+    from transformers import PreTrainedModel
 
 
 def check_bitsandbytes() -> None:
@@ -29,7 +34,7 @@ def check_bitsandbytes() -> None:
         )
 
 
-def check_quantizable(model: Any) -> None:
+def check_quantizable(model: "PreTrainedModel") -> None:
     """Raises ModelError if the decoder blocks have no linear modules. The model needs no weights."""
     if not any(type(module) is nn.Linear for module in get_decoder_blocks(model).modules()):
         raise ModelError(
@@ -40,17 +45,20 @@ def check_quantizable(model: Any) -> None:
 
 
 def replace_with_nf4_linears(
-    model: Any, device: torch.device, *, compute_dtype: torch.dtype, new_norms: bool = False
+    model: "PreTrainedModel | PeftModel", device: torch.device, *, compute_dtype: torch.dtype, new_norms: bool = False
 ) -> None:
     """Replaces the frozen linear modules of decoder blocks by those of bitsandbytes, with the same weights.
-    quantize_weights quantizes them later.
 
-    compute_dtype: data type for products. new_norms: set the norms of DoRA to those of the quantized weights, which are
-    computed on `device`. It must be False if the norms were trained.
+    `quantize_weights` quantizes them later.
+
+    compute_dtype: data type for matrix products.
+    new_norms: set the norms of DoRA to those of the quantized weights, which are computed on `device`. It must be False
+        if the norms were trained.
     """
     blocks = get_decoder_blocks(model)
-    if stored := [module for module in blocks.modules() if hasattr(module, "quant_state")]:  # already in the files
-        for linear in stored:
+    already_quantized = [module for module in blocks.modules() if hasattr(module, "quant_state")]
+    if already_quantized:  # in the model's files
+        for linear in already_quantized:
             # as in _as_linear4bit
             linear.compute_dtype = compute_dtype
             linear.support_avx512bf16_for_cpu = False
@@ -58,7 +66,7 @@ def replace_with_nf4_linears(
     for name, module in list(blocks.named_modules()):
         if type(module) is nn.Linear and not module.weight.requires_grad:
             parent, _, attribute = name.rpartition(".")
-            layer: Any = blocks.get_submodule(parent)
+            layer = blocks.get_submodule(parent)
             if new_norms and getattr(layer, "lora_magnitude_vector", None):
                 layer.base_layer = _as_linear4bit(module, compute_dtype)
                 quantize_weights(layer, device)
@@ -74,13 +82,13 @@ def _as_linear4bit(linear: nn.Linear, compute_dtype: torch.dtype) -> nn.Module:
     module = Linear4bit(linear.in_features, linear.out_features, compute_dtype=compute_dtype, device="meta")
     module.weight = Params4bit(linear.weight.data, quant_type="nf4", module=module)
     module.bias = linear.bias
-    # Otherwise, processors with AVX512-BF16 would use a kernel that has no gradients.
+    # Otherwise, CPUs with AVX512-BF16 would use a kernel that has no gradients.
     module.support_avx512bf16_for_cpu = False
     return module
 
 
 def quantize_weights(part: nn.Module, device: torch.device) -> None:
-    """Moves the weights of the modules from use_4bit to `device` and quantizes them there, one after the other."""
+    """Moves the weights of `replace_with_nf4_linears` to `device` and quantizes them there, one after the other."""
     for module in part.modules():
         if hasattr(module, "quant_state") and module.quant_state is None:
             module.weight.data = module.weight.data.to(device, torch.float32)
@@ -90,13 +98,14 @@ def quantize_weights(part: nn.Module, device: torch.device) -> None:
 def store_scales_as_parameters(part: nn.Module) -> None:
     """Stores the scales of quantized weights as parameters, so that FSDP also shards them."""
     for module in part.modules():
-        if (state := getattr(module, "quant_state", None)) is not None:
+        state = getattr(module, "quant_state", None)
+        if state is not None:
             module.scales = nn.Parameter(state.absmax[:, None], requires_grad=False)
             state.absmax = None
             module.register_forward_pre_hook(_use_gathered_scales)
 
 
-def _use_gathered_scales(module: Any, inputs: Any) -> None:
+def _use_gathered_scales(module: "Linear4bit", inputs: tuple[torch.Tensor, ...]) -> None:
     module.quant_state.absmax = module.scales.flatten()
 
 

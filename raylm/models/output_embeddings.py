@@ -1,8 +1,8 @@
-"""Reads single rows of the output layer from the files of a model, without loading the model."""
+"""Reads the output embeddings of single tokens from the files of a model, without loading the model."""
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -10,15 +10,18 @@ from torch import Tensor
 from raylm.config.shared import ModelConfig
 from raylm.models.folder import read_json, resolve_model_folder
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
 _HEADS = ("lm_head.weight", "embed_out.weight", "output.weight")
 _EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "word_embeddings.weight", "embeddings.weight", "embed_in.weight")
 """Ends of the names in the files, which can differ from the names of the modules."""
 
 
 def read_output_embeddings(
-    section: ModelConfig, model_config: Any, token_ids: Sequence[int], *, download: bool
+    config: ModelConfig, hf_config: "PreTrainedConfig", token_ids: Sequence[int], *, download: bool
 ) -> Tensor | None:
-    """Returns the rows of some tokens in the output layer, (tokens, hidden_size) fp32.
+    """Returns the weights of the output layer for some tokens, (tokens, hidden_size) fp32.
 
     download: whether to download the file with the layer from the hub. Returns None if this file is not available, or
     if the layer is quantized or has an unknown name.
@@ -27,16 +30,17 @@ def read_output_embeddings(
     from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME, cached_file
 
     def find(name: str) -> str | None:
-        folder = resolve_model_folder(section.path, section.revision)
+        folder = resolve_model_folder(config.path, config.revision)
         try:
-            path: str | None = cached_file(folder, name, revision=section.revision, local_files_only=not download)
+            path: str | None = cached_file(folder, name, revision=config.revision, local_files_only=not download)
         except OSError:
             return None
         return path
 
-    text_config = model_config.get_text_config()
-    is_tied = any(getattr(part, "tie_word_embeddings", False) for part in (model_config, text_config))
-    endings = tuple(f".{name}" for name in (_HEADS + _EMBEDDINGS if is_tied else _HEADS))
+    text_config = hf_config.get_text_config()
+    is_tied = any(getattr(part, "tie_word_embeddings", False) for part in (hf_config, text_config))
+    weight_names = _HEADS + _EMBEDDINGS if is_tied else _HEADS
+    endings = tuple(f".{name}" for name in weight_names)
     file_names = [SAFE_WEIGHTS_NAME]
     if index := find(SAFE_WEIGHTS_INDEX_NAME):
         weight_map = read_json(Path(index))["weight_map"]

@@ -1,8 +1,12 @@
-"""Prepares a model for training: adds adapters, freezes parameters, and enables memory savings."""
+"""Prepares a loaded model for training, without moving or sharding it.
+
+In this order: LoRA or trainable tokens (lora/apply.py), frozen parameters, dropout, gradient checkpointing and
+torch.compile.
+"""
 
 import logging
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -14,12 +18,18 @@ from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.vision import get_vision_modules
 from raylm.optim.build import matches_name_parts
 
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel
+
 logger = logging.getLogger(__name__)
 
 
-def prepare_model(model: Any, config: TrainConfig) -> Any:
-    """Adds the adapters of the method to a base model. Then only the trained parameters require gradients. Raises
-    ModelError."""
+def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedModel | PeftModel":
+    """Returns the model for `training.method`, in which only the trained parameters require gradients.
+
+    Modifies `model`. Raises ModelError.
+    """
     if config.method.adapter:
         lora = config.lora_or_default
         if lora.adapter:
@@ -30,8 +40,10 @@ def prepare_model(model: Any, config: TrainConfig) -> Any:
             model = add_lora(model, lora, seed=config.run.seed, vision_tower=config.training.vision_tower)
     elif config.training.method == "trainable_tokens":
         model = add_trainable_tokens(model)
-    elif not config.training.vision_tower and (parts := get_vision_modules(model)):
-        parts[0].requires_grad_(False)
+    elif not config.training.vision_tower:
+        vision_modules = get_vision_modules(model)
+        if vision_modules:
+            vision_modules[0].requires_grad_(False)  # the tower; the projector is trained
     if config.training.freeze:
         freeze(model, config.training.freeze)
     if config.objective.spec.row_kind != SUPERVISED:
@@ -47,32 +59,34 @@ def prepare_model(model: Any, config: TrainConfig) -> Any:
     return model
 
 
-def freeze(model: Any, patterns: Sequence[str]) -> None:
+def freeze(model: torch.nn.Module, patterns: Sequence[str]) -> None:
     """Freezes the parameters whose names match one of the patterns (`matches_name_parts`). The model needs no weights.
 
     Raises ModelError if a pattern matches no name, or if all parameters are frozen.
     """
-    named = dict(model.named_parameters())
+    parameters = dict(model.named_parameters())
     frozen: set[str] = set()
     for pattern in patterns:
-        held = {name for name in named if matches_name_parts(name, pattern)}
-        if not held:
+        matched = {name for name in parameters if matches_name_parts(name, pattern)}
+        if not matched:
             raise ModelError(
                 "training.freeze",
                 f"{pattern!r} matches no parameter.",
-                f"Names have the form {next(iter(named))}.",
+                f"Names have the form {next(iter(parameters))}.",
             )
-        frozen |= held
-    if len(frozen) == len(named):
+        frozen |= matched
+    if len(frozen) == len(parameters):
         raise ModelError("training.freeze", "freezes all parameters.", "Remove a pattern.")
     for name in frozen:
-        named[name].requires_grad_(False)
-    total = sum(parameter.numel() for parameter in named.values())
-    count = sum(named[name].numel() for name in frozen)
-    logger.info("training.freeze keeps %s of %s parameters (%.2f %%)", f"{count:,}", f"{total:,}", 100 * count / total)
+        parameters[name].requires_grad_(False)
+    total = sum(parameter.numel() for parameter in parameters.values())
+    num_frozen = sum(parameters[name].numel() for name in frozen)
+    logger.info(
+        "training.freeze keeps %s of %s parameters (%.2f %%)", f"{num_frozen:,}", f"{total:,}", 100 * num_frozen / total
+    )
 
 
-def disable_dropout(model: Any) -> None:
+def disable_dropout(model: torch.nn.Module) -> None:
     """Sets the dropout of the model and its adapters to 0, for objectives that compare its log-probabilities with those
     of the reference model or of the engine, which have none."""
     for module in model.modules():
@@ -81,7 +95,7 @@ def disable_dropout(model: Any) -> None:
                 setattr(module, name, 0.0)
 
 
-def compile_blocks(model: Any) -> None:
+def compile_blocks(model: "PreTrainedModel | PeftModel") -> None:
     """Compiles the forward pass of each decoder block, once for all numbers of tokens.
 
     Only the method `forward` is replaced, so names of parameters and hooks do not change. `segments` attention is not

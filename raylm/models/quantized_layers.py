@@ -2,22 +2,25 @@
 
 transformers decompresses all layers in the first call of the full model. That needs the memory of the original model,
 and never happens if only the decoder is called, as for losses. Here, each layer decompresses its weight when it is
-called, and rounds its inputs if the configuration says so. The arithmetic is that of compressed-tensors.
+called, and quantizes its input activations if the configuration says so. The arithmetic is that of compressed-tensors.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 COMPRESSED_TENSORS = "compressed-tensors"
 """`quant_method` in config.json."""
 
 
-def find_quantized_layers(model: Any) -> dict[str, Any]:
+def find_quantized_layers(model: nn.Module) -> dict[str, nn.Linear]:
     """Returns the linear layers that the configuration declares as quantized, by name. Empty for other models."""
     return {
         name: module
@@ -26,7 +29,7 @@ def find_quantized_layers(model: Any) -> dict[str, Any]:
     }
 
 
-def decompress_on_call(model: Any) -> None:
+def decompress_on_call(model: "PreTrainedModel") -> None:
     """Makes each quantized layer of a loaded model decompress its weight for the time of a call."""
     from compressed_tensors.compressors import decompress_module
 
@@ -38,8 +41,8 @@ def decompress_on_call(model: Any) -> None:
             decompress_module(module)
 
 
-def decompress_layers(model: Any, dtype: torch.dtype) -> None:
-    """Decompresses all quantized layers for good, which makes calls faster. dtype: that of the products."""
+def decompress_layers(model: nn.Module, dtype: torch.dtype) -> None:
+    """Decompresses all quantized layers permanently, which makes calls faster. dtype: that of the products."""
     for layer in filter(_is_compressed, find_quantized_layers(model).values()):
         from compressed_tensors.quantization import QuantizationStatus
 
@@ -49,7 +52,7 @@ def decompress_layers(model: Any, dtype: torch.dtype) -> None:
             del layer.weight_packed
 
 
-def dequantize_weight(layer: Any) -> Tensor:
+def dequantize_weight(layer: nn.Linear) -> Tensor:
     """Returns the weight of a quantized layer, (out, in). It is fp32 unless `decompress_layers` has stored it."""
     from compressed_tensors.compressors import BaseCompressor
 
@@ -63,8 +66,8 @@ def dequantize_weight(layer: Any) -> Tensor:
 
 
 @contextmanager
-def disable_input_quantization(model: Any) -> Iterator[None]:
-    """Within the block, quantized layers do not round their inputs. Rounding turns tiny differences into large ones, so
+def disable_input_quantization(model: nn.Module) -> Iterator[None]:
+    """Within the block, quantized layers do not quantize their inputs. That turns tiny differences into large ones, so
     two correct implementations of attention would seem to differ."""
     layers = find_quantized_layers(model).values()
     for layer in layers:
@@ -80,11 +83,11 @@ def _is_compressed(module: nn.Module) -> bool:
     return getattr(module, "quantization_status", None) == "compressed"
 
 
-def _forward(layer: Any, inputs: Tensor) -> Tensor:
+def _forward(layer: nn.Linear, inputs: Tensor) -> Tensor:
     from compressed_tensors.quantization.lifecycle.forward import forward_quantize
 
-    rounding = layer.quantization_scheme.input_activations
-    if rounding and getattr(layer, "quantization_enabled", True):
+    input_quantization = layer.quantization_scheme.input_activations
+    if input_quantization and getattr(layer, "quantization_enabled", True):
         tokens = inputs.reshape(1, -1, inputs.shape[-1])  # with other shapes, tokens would share a scale
-        inputs = forward_quantize(layer, tokens, "input", rounding).view(inputs.shape)
+        inputs = forward_quantize(layer, tokens, "input", input_quantization).view(inputs.shape)
     return nn.functional.linear(inputs, dequantize_weight(layer).to(inputs.dtype), layer.bias)

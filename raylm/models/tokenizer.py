@@ -1,12 +1,17 @@
-"""Loads tokenizers and processors."""
+"""Loads tokenizers, and the processors of vision-language models."""
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.errors import TORCHVISION, ModelError, first_line
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast, ProcessorMixin
 
-def load_tokenizer(folder: str, *, revision: str | None = None, trust_remote_code: bool = False) -> Any:
-    """Returns the fast tokenizer of a model. folder: hub id, or a folder that `models.folder.as_folder` returned.
+
+def load_tokenizer(
+    folder: str, *, revision: str | None = None, trust_remote_code: bool = False
+) -> "PreTrainedTokenizerFast":
+    """Returns the fast tokenizer of a model. folder: hub id, or a folder that `resolve_model_folder` returned.
 
     Raises ModelError if it cannot be loaded or is not a fast tokenizer, which is needed for token offsets.
     """
@@ -24,7 +29,9 @@ def load_tokenizer(folder: str, *, revision: str | None = None, trust_remote_cod
     return tokenizer
 
 
-def load_processor(folder: str, *, revision: str | None = None, trust_remote_code: bool = False) -> Any:
+def load_processor(
+    folder: str, *, revision: str | None = None, trust_remote_code: bool = False
+) -> "ProcessorMixin | PreTrainedTokenizerBase":
     """Returns the processor of a vision-language model, or the tokenizer of another model. folder: see load_tokenizer.
 
     Raises ModelError if it cannot be loaded.

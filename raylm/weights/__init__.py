@@ -1,1 +1,1 @@
-"""Commands that write new weights from a model: merging, quantization, GGUF, new tokens and draft models."""
+"""Commands on the weights of a model: LoRA merging, quantization, GGUF, hub uploads, new tokens and draft models."""

@@ -1,7 +1,7 @@
 """`raylm distill-draft`: trains a draft model for speculative decoding.
 
 The draft is made of the embedding, some decoder blocks and the output layer of the target model. It is trained on
-answers of the target model, because it has to predict this model and not text in general.
+completions of the target model, because it has to predict this model and not text in general.
 """
 
 import json
@@ -11,7 +11,8 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.draft import DistillDraftConfig
 from raylm.config.generate import GenerateConfig
@@ -34,23 +35,27 @@ from raylm.utils.cluster import connect_to_ray
 from raylm.utils.locks import lock_file
 from raylm.weights.draft_model import keep_layers, select_evenly
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
 logger = logging.getLogger(__name__)
 
 _WORK = "distillation"
 _MIN_SEQ_LEN = 512
 _MIN_FRACTION_ENDED = 0.1
-"""Minimum share of answers that end before max_tokens. With fewer, the draft learns only short answers."""
+"""Minimum fraction of completions that end before max_tokens. With fewer, the draft learns only short ones."""
 _NUM_TIMED = 4
-"""Number of prompts that are answered one at a time to measure the speed."""
+"""Number of prompts that are sent one at a time to measure the speed."""
 
 
 @dataclass(frozen=True, slots=True)
 class DistillResult:
     """The draft, and measurements on rows that it was not trained on.
 
-    layers: numbers of the target's blocks in the draft. rows: number of training rows. speed_up: tokens per second with
-    the draft divided by those without it, for one request at a time. same_completions: fraction of rows with the same
-    answer in both cases.
+    layers: indices of the target's blocks in the draft.
+    rows: number of training rows.
+    speed_up: tokens per second with the draft divided by those without it, for one request at a time.
+    same_completions: fraction of rows with the same completion in both cases.
     """
 
     output: str
@@ -65,6 +70,20 @@ class DistillResult:
     """Command that serves the target model with the draft."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Measurement:
+    """Greedy generation with one engine.
+
+    completions: token ids for each prompt.
+    acceptance: statistics of the accepted draft tokens.
+    seconds_per_token: for a few prompts that are sent one at a time.
+    """
+
+    completions: list[list[int]]
+    acceptance: dict[str, Any]
+    seconds_per_token: float
+
+
 def run_distillation(config: DistillDraftConfig) -> DistillResult:
     """Creates, trains and measures a draft. Raises RaylmError, if possible before a model is loaded."""
     output = Path(config.output).expanduser().resolve()
@@ -72,35 +91,36 @@ def run_distillation(config: DistillDraftConfig) -> DistillResult:
     work = output / _WORK
     if output.exists() and (not output.is_dir() or {path.name for path in output.iterdir()} - {_WORK}):
         raise ModelError(str(output), "exists and is not an empty folder.", "Choose another output.")
-    section = ModelConfig(path=config.model)
-    layers = _choose_layers(config, load_model_config(section))
+    model_config = ModelConfig(path=config.model)
+    layers = _choose_layers(config, load_model_config(model_config))
     list_files(config.data, "the setting data")
-    _train_config(config, "m", "d", output, max_seq_len=_MIN_SEQ_LEN)
+    _make_train_config(config, "m", "d", output, max_seq_len=_MIN_SEQ_LEN)
     if not load_tokenizer(target).chat_template:
         raise ModelError(config.model, "its tokenizer has no chat template.", "Use a chat model.")
     untrained = work / "untrained"
     num_cpus = max(os.cpu_count() or 1, config.num_replicas) + 1
     with lock_file(work / "lock"), connect_to_ray(config.cluster_address, num_cpus=num_cpus) as ray:
-        parameters, target_parameters = _write_untrained(section, layers, untrained)
+        parameters, target_parameters = _write_untrained(model_config, layers, untrained)
         rows = _generate_rows(config, work)
         train, held_out = split_held_out(rows, eval_rows=config.eval_rows, max_tokens=config.max_tokens)
         encoder = PromptEncoder(load_tokenizer(target), config.model)
-        prompts = [encoder.encode_conversation(_conversation(row, row["messages"])) for row in held_out]
+        prompts = [encoder.encode_conversation(_make_conversation(row, row["messages"])) for row in held_out]
         export = _train(config, train, str(untrained), work)
-        alone, _, seconds_alone = _measure(ray, config, target, prompts)
-        paired, accepted, seconds = _measure(ray, config, target, prompts, draft=export)
+        alone = _measure(ray, config, target, prompts)
+        with_draft = _measure(ray, config, target, prompts, draft=export)
     for file in Path(export).iterdir():
         shutil.move(file, output / file.name)
     shutil.rmtree(untrained)
+    is_same = [a == b for a, b in zip(alone.completions, with_draft.completions, strict=True)]
     result = DistillResult(
         output=str(output),
         layers=layers,
         parameters=parameters,
         target_parameters=target_parameters,
         rows=len(train),
-        acceptance=accepted,
-        speed_up=round(seconds_alone / seconds, 3),
-        same_completions=round(sum(a == b for a, b in zip(alone, paired, strict=True)) / len(alone), 4),
+        acceptance=with_draft.acceptance,
+        speed_up=round(alone.seconds_per_token / with_draft.seconds_per_token, 3),
+        same_completions=round(sum(is_same) / len(is_same), 4),
         serve=f"raylm serve {config.model} speculation.method=draft_model speculation.model={output} "
         f"speculation.num_speculative_tokens={config.num_speculative_tokens}",
     )
@@ -111,69 +131,74 @@ def run_distillation(config: DistillDraftConfig) -> DistillResult:
 def split_held_out(
     rows: Sequence[dict[str, Any]], *, eval_rows: int, max_tokens: int
 ) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
-    """Splits answered rows of `raylm generate` into training rows and the last `eval_rows` for measurements.
+    """Splits the output rows of `raylm generate` into training rows and the last `eval_rows` for measurements.
 
-    Removes evaluation prompts from the training rows. Also removes answers that were cut at max_tokens, because the
+    Removes evaluation prompts from the training rows. Also removes completions that were cut at max_tokens, because the
     draft would learn to end there. Raises DataError if too few rows remain.
     """
     held_out = list(rows[-eval_rows:])
-    known = {_prompt_key(row) for row in held_out}
-    others = [row for row in rows[:-eval_rows] if _prompt_key(row) not in known]
-    train = [row for row in others if row["finish_reason"] != "length"]
-    if not others:
+    held_out_keys = {_make_prompt_key(row) for row in held_out}
+    candidates = [row for row in rows[:-eval_rows] if _make_prompt_key(row) not in held_out_keys]
+    train = [row for row in candidates if row["finish_reason"] != "length"]
+    if not candidates:
         raise DataError(
             "data",
-            f"has {len(rows)} rows with an answer, but no prompt outside of the {len(held_out)} evaluation rows.",
+            f"has {len(rows)} rows with a completion, but no prompt outside of the {len(held_out)} evaluation rows.",
             "Give more rows.",
         )
-    if len(train) < _MIN_FRACTION_ENDED * len(others):
+    if len(train) < _MIN_FRACTION_ENDED * len(candidates):
         raise DataError(
             "data",
-            f"only {len(train)} of {len(others)} answers end within {max_tokens} tokens.",
-            "Raise max_tokens: the draft needs complete answers.",
+            f"only {len(train)} of {len(candidates)} completions end within {max_tokens} tokens.",
+            "Raise max_tokens: the draft needs completions that end.",
         )
-    if len(train) < len(others):
+    if len(train) < len(candidates):
         logger.warning(
-            "%d answers with more than %d tokens are not used for training", len(others) - len(train), max_tokens
+            "%d completions with more than %d tokens are not used for training",
+            len(candidates) - len(train),
+            max_tokens,
         )
     return train, held_out
 
 
-def _prompt_key(row: dict[str, Any]) -> str:
+def _make_prompt_key(row: dict[str, Any]) -> str:
     """Returns a key that is the same for equal prompts."""
     return json.dumps([row["messages"], row.get("tools") or []], sort_keys=True)
 
 
-def _conversation(row: dict[str, Any], messages: Sequence[Any]) -> dict[str, Any]:
+def _make_conversation(row: dict[str, Any], messages: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Returns a conversation with the tools of its row."""
-    return {"messages": list(messages), **({"tools": row["tools"]} if row.get("tools") else {})}
+    conversation = {"messages": list(messages)}
+    if row.get("tools"):
+        conversation["tools"] = row["tools"]
+    return conversation
 
 
-def _choose_layers(config: DistillDraftConfig, model_config: Any) -> tuple[int, ...]:
-    total = model_config.get_text_config().num_hidden_layers
+def _choose_layers(config: DistillDraftConfig, hf_config: "PreTrainedConfig") -> tuple[int, ...]:
+    total = hf_config.get_text_config().num_hidden_layers
     count = config.num_layers or max(1, round(total / 8))
     if count > total:
         raise ModelError("num_layers", f"{count} is above the {total} layers of {config.model}.", "Lower it.")
     return select_evenly(total, count)
 
 
-def _write_untrained(section: ModelConfig, layers: Sequence[int], target: Path) -> tuple[int, int]:
+def _write_untrained(model_config: ModelConfig, layers: Sequence[int], target: Path) -> tuple[int, int]:
     """Writes the draft before training. Returns the numbers of parameters of the draft and the target."""
-    model = load_as_stored(section)
+    model = load_as_stored(model_config)
     draft = keep_layers(model, layers)
     with write_model_folder(target, draft.config) as scratch:
         draft.save_pretrained(scratch)
-        save_tokenizer(load_tokenizer(resolve_model_folder(section.path)), model, scratch)
+        save_tokenizer(load_tokenizer(resolve_model_folder(model_config.path)), model, scratch)
     return draft.num_parameters(), model.num_parameters()
 
 
 def _generate_rows(config: DistillDraftConfig, work: Path) -> list[dict[str, Any]]:
-    """Generates the answers of the target model. Returns rows such as {"messages": […], "completion": …}."""
-    answers = work / "completions.jsonl"
+    """Generates completions with the target model. Returns rows such as {"messages": […], "completion": …}."""
+    completions_file = work / "completions.jsonl"
     generation = GenerateConfig(
         model=config.model,
         data=config.data,
-        output=str(answers),
+        output=str(completions_file),
         max_tokens=config.max_tokens,
         temperature=config.temperature,
         seed=config.seed,
@@ -183,34 +208,38 @@ def _generate_rows(config: DistillDraftConfig, work: Path) -> list[dict[str, Any
         num_replicas=config.num_replicas,
         cluster_address=config.cluster_address,
     )
-    logger.info("Generating answers with %s", config.model)
+    logger.info("Generating completions with %s", config.model)
     run_generation(generation)
-    with answers.open(encoding="utf-8") as file:  # str.splitlines would split at U+2028, which is valid in JSON
+    with completions_file.open(
+        encoding="utf-8"
+    ) as file:  # str.splitlines would split at U+2028, which is valid in JSON
         rows = [json.loads(line) for line in file]
     return [row for row in rows if row.get("completion")]
 
 
 def _train(config: DistillDraftConfig, rows: Sequence[dict[str, Any]], draft: str, work: Path) -> str:
-    """Trains the draft on the answers. Returns the folder of the exported model."""
+    """Trains the draft on the completions with SFT. Returns the folder of the exported model."""
     data = work / "train.jsonl"
     with data.open("w", encoding="utf-8") as file:
         for row in rows:
             messages = [*row["messages"], {"role": "assistant", "content": row["completion"]}]
-            file.write(json.dumps(_conversation(row, messages), ensure_ascii=False) + "\n")
-    result = run_training(_train_config(config, draft, str(data), work, max_seq_len=_seq_len(rows, draft)))
+            file.write(json.dumps(_make_conversation(row, messages), ensure_ascii=False) + "\n")
+    result = run_training(_make_train_config(config, draft, str(data), work, max_seq_len=_choose_seq_len(rows, draft)))
     assert result.export_dir is not None
     return result.export_dir
 
 
-def _seq_len(rows: Sequence[dict[str, Any]], draft: str) -> int:
-    """Returns the length of the longest row, plus a few tokens that the template adds after an answer."""
+def _choose_seq_len(rows: Sequence[dict[str, Any]], draft: str) -> int:
+    """Returns the length of the longest row, plus a few tokens that the template adds after an assistant turn."""
     longest = max(row["prompt_tokens"] + row["completion_tokens"] for row in rows)
     limit = get_max_positions(load_model_config(ModelConfig(path=draft)))
     wanted = max(_MIN_SEQ_LEN, longest + 8)
     return wanted if limit is None else min(wanted, limit)
 
 
-def _train_config(config: DistillDraftConfig, draft: str, data: str, work: Path, *, max_seq_len: int) -> Any:
+def _make_train_config(
+    config: DistillDraftConfig, draft: str, data: str, work: Path, *, max_seq_len: int
+) -> TrainConfig:
     """Returns the training configuration."""
     tree: dict[str, Any] = {
         "model": {"path": draft},
@@ -225,10 +254,9 @@ def _train_config(config: DistillDraftConfig, draft: str, data: str, work: Path,
 
 
 def _measure(
-    ray: Any, config: DistillDraftConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None = None
-) -> tuple[list[list[int]], dict[str, Any], float]:
-    """Answers prompts in a new process. Returns the token ids of the answers, the acceptance of draft tokens, and the
-    seconds per token for a few prompts that are answered one at a time."""
+    ray: ModuleType, config: DistillDraftConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None = None
+) -> _Measurement:
+    """Generates completions for the prompts in a new process, with speculative decoding if there is a draft."""
     use_gpu = ray.cluster_resources().get("GPU", 0) >= 1
     environment = make_engine_environment(config.kv_cache_gib, {}, use_gpu=use_gpu)
     if not use_gpu:
@@ -240,13 +268,13 @@ def _measure(
         max_calls=1,  # a closed engine leaves state behind in its process
         max_retries=0,
         runtime_env={"env_vars": environment},
-    )(_answer)
+    )(_generate_and_time)
     return ray.get(task.remote(config, model, prompts, draft, use_gpu))
 
 
-def _answer(
+def _generate_and_time(
     config: DistillDraftConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None, use_gpu: bool
-) -> tuple[list[list[int]], dict[str, Any], float]:
+) -> _Measurement:
     import time
 
     from prometheus_client import REGISTRY, generate_latest
@@ -258,8 +286,8 @@ def _answer(
     options: dict[str, Any] = {"disable_log_stats": False, "enable_prefix_caching": False}
     if draft is not None:
         count = config.num_speculative_tokens
-        section = SpeculationConfig(method="draft_model", model=draft, num_speculative_tokens=count, off_above=None)
-        options |= make_speculation_options(section, model, use_gpu=use_gpu, max_model_len=config.max_model_len)
+        speculation = SpeculationConfig(method="draft_model", model=draft, num_speculative_tokens=count, off_above=None)
+        options |= make_speculation_options(speculation, model, use_gpu=use_gpu, max_model_len=config.max_model_len)
     engine = load_engine(
         model,
         dtype=config.dtype,
@@ -270,12 +298,12 @@ def _answer(
     )
     sampling = SamplingParams(max_tokens=config.max_tokens, temperature=0.0)
 
-    def answer(batch: Sequence[Sequence[int]]) -> list[list[int]]:
+    def generate(batch: Sequence[Sequence[int]]) -> list[list[int]]:
         inputs = [{"prompt_token_ids": list(ids)} for ids in batch]
-        return [list(one.outputs[0].token_ids) for one in engine.generate(inputs, sampling, use_tqdm=False)]
+        return [list(output.outputs[0].token_ids) for output in engine.generate(inputs, sampling, use_tqdm=False)]
 
-    answers = answer(prompts)
+    completions = generate(prompts)
     accepted = compute_acceptance(parse_draft_counts(generate_latest(REGISTRY).decode()))
     started = time.perf_counter()
-    tokens = sum(len(answer([prompt])[0]) for prompt in prompts[:_NUM_TIMED])
-    return answers, accepted, (time.perf_counter() - started) / tokens
+    tokens = sum(len(generate([prompt])[0]) for prompt in prompts[:_NUM_TIMED])
+    return _Measurement(completions, accepted, (time.perf_counter() - started) / tokens)

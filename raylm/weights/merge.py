@@ -4,9 +4,9 @@ import logging
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
-from raylm.config.load import load_model_config as load_settings
+from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import build_prompt_renderer, find_end_tokens
@@ -23,14 +23,21 @@ from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedTokenizerBase
+
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class MergeResult:
-    """The merged model. logit_difference: largest difference between the logits of the written files and those of base
-    and adapter. dtype: bf16, fp16 or fp32. kept_ratio: share of the adapter's change that the files keep, from 0 to 1;
-    None if it changes nothing."""
+    """The merged model.
+
+    logit_difference: largest difference between the logits of the written files and those of base model and adapter.
+    dtype: bf16, fp16 or fp32.
+    kept_ratio: fraction of the adapter's change that the files keep, from 0 to 1. None if it changes nothing.
+    """
 
     output: str
     base: str
@@ -42,18 +49,20 @@ class MergeResult:
 def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
     """Merges an adapter and writes the model, with the tokenizer of the adapter if it has one.
 
-    base: default: the model that the adapter names. dtype: as `export.dtype`. Raises RaylmError, also if the logits of
-    the merged model differ from those of base and adapter.
+    base: the base model. Default: the model that the adapter names.
+    dtype: as `export.dtype`.
+
+    Raises RaylmError, also if the logits of the merged model differ from those of base model and adapter.
     """
     adapter = adapter.expanduser()
     output = output.expanduser()
     check_output_folder(output)
-    load_settings(ExportConfig, {"dtype": dtype})
+    load_config(ExportConfig, {"dtype": dtype})
     base = base or read_peft_config(adapter).base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Name it with --base.")
-    section = ModelConfig(path=base, attention="eager")  # the prompts of the probe are padded
-    if getattr(load_model_config(section), "quantization_config", None) is not None:
+    base_config = ModelConfig(path=base, attention="eager")  # the prompts of the probe are padded
+    if getattr(load_model_config(base_config), "quantization_config", None) is not None:
         raise ModelError(
             base, "is quantized, so an adapter cannot be merged into it.", "Name the original model with --base."
         )
@@ -61,32 +70,34 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     tokenizer = load_tokenizer(str(adapter) if has_tokenizer else resolve_model_folder(base))
     check_savable(str(adapter), tokenizer.save_pretrained)
     ends = find_end_tokens(tokenizer, str(adapter))
-    adapted = load_base_with_adapter(section, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)
-    is_scorer = not unwrap_model(adapted).can_generate()
+    peft_model = load_base_with_adapter(base_config, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)
+    is_reward_model = not unwrap_model(peft_model).can_generate()
     probe = Probe([], [], [])
     peaks = [0.0]
-    if not is_scorer:
+    if not is_reward_model:
         with warn_if_unreadable(output):
-            probe = _measure_adapter(adapted, adapter, tokenizer, peaks)
-    expected = compute_sample_logits(adapted)
-    model = merge_and_verify(adapted, str(adapter))
+            probe = _measure_adapter(peft_model, adapter, tokenizer, peaks)
+    expected = compute_sample_logits(peft_model)
+    model = merge_and_verify(peft_model, str(adapter))
     output.parent.mkdir(parents=True, exist_ok=True)
-    base_weights = load_memory_mapped(section, output.parent, scores=is_scorer).state_dict()
+    base_weights = load_memory_mapped(base_config, output.parent, scores=is_reward_model).state_dict()
     written = export_and_read_back(
         TrainedModel(model, partial(iterate_unique_tensors, model), base_weights, probe, max(peaks)),
         tokenizer,
         output,
-        dtype=resolve_export_dtype(dtype, section, scores=is_scorer),
+        dtype=resolve_export_dtype(dtype, base_config, scores=is_reward_model),
         may_widen=dtype == "auto",
         setting="--dtype=",
         end_tokens=ends,
     )
-    merged = load_memory_mapped(ModelConfig(path=str(output)), output.parent, scores=is_scorer)
+    merged = load_memory_mapped(ModelConfig(path=str(output)), output.parent, scores=is_reward_model)
     difference = float((compute_sample_logits(merged) - expected).abs().max())
     return MergeResult(str(output), base, difference, written.dtype, written.kept_ratio)
 
 
-def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[float]) -> Probe:
+def _measure_adapter(
+    peft_model: "PeftModel", folder: Path, tokenizer: "PreTrainedTokenizerBase", peaks: list[float]
+) -> Probe:
     """Returns the log-probabilities of base and adapter before they are merged. peaks: see `record_peaks`.
 
     The probe names the adapter's run only if they are those of its trainer.
@@ -95,7 +106,7 @@ def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[flo
     if saved and saved.explain_unusable():
         saved = None
     prompts = saved.prompts if saved else make_probe_prompts(tokenizer)
-    trained = compute_probe_log_probs(adapted, prompts, record_peaks(adapted, peaks))
+    trained = compute_probe_log_probs(peft_model, prompts, record_peaks(peft_model, peaks))
     if saved and not saved.is_quantized:
         if compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
             return replace(saved, written=[], kept_ratio=None)
@@ -104,9 +115,9 @@ def _measure_adapter(adapted: Any, folder: Path, tokenizer: Any, peaks: list[flo
             f"{message} Was it trained on another model?", folder, compute_rms_distance(trained, saved.trained)
         )
         saved = None
-    with adapted.disable_adapter():
-        probe = Probe(prompts, trained, compute_probe_log_probs(adapted, prompts))
+    with peft_model.disable_adapter():
+        probe = Probe(prompts, trained, compute_probe_log_probs(peft_model, prompts))
     if saved:  # trained on the quantized version of this base
         probe = replace(probe, run=saved.run, started=saved.started, step=saved.step)
-    num_rows = unwrap_model(adapted).config.get_text_config().vocab_size
-    return add_tokenizer_encodings(probe, tokenizer, build_prompt_renderer(tokenizer), num_rows)
+    vocab_size = unwrap_model(peft_model).config.get_text_config().vocab_size
+    return add_tokenizer_encodings(probe, tokenizer, build_prompt_renderer(tokenizer), vocab_size)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raylm.cli import main
-from raylm.weights.gguf import write_gguf
+from raylm.weights.gguf_writer import write_gguf
 
 
 @pytest.fixture

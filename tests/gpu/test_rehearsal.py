@@ -211,7 +211,7 @@ def peak_at_scale(rank: int, world_size: int) -> float:
         pretended_gpu(tensors=False),
         mock.patch.object(FakeTensorMode, "avoid_device_init", True),
         mock.patch.object(fsdp, "init_device_mesh", real_mesh),
-        mock.patch.object(module_file, "packed_arguments", return_value={}),  # a single sequence
+        mock.patch.object(module_file, "build_packed_arguments", return_value={}),  # a single sequence
         # Without a kernel, PyTorch would store all scores, which flash attention does not.
         mock.patch.object(attention, "scaled_dot_product_attention", lambda q, k, v, **_: q + (k.sum() + v.sum())),
         FakeTensorMode(allow_non_fake_inputs=True),

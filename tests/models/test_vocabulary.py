@@ -98,7 +98,7 @@ def test_the_bias_of_an_output_layer_is_extended_alike() -> None:
     torch.nn.init.normal_(model.lm_head.bias)
     weight = model.lm_head.weight.clone()
     bias = model.lm_head.bias.clone()
-    extend_embeddings(model, {20: (3, 5), 21: (7,)}, num_rows=22)
+    extend_embeddings(model, {20: (3, 5), 21: (7,)}, vocab_size=22)
     assert torch.equal(model.lm_head.weight[:20], weight)
     assert torch.equal(model.lm_head.bias[:20], bias)
     torch.testing.assert_close(model.lm_head.bias[20:], torch.stack([(bias[3] + bias[5]) / 2, bias[7]]))

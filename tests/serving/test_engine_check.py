@@ -18,7 +18,7 @@ import pytest
 
 from raylm.config.serving import ModelArgs
 from raylm.errors import ModelError, ServingError
-from raylm.models.export.probe import probe_digest, read_probe
+from raylm.models.export.probe import digest_probe, read_probe
 from raylm.serving.lora.routes import check_base_models
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.replica import Replica
@@ -40,8 +40,8 @@ async def main(run, runner):
             await check.check_model(of_base)
         with_adapters = args.model_copy(update={"adapters": str(run)})
         with pytest.raises(ServingError, match="adapter adapter: was trained on another model"):
-            await check_base_models(check, with_adapters, {"adapter": probe_digest(read_probe(run / "adapter"))})
-        await check_base_models(check, with_adapters, {"adapter": probe_digest(replace(probe, base=probe.trained))})
+            await check_base_models(check, with_adapters, {"adapter": digest_probe(read_probe(run / "adapter"))})
+        await check_base_models(check, with_adapters, {"adapter": digest_probe(replace(probe, base=probe.trained))})
         for settings in ({"verify": False}, {"engine": {"kv_cache_dtype": "fp8"}}):
             await EngineCheck(replica._engine, args.model_copy(update=settings)).check_model(of_base)
         await check.check_model(replace(of_base, version=1))

@@ -179,7 +179,7 @@ def test_a_model_without_new_rows_is_refused_before_anything_starts(tiny_model_d
     data = tmp_path / "data.json"
     data.write_text('{"type": "text_only", "instances": [{"text": "hello"}]}')
     config = _config(tiny_model_dir, tmp_path / "run", "trainable_tokens", f"data.train={data}")
-    with pytest.raises(ModelError, match=r"has no new rows\. Make some with raylm vocab extend"):
+    with pytest.raises(ModelError, match=r"has no new tokens\. Add some with raylm vocab extend"):
         run_training(config)
 
 

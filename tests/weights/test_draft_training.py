@@ -14,7 +14,7 @@ from raylm.config.draft import DistillDraftConfig
 from raylm.config.load import load_config
 from raylm.data.batching.sampler import plan_run
 from raylm.errors import ConfigError, DataError, ModelError
-from raylm.weights.draft_training import _seq_len, _train_config, split_held_out
+from raylm.weights.draft_training import _choose_seq_len, _make_train_config, split_held_out
 from tests.tiny import build_tiny_model, build_tokenizer
 
 
@@ -66,7 +66,7 @@ def test_prompts_that_are_measured_with_and_cut_answers_are_not_trained_on() -> 
     train, held_out = split_held_out(rows, eval_rows=2, max_tokens=3)
     assert train == [rows[0], rows[2], rows[4]], "the same words with tools are another prompt"
     assert held_out == rows[5:]
-    with pytest.raises(DataError, match=r"only 0 of 20 answers end within 3 tokens\. Raise max_tokens"):
+    with pytest.raises(DataError, match=r"only 0 of 20 completions end within 3 tokens\. Raise max_tokens"):
         split_held_out([answered(str(n), finish_reason="length") for n in range(21)], eval_rows=1, max_tokens=3)
     for few in (rows[:2], [answered("a")] * 5):
         with pytest.raises(DataError, match="Give more rows"):
@@ -75,7 +75,7 @@ def test_prompts_that_are_measured_with_and_cut_answers_are_not_trained_on() -> 
 
 def test_training_takes_whole_rows_and_reaches_its_steps(tmp_path: Path, tiny_model_dir: Path) -> None:
     config = DistillDraftConfig.model_validate({"model": "m", "data": ["d"], "output": "o", "steps": 7})
-    resolved = _train_config(config, "m", "d", tmp_path, max_seq_len=900)
+    resolved = _make_train_config(config, "m", "d", tmp_path, max_seq_len=900)
     assert (resolved.data.max_seq_len, resolved.data.loss_on) == (900, "last_assistant")
     lengths = np.array([5, 6])
     plan = plan_run(
@@ -91,7 +91,7 @@ def test_training_takes_whole_rows_and_reaches_its_steps(tmp_path: Path, tiny_mo
     assert plan.num_steps == 7
     limit = json.loads((tiny_model_dir / "config.json").read_text())["max_position_embeddings"]
     for longest, wanted in ((20, min(512, limit)), (limit + 30, limit)):
-        assert _seq_len([answered("a", prompt_tokens=longest - 3)], str(tiny_model_dir)) == wanted
+        assert _choose_seq_len([answered("a", prompt_tokens=longest - 3)], str(tiny_model_dir)) == wanted
 
 
 SPOKEN = "the answer is yes no hello world who are you we see red blue green one two three four"

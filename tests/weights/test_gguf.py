@@ -14,7 +14,7 @@ import torch
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
 from raylm.models.folder import resolve_model_folder
-from raylm.weights.gguf import write_gguf
+from raylm.weights.gguf_writer import write_gguf
 from tests.tiny import build_tokenizer, smollm2_gguf
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))

@@ -1,4 +1,4 @@
-"""Merging an adapter into its base, with and without the rows of new tokens."""
+"""Merging an adapter into its base, with and without the embeddings of new tokens."""
 
 import json
 from pathlib import Path
@@ -79,7 +79,7 @@ def test_an_adapter_that_saved_whole_matrices_merges_too(tmp_path: Path, tied: b
 
 def test_rows_that_are_nowhere_are_named(tmp_path: Path) -> None:
     _adapter(tmp_path, tied=True, new=False)
-    with pytest.raises(ModelError, match=r"does not hold the rows from 287 on, which .*base lacks"):
+    with pytest.raises(ModelError, match=r"does not contain the tokens from 287 on, which .*base lacks"):
         raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out", base=str(tmp_path / "base"))
     assert not (tmp_path / "out").exists()
 

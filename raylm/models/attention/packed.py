@@ -1,18 +1,22 @@
 """Attention over packed sequences: each token attends only to tokens of its own sequence.
 
-A micro-batch is one row with all tokens and the boundaries of the sequences (`cu_seq_lens`, as in flash-attention).
-`segments` runs PyTorch's SDPA on one sequence at a time. It needs no mask and computes no products across boundaries.
-On a CPU, this is faster than one large product with a mask, because a row of 1,024 tokens has about seven conversations
-of Alpaca's length. The cost is a Python call per sequence and layer. Models pass different arguments to their attention
-function. `segments` raises an error for unknown arguments, because ignoring them would change the output.
+A micro-batch is one packed sequence: all tokens, and the boundaries of the sequences in it (`cu_seq_lens`, as in
+flash-attention). `segments` runs PyTorch's SDPA on one sequence at a time. It needs no mask and computes no products
+across boundaries. On a CPU, this is faster than one large product with a mask, because 1,024 packed tokens are about
+seven conversations of Alpaca's length. The cost is a Python call per sequence and layer.
+
+Models pass different arguments to their attention function. `segments` raises an error for unknown arguments, because
+ignoring them would change the output.
 """
 
 import logging
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed import ProcessGroup
 from torch.nn import functional
 from torch.nn.functional import scaled_dot_product_attention
 
@@ -28,11 +32,12 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AttentionSpec:
-    """Requirements of an implementation.
+    """Requirements of an attention implementation.
 
-    not_on_cpu: why it does not train on CPUs; empty if it does. is_flash: whether its kernels are those of
-    flash-attention, which support only bf16 and fp16. package, module: names of the package and the module with them;
-    empty if they are part of PyTorch. capability: minimum compute capability of the GPU.
+    not_on_cpu: why it does not train on CPUs; empty if it does.
+    is_flash: whether it uses the kernels of flash-attention, which support only bf16 and fp16.
+    package, module: names of the package and the module with its kernels; empty if they are part of PyTorch.
+    capability: minimum compute capability of the GPU.
     """
 
     not_on_cpu: str = ""
@@ -46,8 +51,9 @@ class AttentionSpec:
 class AttentionTraits:
     """Properties of the model and the run that decide which implementations work.
 
-    unsupported: implementations that the class of the model does not support. dropout: dropout of attention
-    probabilities. precision: precision of a step.
+    unsupported: implementations that the class of the model does not support.
+    dropout: dropout of attention probabilities.
+    precision: precision of a training step.
     """
 
     unsupported: frozenset[str] = frozenset()
@@ -82,10 +88,10 @@ FLEX_MIN_HEAD_DIM = 16
 
 def check_attention(name: str, *, on_gpu: bool) -> None:
     """Raises ModelError if there is no GPU and the implementation does not train on CPUs."""
-    row = ATTENTIONS.get(name)
-    if row is not None and row.not_on_cpu and not on_gpu:
+    spec = ATTENTIONS.get(name)
+    if spec is not None and spec.not_on_cpu and not on_gpu:
         raise ModelError(
-            f"model.attention={name}", f"needs a CUDA device: {row.not_on_cpu}.", "Set model.attention=auto."
+            f"model.attention={name}", f"needs a CUDA device: {spec.not_on_cpu}.", "Set model.attention=auto."
         )
 
 
@@ -96,21 +102,24 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
     """
     traits = traits or AttentionTraits()
     if name == "auto":
-        name = _fastest(device, traits)
+        name = _select_fastest(device, traits)
     check_attention(name, on_gpu=device.type == "cuda")
-    missing = _missing(name, device, traits)
+    missing = _find_missing_requirement(name, device, traits)
     if missing:
         raise ModelError(f"model.attention={name}", f"needs {missing}.", "Set model.attention=auto.")
     logger.debug("attention: %s", name)
     if name == "flex_attention":  # after 8 variants of masks and lengths, PyTorch would run it without its kernel
         torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
-    register = {"segments": register_segments, "varlen": register_varlen}.get(name)
-    return register() if register else name
+    if name == "segments":
+        return register_segments()
+    if name == "varlen":
+        return register_varlen()
+    return name
 
 
-def _fastest(device: torch.device, traits: AttentionTraits) -> str:
+def _select_fastest(device: torch.device, traits: AttentionTraits) -> str:
     for name in BY_SPEED:
-        missing = _missing(name, device, traits)
+        missing = _find_missing_requirement(name, device, traits)
         if not missing:
             return name
         if "cannot be imported" in missing:
@@ -118,14 +127,14 @@ def _fastest(device: torch.device, traits: AttentionTraits) -> str:
     return "eager"
 
 
-def _missing(name: str, device: torch.device, traits: AttentionTraits) -> str:
+def _find_missing_requirement(name: str, device: torch.device, traits: AttentionTraits) -> str:
     """Returns what an implementation needs and does not have, or an empty string if it can run."""
-    row = ATTENTIONS[name]
-    if row.not_on_cpu and device.type != "cuda":
+    spec = ATTENTIONS[name]
+    if spec.not_on_cpu and device.type != "cuda":
         return "a CUDA device"
-    if row.capability and torch.cuda.get_device_capability(device)[0] < row.capability:
-        return f"a GPU of compute capability {row.capability}.0"
-    if row.is_flash and traits.precision == "fp32":
+    if spec.capability and torch.cuda.get_device_capability(device)[0] < spec.capability:
+        return f"a GPU of compute capability {spec.capability}.0"
+    if spec.is_flash and traits.precision == "fp32":
         return "steps in bf16 or fp16 (training.precision)"
     if name in traits.unsupported:
         return "a model class that supports it"
@@ -135,7 +144,7 @@ def _missing(name: str, device: torch.device, traits: AttentionTraits) -> str:
         return "heads whose dimension is a multiple of 8 and at most 256"
     if name in ("varlen", "flex_attention") and traits.dropout:
         return "a model without attention dropout"
-    return find_package_problem(row.package, row.module) if row.package else ""
+    return find_package_problem(spec.package, spec.module) if spec.package else ""
 
 
 def build_packed_arguments(
@@ -143,26 +152,26 @@ def build_packed_arguments(
     implementation: str,
     device: torch.device,
     continues: Tensor | None = None,
-    group: Any = None,
-) -> dict[str, Any]:
+    group: ProcessGroup | None = None,
+) -> dict[str, Tensor | int | ProcessGroup]:
     """Returns additional arguments for the forward pass of a transformers model with packed sequences.
 
-    seq_lengths: (s,) int64, on the CPU. continues: see segments_attention. group: process group of the ranks that have
-    the other tokens of the row. sdpa, eager and flex_attention need no arguments: they build a mask from position_ids,
-    which restart at 0 in each sequence.
+    sdpa, eager and flex_attention need none: they build a mask from position_ids, which restart at 0 in each sequence.
+
+    seq_lengths: (s,) int64, on the CPU.
+    continues: see `segments_attention`.
+    group: process group for sequence parallelism, whose other ranks have the other tokens.
     """
     if implementation in ("sdpa", "eager", "flex_attention"):
         return {}
     boundaries = torch.zeros(len(seq_lengths) + 1, dtype=torch.int32)
     torch.cumsum(seq_lengths, 0, out=boundaries[1:])
-    longest = int(seq_lengths.max())
-    if implementation != SEGMENTS:  # the kernels of flash-attention read the boundaries on the GPU
-        boundaries = boundaries.to(device)
     if implementation == SEGMENTS:
-        options = {"continues": continues, "group": group}
-        more = {name: value for name, value in options.items() if value is not None}
         # Without the maximum length, for which torch.compile would compile each block again.
-        return {"cu_seq_lens_q": boundaries, **more}
+        arguments = {"cu_seq_lens_q": boundaries, "continues": continues, "group": group}
+        return {name: value for name, value in arguments.items() if value is not None}
+    longest = int(seq_lengths.max())
+    boundaries = boundaries.to(device)  # the kernels of flash-attention read the boundaries on the GPU
     return {"cu_seq_lens_q": boundaries, "cu_seq_lens_k": boundaries, "max_length_q": longest, "max_length_k": longest}
 
 
@@ -190,31 +199,38 @@ def segments_attention(
     s_aux: Tensor | None = None,
     softcap: float | None = None,
     is_causal: bool | None = None,
-    **others: Any,
+    **kwargs: Any,
 ) -> tuple[Tensor, None]:
-    """Causal attention within each sequence of a packed row, with the interface of transformers.
+    """Computes causal attention separately for each of the packed sequences, with the interface of transformers.
 
-    query: (1, heads, tokens, head_dim). key, value: (1, kv_heads, tokens, head_dim). cu_seq_lens_q: (s + 1,) boundaries
-    of the sequences; None: the row is one sequence. continues: (s,) for each sequence the number of an earlier one to
-    which it also attends, -1 for none. s_aux: (heads,) attention sinks (GPT-OSS), the score of an additional key
-    without a value. softcap: the scores are softcap x tanh(scores / softcap) (Gemma 2). Returns (1, tokens, heads,
-    head_dim). Raises ModelError for masks, bidirectional attention and unsupported arguments.
+    query: (1, heads, tokens, head_dim).
+    key, value: (1, kv_heads, tokens, head_dim).
+    cu_seq_lens_q: (s + 1,) boundaries of the sequences. None: all tokens are one sequence.
+    continues: (s,) for each sequence the index of an earlier one (its shared prefix) to which it also attends, or -1.
+    s_aux: (heads,) attention sinks (GPT-OSS), the score of an additional key without a value.
+    softcap: the scores are softcap x tanh(scores / softcap) (Gemma 2).
+
+    Returns (1, tokens, heads, head_dim). Raises ModelError for masks, bidirectional attention and unknown arguments.
     """
-    _check_arguments("segments", module, query, attention_mask, is_causal, others)
+    _check_arguments("segments", module, query, attention_mask, is_causal, kwargs)
     lengths = [query.shape[2]] if cu_seq_lens_q is None else cu_seq_lens_q.diff().tolist()
-    # The backward pass of `split` joins the gradients once. With slices, it would create a full row for each sequence.
+    # The backward pass of `split` joins the gradients once. With slices, each sequence would get a full-length one.
     queries, keys, values = (part.split(lengths, dim=2) for part in (query, key, value))
-    earlier = [-1] * len(lengths) if continues is None else continues.tolist()
+    prefix_indices = [-1] * len(lengths) if continues is None else continues.tolist()
     outputs = []
-    for index, before in enumerate(earlier):
-        pair = (keys[index], values[index])
-        if before >= 0:
-            pair = (torch.cat([keys[before], keys[index]], dim=2), torch.cat([values[before], values[index]], dim=2))
-        outputs.append(_causal(queries[index], *pair, dropout, scaling, sliding_window, softcap, s_aux))
+    for index, prefix_index in enumerate(prefix_indices):
+        seq_key = keys[index]
+        seq_value = values[index]
+        if prefix_index >= 0:
+            seq_key = torch.cat([keys[prefix_index], seq_key], dim=2)
+            seq_value = torch.cat([values[prefix_index], seq_value], dim=2)
+        outputs.append(
+            _attend_causally(queries[index], seq_key, seq_value, dropout, scaling, sliding_window, softcap, s_aux)
+        )
     return torch.cat(outputs, dim=2).transpose(1, 2), None
 
 
-def _causal(
+def _attend_causally(
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -224,18 +240,18 @@ def _causal(
     softcap: float | None,
     sinks: Tensor | None,
 ) -> Tensor:
-    """Causal attention of one sequence. If there are more keys than queries, the queries belong to the last keys."""
+    """Computes causal attention for one sequence. With more keys than queries, the queries belong to the last keys."""
     num_keys = key.shape[2]
     mask = None
     is_windowed = window is not None and num_keys > window
     needs_scores = softcap is not None or sinks is not None
     if is_windowed or num_keys > query.shape[2] or needs_scores:
-        earlier = num_keys - query.shape[2]
-        mask = torch.ones(query.shape[2], num_keys, dtype=torch.bool, device=query.device).tril(earlier)
+        num_prefix_keys = num_keys - query.shape[2]
+        mask = torch.ones(query.shape[2], num_keys, dtype=torch.bool, device=query.device).tril(num_prefix_keys)
         if window is not None and is_windowed:
-            mask = mask.triu(earlier - window + 1)
+            mask = mask.triu(num_prefix_keys - window + 1)
         if needs_scores:
-            return _from_scores(query, key, value, mask, dropout, scaling, softcap, sinks)
+            return _attend_with_explicit_scores(query, key, value, mask, dropout, scaling, softcap, sinks)
     return scaled_dot_product_attention(
         query,
         key,
@@ -248,7 +264,7 @@ def _causal(
     )
 
 
-def _from_scores(
+def _attend_with_explicit_scores(
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -258,16 +274,18 @@ def _from_scores(
     softcap: float | None,
     sinks: Tensor | None,
 ) -> Tensor:
-    """Attention with capped scores or sinks, which SDPA does not support. Stores the scores of one sequence."""
+    """Computes attention with soft-capping or sinks, which SDPA does not support. Stores the scores of one sequence."""
     key, value = (part.repeat_interleave(query.shape[1] // part.shape[1], dim=1) for part in (key, value))
-    scores = query @ key.transpose(2, 3) * (query.shape[-1] ** -0.5 if scaling is None else scaling)
+    if scaling is None:
+        scaling = query.shape[-1] ** -0.5
+    scores = query @ key.transpose(2, 3) * scaling
     if softcap is not None:
         scores = torch.tanh(scores / softcap) * softcap
     scores = scores.masked_fill(~mask, -torch.inf)
     if sinks is not None:
         scores = torch.cat([scores, sinks.to(scores.dtype).view(1, -1, 1, 1).expand(*scores.shape[:3], 1)], dim=-1)
-    shares = scores.softmax(-1, torch.float32)[..., : key.shape[2]]
-    return functional.dropout(shares, dropout).to(value.dtype) @ value
+    probabilities = scores.softmax(-1, torch.float32)[..., : key.shape[2]]
+    return functional.dropout(probabilities, dropout).to(value.dtype) @ value
 
 
 def varlen_attention(
@@ -283,17 +301,19 @@ def varlen_attention(
     scaling: float | None = None,
     sliding_window: int | None = None,
     is_causal: bool | None = None,
-    **others: Any,
+    **kwargs: Any,
 ) -> tuple[Tensor, None]:
     """Does the same as segments_attention, with one call of the flash-attention kernels that are part of PyTorch.
 
-    cu_seq_lens_q: on the GPU, int32. max_length_q: tokens of the longest sequence. Capped scores, attention sinks and
-    dropout are not supported.
+    Soft-capping, attention sinks and dropout are not supported.
+
+    cu_seq_lens_q: on the GPU, int32.
+    max_length_q: length of the longest sequence.
     """
     from torch.nn.attention.varlen import varlen_attn
 
-    others |= {"dropout": dropout or None}
-    _check_arguments("varlen", module, query, attention_mask, is_causal, others)
+    kwargs |= {"dropout": dropout or None}
+    _check_arguments("varlen", module, query, attention_mask, is_causal, kwargs)
     tokens = query.shape[2]
     dtype = query.dtype
     if cu_seq_lens_q is None:
@@ -316,10 +336,15 @@ def varlen_attention(
 
 
 def _check_arguments(
-    name: str, module: torch.nn.Module, query: Tensor, mask: Tensor | None, is_causal: bool | None, others: Any
+    name: str,
+    module: torch.nn.Module,
+    query: Tensor,
+    mask: Tensor | None,
+    is_causal: bool | None,
+    kwargs: Mapping[str, Any],
 ) -> None:
     """Raises ModelError for masks, bidirectional attention and arguments that an implementation does not know."""
-    unknown = sorted(key for key, value in others.items() if value is not None and key not in HARMLESS_ARGUMENTS)
+    unknown = sorted(key for key, value in kwargs.items() if value is not None and key not in HARMLESS_ARGUMENTS)
     if is_causal is False or (is_causal is None and not getattr(module, "is_causal", True)):
         unknown.append("is_causal=False")
     if unknown:
@@ -330,12 +355,12 @@ def _check_arguments(
         )
     if mask is not None or query.shape[0] != 1:
         raise ModelError(
-            f"model.attention={name}", "supports only one packed row without a mask.", "Set model.attention=sdpa."
+            f"model.attention={name}", "supports only one packed sequence without a mask.", "Set model.attention=sdpa."
         )
 
 
 def register_varlen() -> str:
-    """Makes `varlen` known to transformers. Returns its name there."""
+    """Registers `varlen` with transformers, and returns its name there."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
     ALL_ATTENTION_FUNCTIONS.register(VARLEN, varlen_attention)
@@ -343,14 +368,16 @@ def register_varlen() -> str:
 
 
 def register_segments() -> str:
-    """Makes `segments` known to transformers. Returns its name there."""
+    """Registers `segments` with transformers, and returns its name there."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
     @torch.compiler.disable
-    def attend(*arguments: Any, group: Any = None, **options: Any) -> tuple[Tensor, None]:
+    def attend(
+        *args: torch.nn.Module | Tensor | None, group: ProcessGroup | None = None, **kwargs: Any
+    ) -> tuple[Tensor, None]:
         if group is None:
-            return segments_attention(*arguments, **options)
-        return attend_by_heads(segments_attention, group, *arguments, **options)
+            return segments_attention(*args, **kwargs)
+        return attend_by_heads(segments_attention, group, *args, **kwargs)
 
     ALL_ATTENTION_FUNCTIONS.register(SEGMENTS, attend)
     return SEGMENTS

@@ -1,4 +1,5 @@
-"""Attention over rows whose tokens are split among ranks (Ulysses, arXiv:2309.14509).
+"""Sequence parallelism: attention over a packed sequence whose tokens are split among ranks (Ulysses,
+arXiv:2309.14509).
 
 Each rank has the queries, keys and values of its own tokens. The ranks exchange them, so that each has all tokens for
 some of the heads, and after attention they exchange the outputs back. The alternative, ring attention, needs no limit
@@ -6,20 +7,24 @@ on the number of ranks, but its own kernels.
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.autograd.function import FunctionCtx
 
 from raylm.errors import ModelError
 from raylm.models.attention.state_space import find_mixers
 from raylm.models.vision import accepts_images
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 
 def attend_by_heads(
     attention: Callable[..., tuple[Tensor, None]],
-    group: Any,
+    group: dist.ProcessGroup,
     module: torch.nn.Module,
     query: Tensor,
     key: Tensor,
@@ -31,38 +36,42 @@ def attend_by_heads(
 ) -> tuple[Tensor, None]:
     """Calls an attention function on all tokens and a part of the heads.
 
-    attention: segments_attention, which documents the other arguments. group: process group of the ranks that share the
-    row. query, key, value: (1, heads, own tokens, head_dim). Returns (1, own tokens, heads, head_dim).
+    attention: `segments_attention`, which documents the other arguments.
+    group: process group of the ranks that split the packed sequence.
+    query, key, value: (1, heads, local tokens, head_dim).
+
+    Returns (1, local tokens, heads, head_dim).
     """
-    ranks = dist.get_world_size(group)
+    world_size = dist.get_world_size(group)
     rank = dist.get_rank(group)
-    if (copies := ranks // key.shape[1]) > 1:  # several ranks need the same head
+    copies = world_size // key.shape[1]
+    if copies > 1:  # several ranks need the same KV head
         key, value = (part.repeat_interleave(copies, dim=1) for part in (key, value))
     if s_aux is not None:
-        s_aux = s_aux.chunk(ranks)[rank]
+        s_aux = s_aux.chunk(world_size)[rank]
     states = (_exchange(part, group) for part in (query, key, value))
     output, _ = attention(module, *states, attention_mask, s_aux=s_aux, **options)
     return _exchange(output, group), None
 
 
-def check_heads(model: Any, ranks: int) -> None:
+def check_heads(model: "PreTrainedModel", ranks: int) -> None:
     """Raises ModelError if the layers of a model cannot be split among ranks by heads. The model needs no weights."""
     where = "training.sequence_parallel_size"
-    text = model.config.get_text_config()
-    heads = text.num_attention_heads
-    key_heads = getattr(text, "num_key_value_heads", None) or heads
+    text_config = model.config.get_text_config()
+    heads = text_config.num_attention_heads
+    kv_heads = getattr(text_config, "num_key_value_heads", None) or heads
     if find_mixers(model) or accepts_images(model.config):
         problem = "does not support models with images, state-space layers or linear attention."
         raise ModelError(where, problem, "Remove it.")
-    if heads % ranks or (key_heads % ranks and ranks % key_heads):
+    if heads % ranks or (kv_heads % ranks and ranks % kv_heads):
         raise ModelError(
             where,
-            f"{ranks} ranks cannot evenly share the model's {heads} heads ({key_heads} for keys and values).",
-            f"Set a divisor of {key_heads}.",
+            f"{ranks} ranks cannot evenly share the model's {heads} heads ({kv_heads} for keys and values).",
+            f"Set a divisor of {kv_heads}.",
         )
 
 
-def _exchange(states: Tensor, group: Any) -> Tensor:
+def _exchange(states: Tensor, group: dist.ProcessGroup) -> Tensor:
     """Splits the second dimension among the ranks, and joins their parts along the third one."""
     parts = torch.stack(states.chunk(dist.get_world_size(group), dim=1))
     received: Tensor = _AllToAll.apply(parts, group)
@@ -73,12 +82,12 @@ class _AllToAll(torch.autograd.Function):
     """Sends part r of a tensor to rank r. Its gradient goes the same way back."""
 
     @staticmethod
-    def forward(ctx: Any, parts: Tensor, group: Any) -> Tensor:
+    def forward(ctx: FunctionCtx, parts: Tensor, group: dist.ProcessGroup) -> Tensor:
         ctx.group = group
         received = torch.empty_like(parts)
         dist.all_to_all_single(received, parts, group=group)
         return received
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+    def backward(ctx: FunctionCtx, gradient: Tensor) -> tuple[Tensor, None]:
         return _AllToAll.apply(gradient.contiguous(), ctx.group), None

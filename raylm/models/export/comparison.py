@@ -1,8 +1,10 @@
 """Compares log-probabilities with those in a verify.json (probe.py).
 
-Arithmetic with 16 bits changes log-probabilities in random directions, by an amount that each export measures. Other
-weights change them by more, or along the change that the training has made. The second effect is visible below the
-noise, because it adds up over the tokens.
+"The training's change" is the difference between the log-probabilities of the trained model and of its base model.
+
+16-bit arithmetic changes log-probabilities in random directions, by an amount that each export measures. Other weights
+change them by more, or in the direction of the training's change. The second effect is measurable below the noise,
+because it adds up over the tokens.
 """
 
 from collections.abc import Sequence
@@ -16,7 +18,7 @@ from raylm.models.export.probe import MIN_KEPT_RATIO, Probe
 Verdict = Literal["yes", "no", "cannot tell"]
 
 SAME_ROUNDINGS = 2.5
-"""Distance up to which an engine with 16 bits gives the same log-probabilities, in multiples of `Probe.rounding`."""
+"""Distance up to which a 16-bit engine gives the same log-probabilities, in multiples of `Probe.rounding`."""
 _EXACT = 5e-4
 """Distance in nats that another order of operations in fp32 can cause."""
 _MIN_CHANGE = 1e-3
@@ -25,14 +27,18 @@ _MAX_RELATIVE_DISTANCE = 0.25
 """Distance, as a fraction of the training's change, above which another run could be as near."""
 _MAX_KERNEL_ERROR = 0.1
 """Distance, as a fraction of the training's change, that an inexact kernel for quantized weights may have caused. INT8
-on a processor without VNNI was five times as far from its files as they were from the trainer."""
+on a CPU without VNNI was five times as far from its files as they were from the trainer."""
 _MIN_ROUNDING = 0.004
 """Lower limit for `Probe.rounding`, which is only an estimate of what an engine does."""
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """difference: root mean square of the differences in nats, None if nothing was compared. text: the reason."""
+    """Whether log-probabilities are those of the expected weights.
+
+    difference: root mean square of the differences in nats. None if nothing was compared.
+    text: the reason for the verdict.
+    """
 
     verdict: Verdict
     difference: float | None
@@ -41,7 +47,7 @@ class Comparison:
 
 @dataclass(frozen=True, slots=True)
 class FractionEstimate:
-    """A multiple of the training's change, and its standard error."""
+    """A fraction of the training's change (1 is all of it), and its standard error."""
 
     value: float
     error: float
@@ -49,13 +55,13 @@ class FractionEstimate:
 
 @dataclass(frozen=True, slots=True)
 class _Limits:
-    """Distances in nats, and differences in the share of the training's change, up to which log-probabilities are the
-    same (`same_`), and above which they are from other weights (`other_`)."""
+    """Thresholds up to which log-probabilities are the same (`same_`), and above which they are from other weights
+    (`other_`). Distances are in nats, and fractions are those of the training's change."""
 
     same_distance: float
     other_distance: float
-    same_share: float
-    other_share: float
+    same_fraction: float
+    other_fraction: float
 
 
 def compute_rms_distance(first: Sequence[float], second: Sequence[float]) -> float:
@@ -77,42 +83,44 @@ def measure_change_fraction(
     distinct = list({prefix: index for index, prefix in enumerate(prefixes)}.values())
     change = np.subtract(probe.trained, probe.base)[distinct]
     moved = np.subtract(log_probs, origin)[distinct]
-    share = moved @ change / (change @ change)
-    error = np.linalg.norm((moved - share * change) * change) / (change @ change)
-    return FractionEstimate(float(share), float(error))
+    fraction = moved @ change / (change @ change)
+    error = np.linalg.norm((moved - fraction * change) * change) / (change @ change)
+    return FractionEstimate(float(fraction), float(error))
 
 
 def is_within_rounding(probe: Probe, first: Sequence[float], second: Sequence[float]) -> bool:
-    """Returns whether weights or arithmetic with 16 bits can explain the distance between log-probabilities."""
-    return compute_rms_distance(first, second) <= _limits(probe, is_fp32=False).other_distance
+    """Returns whether 16-bit weights or arithmetic can explain the distance between log-probabilities."""
+    return compute_rms_distance(first, second) <= _compute_limits(probe, is_fp32=False).other_distance
 
 
 def compare_with_files(
     probe: Probe, log_probs: Sequence[float], expected: Sequence[float], *, is_fp32: bool
 ) -> Comparison:
-    """Says whether the log-probabilities of an engine are those of a folder.
+    """Decides whether the log-probabilities of an engine are those of a folder.
 
-    expected: `probe.written`, or `probe.base` for the base of an adapter. is_fp32: whether the engine computes in fp32.
+    expected: `probe.written`, or `probe.base` for the base model of an adapter.
+    is_fp32: whether the engine
+    computes in fp32.
     """
     difference = compute_rms_distance(log_probs, expected)
     if not np.isfinite(difference):
         return Comparison("no", None, "the log-probabilities are not finite")
-    limits = _limits(probe, is_fp32=is_fp32)
+    limits = _compute_limits(probe, is_fp32=is_fp32)
     offset = measure_change_fraction(probe, log_probs, expected) or FractionEstimate(0.0, 0.0)
     text = f"the log-probabilities differ by {difference:.2g} nats"
-    if abs(offset.value) > max(limits.other_share, 4 * offset.error):
+    if abs(offset.value) > max(limits.other_fraction, 4 * offset.error):
         side = "less" if offset.value < 0 else "more"
         return Comparison("no", difference, f"{text}, and have {abs(offset.value):.0%} {side} of the training's change")
     if difference > limits.other_distance:
         return Comparison("no", difference, f"{text}, more than rounding explains")
-    if difference > limits.same_distance or abs(offset.value) > max(limits.same_share, 3 * offset.error):
+    if difference > limits.same_distance or abs(offset.value) > max(limits.same_fraction, 3 * offset.error):
         return Comparison("cannot tell", difference, f"{text}, which can be rounding or similar weights")
     return Comparison("yes", difference, f"the log-probabilities agree within {difference:.2g} nats")
 
 
 def compare_with_trainer(probe: Probe, log_probs: Sequence[float], *, is_fp32: bool) -> Comparison:
-    """Says whether log-probabilities are those of the trained model: the engine has the files of the probe, these files
-    have what the training has changed, and the change is large enough to be recognized.
+    """Decides whether log-probabilities are those of the trained model: the engine has the files of the probe, these
+    files have what the training has changed, and the change is large enough to be recognized.
 
     If the training has continued an adapter, this must hold for the change since then too.
     """
@@ -124,25 +132,25 @@ def compare_with_trainer(probe: Probe, log_probs: Sequence[float], *, is_fp32: b
 
 
 def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: bool) -> Comparison:
-    """See `compare_with_trainer`. The change is that from `probe.base`."""
+    """Makes the comparison of `compare_with_trainer` for the change since `probe.base`."""
     comparison = compare_with_files(probe, log_probs, probe.written, is_fp32=is_fp32)
     difference = comparison.difference
     if comparison.verdict == "no" or difference is None:
         return comparison
-    share = measure_change_fraction(probe, log_probs, probe.base)
-    if share and share.value < min(0.5, 1 - 2 * share.error):
+    fraction = measure_change_fraction(probe, log_probs, probe.base)
+    if fraction and fraction.value < min(0.5, 1 - 2 * fraction.error):
         return Comparison("no", difference, "the log-probabilities are nearer to the training's start than to its end")
     if probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_RATIO:
         text = f"the exported files keep only {probe.kept_ratio:.0%} of the training's change"
         if not probe.is_quantized:
             return Comparison("no", difference, f"{text}. Set export.dtype=auto")
         is_certain = (
-            share is not None and probe.kept_ratio + 2 * share.error < MIN_KEPT_RATIO
+            fraction is not None and probe.kept_ratio + 2 * fraction.error < MIN_KEPT_RATIO
         )  # quantization adds noise
         return Comparison("no" if is_certain else "cannot tell", difference, f"{text}. Choose a more precise type")
     if not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
         return Comparison("no", difference, "the exported files give other log-probabilities than the trainer")
-    if share is None:
+    if fraction is None:
         return Comparison("cannot tell", difference, "the training has not changed the log-probabilities of the probe")
     if probe.kept_ratio is None:
         return Comparison("cannot tell", difference, "the rounding of the exported files hides the training's change")
@@ -153,7 +161,7 @@ def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: b
     return comparison
 
 
-def _limits(probe: Probe, *, is_fp32: bool) -> _Limits:
+def _compute_limits(probe: Probe, *, is_fp32: bool) -> _Limits:
     rounding = max(probe.rounding, _MIN_ROUNDING)
     if probe.is_quantized:  # kernels round activations in different ways, or not at all
         quantization = compute_rms_distance(probe.written, probe.trained)
@@ -164,5 +172,5 @@ def _limits(probe: Probe, *, is_fp32: bool) -> _Limits:
     else:
         other_distance = 6 * rounding
     # Rounding and training both act most on the same tokens, so a part of the noise points along the change.
-    noise_share = rounding / max(compute_rms_distance(probe.trained, probe.base), _MIN_CHANGE)
-    return _Limits(SAME_ROUNDINGS * rounding, other_distance, max(0.03, noise_share / 2), max(0.25, noise_share))
+    noise_fraction = rounding / max(compute_rms_distance(probe.trained, probe.base), _MIN_CHANGE)
+    return _Limits(SAME_ROUNDINGS * rounding, other_distance, max(0.03, noise_fraction / 2), max(0.25, noise_fraction))

@@ -7,13 +7,18 @@ renamed keys are found by comparing the written file with that of the base model
 import dataclasses
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-Tree = dict[str, Any]
+from pydantic import JsonValue
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+JsonObject = dict[str, Any]
 """Content of a JSON file, or of a part of it."""
 
 
-def add_tokenizer_keys(written: Tree) -> None:
+def add_tokenizer_keys(written: JsonObject) -> None:
     """Changes the content of tokenizer_config.json, so that transformers 4 can load the tokenizer."""
     for key in ("backend", "is_local", "local_files_only"):
         written.pop(key, None)
@@ -23,50 +28,50 @@ def add_tokenizer_keys(written: Tree) -> None:
         written["tokenizer_class"] = "PreTrainedTokenizerFast"
 
 
-def add_config_keys(written: Tree, base: Mapping[str, Any], model_config: Any) -> None:
+def add_config_keys(written: JsonObject, base: Mapping[str, Any], hf_config: "PreTrainedConfig | None") -> None:
     """Adds older keys to the content of config.json, with the values of the written model.
 
-    base: content of config.json of the model that was loaded; may be empty. model_config: the transformers
-    configuration that was written, or None if the file is a copy.
+    base: content of config.json of the model that was loaded; may be empty.
+    hf_config: the transformers configuration that was written, or None if the file is a copy.
     """
     _add_rope(written)
-    if model_config is not None:
-        _add_renamed(written, base, model_config)
+    if hf_config is not None:
+        _add_renamed(written, base, hf_config)
     if "dtype" in written and ("torch_dtype" in base or "torch_dtype" in written):
         written["torch_dtype"] = written["dtype"]
 
 
-def _add_renamed(written: Tree, base: Mapping[str, Any], model_config: Any) -> None:
+def _add_renamed(written: JsonObject, base: Mapping[str, Any], hf_config: "PreTrainedConfig") -> None:
     from transformers import GenerationConfig, PreTrainedConfig
 
-    for key, part in vars(model_config).items():
-        if isinstance(part, PreTrainedConfig) and key in written:
-            _add_renamed(written[key], base.get(key) or {}, part)
-    kind = type(model_config)
-    fields = {field.name for field in dataclasses.fields(kind)}
-    for alias, key in kind.attribute_map.items():
+    for key, sub_config in vars(hf_config).items():
+        if isinstance(sub_config, PreTrainedConfig) and key in written:
+            _add_renamed(written[key], base.get(key) or {}, sub_config)
+    config_class = type(hf_config)
+    fields = {field.name for field in dataclasses.fields(config_class)}
+    for alias, key in config_class.attribute_map.items():
         if key in written and (alias in base or alias in fields):
             written.setdefault(alias, written[key])
     _copy_from_text_config(written, base)
-    loaded = _load(kind, base) if base else None
+    loaded = _try_load_config(config_class, base) if base else None
     if loaded is None:
         return
     # A key such as a pattern of layers does not hold for a model with fewer layers.
-    has_same_layers = getattr(loaded, "num_hidden_layers", None) == getattr(model_config, "num_hidden_layers", None)
+    has_same_layers = getattr(loaded, "num_hidden_layers", None) == getattr(hf_config, "num_hidden_layers", None)
     generation_keys = vars(GenerationConfig())
     for key, value in base.items():
-        if key.startswith("_") or key in generation_keys or key == "torch_dtype" or hasattr(model_config, f"_{key}"):
+        if key.startswith("_") or key in generation_keys or key == "torch_dtype" or hasattr(hf_config, f"_{key}"):
             continue  # not about the architecture
         if key in written:
             if isinstance(value, list) and value != written[key]:  # entries that are renamed, as in layer_types
-                _set_if_equivalent(written, key, value, kind)
-        elif isinstance(getattr(kind, key, None), property) and key != "rope_scaling":
-            _set_if_equivalent(written, key, getattr(model_config, key), kind)
+                _set_if_equivalent(written, key, value, config_class)
+        elif isinstance(getattr(config_class, key, None), property) and key != "rope_scaling":
+            _set_if_equivalent(written, key, getattr(hf_config, key), config_class)
         elif has_same_layers and key not in vars(loaded):  # loading has converted it to other keys
-            _set_if_equivalent(written, key, value, kind)
+            _set_if_equivalent(written, key, value, config_class)
 
 
-def _copy_from_text_config(written: Tree, base: Mapping[str, Any]) -> None:
+def _copy_from_text_config(written: JsonObject, base: Mapping[str, Any]) -> None:
     """Restores the keys that transformers 5 moves into `text_config`, and updates copies that the base has of them."""
     base_text = base.get("text_config") or {}
     for key, value in (written.get("text_config") or {}).items():
@@ -77,10 +82,10 @@ def _copy_from_text_config(written: Tree, base: Mapping[str, Any]) -> None:
             written[key] = value
 
 
-def _set_if_equivalent(written: Tree, key: str, value: Any, kind: Any) -> None:
+def _set_if_equivalent(written: JsonObject, key: str, value: JsonValue, config_class: "type[PreTrainedConfig]") -> None:
     """Sets a key unless transformers 5 would then load another configuration, which shows that the value is stale."""
-    before = _load(kind, written)
-    after = _load(kind, {**written, key: value})
+    before = _try_load_config(config_class, written)
+    after = _try_load_config(config_class, {**written, key: value})
     if before is None or after is None:
         return
     expected = before.to_dict()
@@ -88,20 +93,20 @@ def _set_if_equivalent(written: Tree, key: str, value: Any, kind: Any) -> None:
         written[key] = value
 
 
-def _load(kind: Any, tree: Mapping[str, Any]) -> Any:
+def _try_load_config(config_class: "type[PreTrainedConfig]", content: Mapping[str, Any]) -> "PreTrainedConfig | None":
     """Returns the configuration of this class that a file would give, or None if the class refuses it."""
     try:
-        return kind(**json.loads(json.dumps(tree), object_hook=_decode_float))
+        return config_class(**json.loads(json.dumps(content), object_hook=_decode_float))
     except Exception:  # each class validates its own keys
         return None
 
 
-def _decode_float(tree: Tree) -> Tree | float:
-    """transformers 5 writes infinity as {"__float__": "Infinity"}."""
-    return float(tree["__float__"]) if "__float__" in tree else tree
+def _decode_float(content: JsonObject) -> JsonObject | float:
+    """Decodes special floats: transformers 5 writes infinity as {"__float__": "Infinity"}."""
+    return float(content["__float__"]) if "__float__" in content else content
 
 
-def _add_rope(config: Tree) -> None:
+def _add_rope(config: JsonObject) -> None:
     for part in config.values():
         if isinstance(part, dict):  # such as text_config
             _add_rope(part)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -11,13 +11,17 @@ from torch import Tensor, nn
 from raylm.models.layerwise import pad_token_ids, run_in_fp32
 from raylm.models.structure import get_decoder_blocks
 
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel
+
 
 def compute_probe_log_probs(
-    model: Any, prompts: Sequence[Sequence[int]], *hooks: AbstractContextManager[Any]
+    model: "PreTrainedModel | PeftModel", prompts: Sequence[Sequence[int]], *hooks: AbstractContextManager[None]
 ) -> list[float]:
     """Returns the log-probability of each token of the prompts except the first ones, in nats, computed in fp32.
 
-    hooks: contexts of this module, which change or watch the forward pass.
+    hooks: context managers of this module, which change or observe the forward pass.
     """
     ids, mask = pad_token_ids(prompts)
     with torch.no_grad(), torch.compiler.set_stance("force_eager"), run_in_fp32(model), ExitStack() as stack:
@@ -28,7 +32,9 @@ def compute_probe_log_probs(
     return [round(value, 6) for value in log_probs[mask[:, 1:]].tolist()]
 
 
-def replace_weights(model: Any, read_weight: Callable[[str], Tensor]) -> AbstractContextManager[None]:
+def replace_weights(
+    model: "PreTrainedModel | PeftModel", read_weight: Callable[[str], Tensor]
+) -> AbstractContextManager[None]:
     """Returns a context in which a model computes with other weights. One decoder block at a time is in memory.
 
     read_weight: returns a weight by its name, on any device. A tied weight has the first of its names.
@@ -36,13 +42,13 @@ def replace_weights(model: Any, read_weight: Callable[[str], Tensor]) -> Abstrac
     names = {weight: name for name, weight in model.named_parameters()}
     stored = {weight: weight.data for weight in names}  # before a hook converts them
     blocks = get_decoder_blocks(model)
-    inside = set(blocks.modules())
+    block_modules = set(blocks.modules())
 
-    def replace(weights: Sequence[nn.Parameter], *_: Any) -> None:
+    def replace(weights: Sequence[nn.Parameter], *_: nn.Module | tuple[Tensor, ...] | Tensor) -> None:
         for weight in weights:
             weight.data = read_weight(names[weight]).detach().to("cpu", torch.float32)
 
-    def restore(weights: Sequence[nn.Parameter], *_: Any) -> None:
+    def restore(weights: Sequence[nn.Parameter], *_: nn.Module | tuple[Tensor, ...] | Tensor) -> None:
         for weight in weights:
             weight.data = stored[weight]
 
@@ -51,8 +57,8 @@ def replace_weights(model: Any, read_weight: Callable[[str], Tensor]) -> Abstrac
         with ExitStack() as stack:
             stack.callback(restore, list(names))
             # A block gets all of its weights, because some modules use those of their parts without calling them.
-            for module in (*blocks, *(module for module in model.modules() if module not in inside)):
-                weights = list(module.parameters(recurse=module in inside))
+            for module in (*blocks, *(module for module in model.modules() if module not in block_modules)):
+                weights = list(module.parameters(recurse=module in block_modules))
                 stack.enter_context(module.register_forward_pre_hook(partial(replace, weights)))
                 stack.enter_context(module.register_forward_hook(partial(restore, weights)))
             yield
@@ -60,22 +66,22 @@ def replace_weights(model: Any, read_weight: Callable[[str], Tensor]) -> Abstrac
     return hooks()
 
 
-def round_outputs(model: Any, dtype: torch.dtype = torch.bfloat16) -> AbstractContextManager[None]:
-    """Returns a context in which each module rounds its result, as an engine with 16 bits does."""
-    return _after_each_module(model, lambda output: output.to(dtype).to(output.dtype))
+def round_outputs(model: nn.Module, dtype: torch.dtype = torch.bfloat16) -> AbstractContextManager[None]:
+    """Returns a context in which each module rounds its result, as a 16-bit engine does."""
+    return _hook_outputs(model, lambda output: output.to(dtype).to(output.dtype))
 
 
-def record_peaks(model: Any, peaks: list[float]) -> AbstractContextManager[None]:
+def record_peaks(model: nn.Module, peaks: list[float]) -> AbstractContextManager[None]:
     """Returns a context in which each module appends the largest magnitude of its result to `peaks`."""
-    return _after_each_module(model, lambda output: peaks.extend(abs(float(end)) for end in torch.aminmax(output)))
+    return _hook_outputs(model, lambda output: peaks.extend(abs(float(end)) for end in torch.aminmax(output)))
 
 
 @contextmanager
-def _after_each_module(model: Any, function: Callable[[Tensor], Tensor | None]) -> Iterator[None]:
-    def call(module: nn.Module, inputs: Any, output: Any) -> Tensor | None:
-        return (
-            function(output) if isinstance(output, Tensor) and output.is_floating_point() and output.numel() else None
-        )
+def _hook_outputs(model: nn.Module, function: Callable[[Tensor], Tensor | None]) -> Iterator[None]:
+    def call(module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor | tuple[Tensor, ...]) -> Tensor | None:
+        if isinstance(output, Tensor) and output.is_floating_point() and output.numel():
+            return function(output)
+        return None
 
     with ExitStack() as stack:
         for module in model.modules():

@@ -1,7 +1,7 @@
-"""Reads written models back, measures which share of the training's change they keep, and writes their verify.json.
+"""Reads written models back, measures which fraction of the training's change they keep, and writes their verify.json.
 
-A change below half a step of bf16 is rounded away, so a short or gentle training can lose most of its effect in the
-type of its base. All models here are memory-mapped, and run one decoder block at a time.
+A change below half the spacing of bf16 values is rounded away, so a short or gentle run can lose most of it in the
+dtype of its base model. All models here are memory-mapped, and run one decoder block at a time.
 """
 
 import copy
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -31,26 +31,32 @@ from raylm.models.vision import accepts_images
 from raylm.utils.dtypes import DTYPES
 from raylm.utils.formatting import format_percent
 
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
+
 logger = logging.getLogger(__name__)
 
 _MAX_FP16_PEAK = 2.0**15
 """Largest activation on the probe with which a model counts as safe in fp16, whose values end at 65,504."""
 _WITHOUT_FP16 = ("gemma2", "gemma3", "glm4")
 """Beginnings of the `model_type`s that vLLM 0.32 does not run in fp16."""
-_MAX_SHARE_ERROR = 0.25
-"""Standard error above which a share is unknown."""
+_MAX_FRACTION_ERROR = 0.25
+"""Standard error above which a fraction is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """What an export is compared with.
+    """A trained model to export, and the values that the export is compared with.
 
-    causal: has the configuration and the structure to write. weights: yields the trained weights, see `write_model`.
-    base: the weights before the training, by name. probe: has the log-probabilities of the trainer and of the base.
+    model: has the configuration and the structure to write.
+    weights: yields the trained weights, see `write_model`.
+    base: the weights of the base model, by name.
+    probe: has the log-probabilities of the trainer and of the base model.
     peak: largest magnitude of an activation on the probe.
     """
 
-    causal: Any
+    model: "PreTrainedModel"
     weights: Callable[[], Iterable[tuple[str, Tensor]]]
     base: Mapping[str, Tensor]
     probe: Probe
@@ -60,7 +66,7 @@ class TrainedModel:
 
 @dataclass(frozen=True, slots=True)
 class WrittenModel:
-    """dtype: bf16, fp16 or fp32. kept_ratio: see Probe."""
+    """The dtype of an export (bf16, fp16 or fp32), and the fraction of the training's change that it keeps."""
 
     dtype: str
     kept_ratio: float | None
@@ -68,7 +74,7 @@ class WrittenModel:
 
 def export_and_read_back(
     trained: TrainedModel,
-    tokenizer: Any,
+    tokenizer: "PreTrainedTokenizerBase",
     target: Path,
     *,
     dtype: torch.dtype,
@@ -76,91 +82,104 @@ def export_and_read_back(
     setting: str,
     end_tokens: Sequence[str],
 ) -> WrittenModel:
-    """Writes a model with its verify.json, and logs the share of the training's change that it keeps.
+    """Writes a model with its verify.json, and logs the fraction of the training's change that it keeps.
 
-    may_widen: write the smallest wider type if `dtype` keeps less than MIN_SHARE. setting: what selects the type, up to
-    its value, for messages. For the other arguments and for errors, see `export_model`. Also raises ModelError, and
-    does not replace `target`, if transformers cannot load the written files.
+    may_widen: write the smallest wider dtype if `dtype` keeps less than MIN_KEPT_RATIO.
+    setting: the option that selects the dtype, without its value, for messages.
+
+    For the other arguments and for errors, see `export_model`. Also raises ModelError, and does not replace `target`,
+    if transformers cannot load the written files.
     """
-    first = next(name for name, known in DTYPES.items() if known == dtype)
-    shares = _predict_shares(trained, first)
-    candidates = list(DTYPES)[list(DTYPES).index(first) :] if may_widen else [first]
+    requested = next(name for name, known in DTYPES.items() if known == dtype)
+    fractions = _predict_fractions(trained, requested)
+    candidates = [requested]
+    if may_widen:
+        candidates = list(DTYPES)[list(DTYPES).index(requested) :]
     with write_model_folder(target) as scratch:  # the folder appears together with its verify.json
         for name in candidates:
-            if name != candidates[-1] and shares.get(name, 1.0) < MIN_KEPT_RATIO:
+            if name != candidates[-1] and fractions.get(name, 1.0) < MIN_KEPT_RATIO:
                 continue
             weights = trained.weights()
-            export_model(trained.causal, tokenizer, scratch, dtype=DTYPES[name], end_tokens=end_tokens, weights=weights)
+            export_model(trained.model, tokenizer, scratch, dtype=DTYPES[name], end_tokens=end_tokens, weights=weights)
             probe = _read_back(trained, scratch, target)
             if probe.kept_ratio is None or probe.kept_ratio >= MIN_KEPT_RATIO:
                 break
             if name != "fp32":
-                shares[name] = probe.kept_ratio
-        replace(probe, dtype_ratios=shares).write(scratch)
+                fractions[name] = probe.kept_ratio
+        replace(probe, dtype_ratios=fractions).write(scratch)
     size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
-    if name != first:
+    if name != requested:
         message = "%s is written in %s (%s), because %s would keep only %s. To get %s anyway, set %s%s."
-        logger.info(message, target, name, size, first, _describe(shares[first]), first, setting, first)
+        logger.info(
+            message, target, name, size, requested, _describe(fractions[requested]), requested, setting, requested
+        )
     remedy = "" if name == "fp32" else f"Set {setting}auto for a type that keeps it."
-    _log_share(f"{target} ({name}, {size})", probe, remedy)
+    _log_kept_fraction(f"{target} ({name}, {size})", probe, remedy)
     return WrittenModel(name, probe.kept_ratio)
 
 
-def read_back_adapter(probe: Probe, base: Any, folder: Path, name: str) -> float | None:
-    """Writes the verify.json of an adapter folder. Logs and returns the share of the training's change that it keeps.
+def read_back_adapter(probe: Probe, base: "PreTrainedModel", folder: Path, name: str) -> float | None:
+    """Writes the verify.json of an adapter folder. Logs and returns the kept fraction of the training's change.
 
-    probe: has the log-probabilities of the trainer. base: the model without the adapter. name: for messages.
+    probe: has the log-probabilities of the trainer.
+    base: the model without the adapter.
+    name: for messages.
     """
     with warn_if_unreadable(name):
         if probe.prompts:
-            probe = _with_adapter_log_probs(probe, attach_adapter(base, folder))
+            probe = _add_adapter_log_probs(probe, attach_adapter(base, folder))
             is_exact = probe.written == probe.trained != probe.base  # also for a change that is too small to measure
-            probe = replace(probe, kept_ratio=1.0 if is_exact else _share_of_log_probs(probe))
-            _log_share(name, probe)
+            probe = replace(probe, kept_ratio=1.0 if is_exact else _estimate_kept_fraction(probe))
+            _log_kept_fraction(name, probe)
     probe.write(folder)
     return probe.kept_ratio
 
 
-def attach_adapter(base: Any, folder: Path) -> Any:
-    """Returns a PEFT model with the adapter of a folder, in fp32. It shares the weights of `base`, which stays as it
-    is."""
+def attach_adapter(base: "PreTrainedModel", folder: Path) -> "PeftModel":
+    """Returns a PEFT model with the adapter of a folder, in fp32. It shares the weights of `base`, which is not
+    modified."""
     from peft import get_peft_model
 
     structure = copy.deepcopy(base, {id(weight): weight for weight in base.parameters()})
     with warnings.catch_warnings(action="ignore"):  # of tied layers, and of another path of the base
-        adapted = get_peft_model(structure, read_peft_config(folder))
-        for key, weight in adapted.named_parameters():
+        peft_model = get_peft_model(structure, read_peft_config(folder))
+        for key, weight in peft_model.named_parameters():
             if ".modules_to_save." in key or ".trainable_tokens_" in key:  # they have the type of the base
                 weight.data = weight.data.float()
-        adapted.load_adapter(str(folder), "default", torch_device="cpu")
-    return adapted
+        peft_model.load_adapter(str(folder), "default", torch_device="cpu")
+    return peft_model
 
 
-def read_back_derived(source: Path, folder: Path, model: Any) -> float | None:
+def read_back_derived(source: Path, folder: Path, model: "PreTrainedModel") -> float | None:
     """Writes the verify.json of a quantized or converted model that was made from the export `source`.
 
-    model: loaded from the files in `folder`, on the CPU. Logs and returns the share of the training's change that it
-    keeps: 1 is all of it, 0 is the base model. Returns None and logs the reason if the share is unknown.
+    model: loaded from the files in `folder`, on the CPU.
+
+    Logs and returns the fraction of the training's change that it keeps: 1 is all of it, 0 is the base model. Returns
+    None and logs the reason if the fraction is unknown.
     """
     (folder / PROBE_FILE).unlink(missing_ok=True)
     probe = read_probe(source)
     reason = probe.explain_unusable() if probe else f"it has no {PROBE_FILE}"
     if probe is None or reason:
-        logger.info("%s: the share of a training's change cannot be measured, because %s.", source, reason)
+        logger.info("%s: the fraction of a training's change cannot be measured, because %s.", source, reason)
         return None
-    probe = _with_log_probs(replace(probe, is_quantized=True, dtype_ratios={}), model)
-    probe = replace(probe, kept_ratio=_share_of_log_probs(probe))
+    probe = _add_log_probs(replace(probe, is_quantized=True, dtype_ratios={}), model)
+    probe = replace(probe, kept_ratio=_estimate_kept_fraction(probe))
     probe.write(folder)
-    _log_share("the converted model", probe, "Choose a more precise type.")
+    _log_kept_fraction("the converted model", probe, "Choose a more precise type.")
     return probe.kept_ratio
 
 
-def load_memory_mapped(section: ModelConfig, scratch: Path | None, *, scores: bool = False) -> Any:
-    """Loads a memory-mapped model for the CPU. scratch: folder for temporary files with the joined experts. With None,
-    the weights of experts are undefined."""
-    section = section.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
+def load_memory_mapped(config: ModelConfig, scratch: Path | None, *, scores: bool = False) -> "PreTrainedModel":
+    """Loads a memory-mapped model for the CPU.
+
+    scratch: folder for temporary files with the fused experts. With None, the weights of experts are undefined.
+    scores: load a reward model.
+    """
+    config = config.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
     return load_for_sharding(
-        section,
+        config,
         torch.device("cpu"),
         precision="fp32",
         scores=scores,
@@ -170,7 +189,7 @@ def load_memory_mapped(section: ModelConfig, scratch: Path | None, *, scores: bo
 
 
 @contextmanager
-def warn_if_unreadable(name: object) -> Iterator[None]:
+def warn_if_unreadable(name: str | Path) -> Iterator[None]:
     """Logs an error of the block as a warning. Not every model that can be trained can run on this machine's CPU, and a
     model without a check is better than none."""
     try:
@@ -181,98 +200,102 @@ def warn_if_unreadable(name: object) -> Iterator[None]:
         )
 
 
-def _predict_shares(trained: TrainedModel, dtype: str) -> dict[str, float]:
+def _predict_fractions(trained: TrainedModel, dtype: str) -> dict[str, float]:
     """Returns `Probe.dtype_ratios`, from the weights. dtype: the type that the base or the user selects."""
     casts = [lambda _, weight: weight.bfloat16(), lambda _, weight: weight.half()]
-    shares = measure_weight_fractions(trained.base, trained.weights(), casts)
-    if shares is None:
+    fractions = measure_weight_fractions(trained.base, trained.weights(), casts)
+    if fractions is None:
         return {}
     has_small_peak = bool(trained.probe.prompts) and trained.peak <= _MAX_FP16_PEAK  # without prompts it is unknown
-    runs_in_fp16 = has_small_peak and not _avoids_fp16(trained.causal.config)
-    return {"bf16": shares[0], "fp16": shares[1] if runs_in_fp16 or dtype == "fp16" else 0.0}
+    runs_in_fp16 = has_small_peak and not _avoids_fp16(trained.model.config)
+    return {"bf16": fractions[0], "fp16": fractions[1] if runs_in_fp16 or dtype == "fp16" else 0.0}
 
 
-def _avoids_fp16(model_config: Any) -> bool:
+def _avoids_fp16(hf_config: "PreTrainedConfig") -> bool:
     """Returns whether vLLM refuses fp16, or the model has a vision tower, which can overflow and gets no prompt."""
-    return model_config.model_type.startswith(_WITHOUT_FP16) or accepts_images(model_config)
+    return hf_config.model_type.startswith(_WITHOUT_FP16) or accepts_images(hf_config)
 
 
 def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
-    """Returns the probe with the log-probabilities and the share of the files in `folder`."""
+    """Returns the probe with the log-probabilities and the kept fraction of the files in `folder`."""
     probe = trained.probe
-    section = ModelConfig(path=str(folder), trust_remote_code=trained.trust_remote_code)
-    scores = not trained.causal.can_generate()
+    config = ModelConfig(path=str(folder), trust_remote_code=trained.trust_remote_code)
+    scores = not trained.model.can_generate()
     model = None
     with warn_if_unreadable(target):
-        model = load_memory_mapped(section, folder.parent, scores=scores)
+        model = load_memory_mapped(config, folder.parent, scores=scores)
         stored = model.state_dict()
-        shares = measure_weight_fractions(trained.base, trained.weights(), [lambda name, _: stored[name]])
-        probe = replace(probe, kept_ratio=shares[0] if shares else None)
+        fractions = measure_weight_fractions(trained.base, trained.weights(), [lambda name, _: stored[name]])
+        probe = replace(probe, kept_ratio=fractions[0] if fractions else None)
         if probe.prompts:
-            probe = _with_log_probs(probe, model)
+            probe = _add_log_probs(probe, model)
     if model is None:
-        _check_loadable(section, target, scores=scores)
+        _check_loadable(config, target, scores=scores)
     # A few weights can matter much, so the log-probabilities count where they show a loss beyond their noise.
-    share = measure_change_fraction(probe, probe.written, probe.base) if probe.written else None
-    if share and (probe.kept_ratio is None or share.value + 3 * share.error < probe.kept_ratio):
-        return replace(probe, kept_ratio=min(max(share.value, 0.0), 1.0))
+    fraction = measure_change_fraction(probe, probe.written, probe.base) if probe.written else None
+    if fraction and (probe.kept_ratio is None or fraction.value + 3 * fraction.error < probe.kept_ratio):
+        return replace(probe, kept_ratio=min(max(fraction.value, 0.0), 1.0))
     return probe
 
 
-def _check_loadable(section: ModelConfig, target: Path, *, scores: bool) -> None:
+def _check_loadable(config: ModelConfig, target: Path, *, scores: bool) -> None:
     """Raises ModelError if a written folder cannot be loaded even without its experts, which may not fit on the disk.
 
     The files are then moved next to `target`, because another program may be able to use them.
     """
     try:
-        load_memory_mapped(section, None, scores=scores)
+        load_memory_mapped(config, None, scores=scores)
     except Exception as error:  # each class reads its own files
         kept = target.with_name(f"{target.name}.unreadable")
         shutil.rmtree(kept, ignore_errors=True)
-        Path(section.path).rename(kept)
+        Path(config.path).rename(kept)
         problem = f"is not written, because transformers cannot load the new files: {first_line(error)}"
         raise ModelError(str(target), problem, f"They are in {kept}.") from None
 
 
-def _with_log_probs(probe: Probe, model: Any) -> Probe:
+def _add_log_probs(probe: Probe, model: "PreTrainedModel") -> Probe:
     written = compute_probe_log_probs(model, probe.prompts)
     rounded = compute_probe_log_probs(model, probe.prompts, round_outputs(model))
     return replace(probe, written=written, rounding=compute_rms_distance(rounded, written))
 
 
-def _with_adapter_log_probs(probe: Probe, adapted: Any) -> Probe:
+def _add_adapter_log_probs(probe: Probe, peft_model: "PeftModel") -> Probe:
     """Also measures `dtype_ratios`. An engine adds the result of an adapter to that of the base after it has rounded
     this, so it loses a small change as a merge does."""
-    probe = replace(probe, written=compute_probe_log_probs(adapted, probe.prompts))
-    shares = {}
+    probe = replace(probe, written=compute_probe_log_probs(peft_model, probe.prompts))
+    fractions = {}
     for name in ("bf16", "fp16"):
-        rounded = compute_probe_log_probs(adapted, probe.prompts, round_outputs(adapted, DTYPES[name]))
+        rounded = compute_probe_log_probs(peft_model, probe.prompts, round_outputs(peft_model, DTYPES[name]))
         if name == "bf16":
             probe = replace(probe, rounding=compute_rms_distance(rounded, probe.written))
-        share = measure_change_fraction(probe, rounded, probe.base)
-        if share is None or share.value + 2 * share.error >= MIN_KEPT_RATIO:
+        fraction = measure_change_fraction(probe, rounded, probe.base)
+        if fraction is None or fraction.value + 2 * fraction.error >= MIN_KEPT_RATIO:
             break
-        shares[name] = share.value if share.value > 0 else 0.0  # also for NaN after an overflow
-    if shares and _avoids_fp16(adapted.config):
-        shares["fp16"] = 0.0
-    return replace(probe, dtype_ratios=shares)
+        fractions[name] = fraction.value if fraction.value > 0 else 0.0  # also for NaN after an overflow
+    if fractions and _avoids_fp16(peft_model.config):
+        fractions["fp16"] = 0.0
+    return replace(probe, dtype_ratios=fractions)
 
 
-def _share_of_log_probs(probe: Probe) -> float | None:
-    """Returns the share in `probe.written`, but no more than the source has kept. None if noise hides it."""
-    share = measure_change_fraction(probe, probe.written, probe.base)
-    if share is None or not share.error <= _MAX_SHARE_ERROR:
+def _estimate_kept_fraction(probe: Probe) -> float | None:
+    """Returns the kept fraction in `probe.written`, at most that of the source. None if noise hides it."""
+    fraction = measure_change_fraction(probe, probe.written, probe.base)
+    if fraction is None or not fraction.error <= _MAX_FRACTION_ERROR:
         return None
-    return min(max(share.value, 0.0), 1.0 if probe.kept_ratio is None else probe.kept_ratio)
+    limit = 1.0 if probe.kept_ratio is None else probe.kept_ratio
+    return min(max(fraction.value, 0.0), limit)
 
 
-def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
-    change = compute_rms_distance(probe.trained, probe.base) if probe.written else 0.0
-    error = compute_rms_distance(probe.written, probe.trained) if probe.written else 0.0
+def _log_kept_fraction(name: str, probe: Probe, remedy: str = "") -> None:
+    change = 0.0
+    error = 0.0
+    if probe.written:
+        change = compute_rms_distance(probe.trained, probe.base)
+        error = compute_rms_distance(probe.written, probe.trained)
     numbers = f"differs from the trainer by {error:.2g} nats per token, and the base by {change:.2g}"
     if probe.kept_ratio is None:
         details = f": it {numbers}" if probe.written else ""
-        logger.warning("%s: its share of the training's change cannot be measured%s.", name, details)
+        logger.warning("%s: its fraction of the training's change cannot be measured%s.", name, details)
     elif probe.kept_ratio < MIN_KEPT_RATIO:
         logger.warning("%s", f"{name} keeps only {_describe(probe.kept_ratio)}. {remedy}".strip())
     else:
@@ -282,5 +305,5 @@ def _log_share(name: str, probe: Probe, remedy: str = "") -> None:
         logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will refuse it.", name, numbers)
 
 
-def _describe(share: float) -> str:
-    return f"{format_percent(share)} of the training's change"
+def _describe(fraction: float) -> str:
+    return f"{format_percent(fraction)} of the training's change"

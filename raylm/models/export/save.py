@@ -7,7 +7,7 @@ import copy
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -15,15 +15,19 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.folder import write_model_folder
-from raylm.models.generation_config import DEFAULT_SAMPLING, has_sampling
+from raylm.models.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
 from raylm.models.load import load_model_config, read_stored_dtype
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
 
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
 
 def export_model(
-    model: Any,
-    tokenizer: Any,
+    model: "PreTrainedModel",
+    tokenizer: "PreTrainedTokenizerBase",
     target: Path,
     *,
     dtype: torch.dtype,
@@ -32,9 +36,12 @@ def export_model(
 ) -> None:
     """Writes a model with its tokenizer and generation settings.
 
-    end_tokens: control tokens that end answers in training. Generation stops at them and at those of the base model. If
-    the base has no sampling settings, the export gets DEFAULT_SAMPLING. weights: replace those of the model, see
-    write_model. Raises ModelError if a weight becomes infinite in `dtype`.
+    If the base model has no sampling settings, the export gets DEFAULT_SAMPLING.
+
+    end_tokens: special tokens that end assistant turns in training. Generation stops at them and at those of the base.
+    weights: replace those of the model, see `write_model`.
+
+    Raises ModelError if a weight becomes infinite in `dtype`.
     """
     _set_for_inference(model, tokenizer, end_tokens)
     with write_model_folder(target, model.config) as scratch:
@@ -42,39 +49,42 @@ def export_model(
         save_tokenizer(tokenizer, model, scratch)
 
 
-def _set_for_inference(model: Any, tokenizer: Any, end_tokens: Sequence[str]) -> None:
+def _set_for_inference(
+    model: "PreTrainedModel", tokenizer: "PreTrainedTokenizerBase", end_tokens: Sequence[str]
+) -> None:
     """Sets the configuration and the generation settings of an export. For the arguments, see export_model."""
     model.config.use_cache = True
     if model.can_generate():
-        settings = copy.deepcopy(model.generation_config)
-        if not has_sampling(settings):
-            settings.update(**DEFAULT_SAMPLING)
-        settings.eos_token_id = _end_token_ids(tokenizer, model, end_tokens)
-        model.generation_config = settings
+        generation_config = copy.deepcopy(model.generation_config)
+        if not has_sampling(generation_config):
+            generation_config.update(**DEFAULT_SAMPLING)
+        generation_config.eos_token_id = _collect_end_token_ids(tokenizer, model, end_tokens)
+        model.generation_config = generation_config
     else:  # a reward model: transformers needs this id to find the last token of a padded sequence
-        model.config.pad_token_id = _padding_of_scores(tokenizer)
+        model.config.pad_token_id = _choose_reward_pad_token_id(tokenizer)
 
 
-def export_adapter(peft_model: Any, tokenizer: Any, target: Path) -> None:
+def export_adapter(peft_model: "PeftModel", tokenizer: "PreTrainedTokenizerBase", target: Path) -> None:
     """Writes a PEFT adapter with the tokenizer of its training."""
     with write_model_folder(target) as scratch:
-        # New rows are part of the adapter. With the default, PEFT would look up the base model on the hub.
+        # New tokens are part of the adapter. By default, PEFT would look up the base model on the hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
         (scratch / "README.md").unlink()  # an empty model card
         save_tokenizer(tokenizer, peft_model.get_base_model(), scratch)
 
 
-def save_tokenizer(tokenizer: Any, causal: Any, folder: Path) -> None:
-    """Writes a tokenizer, and the processor of a vision-language model: `causal`, as it was loaded."""
+def save_tokenizer(tokenizer: "PreTrainedTokenizerBase", model: "PreTrainedModel", folder: Path) -> None:
+    """Writes a tokenizer, and the processor of a vision-language model, from where `model` was loaded."""
     tokenizer.save_pretrained(folder)
-    if accepts_images(causal.config):
-        copy_processor(causal.name_or_path, getattr(causal.config, "_commit_hash", None), folder)
+    if accepts_images(model.config):
+        copy_processor(model.name_or_path, getattr(model.config, "_commit_hash", None), folder)
 
 
-def check_savable(name: str, *writers: Callable[[Path], Any]) -> None:
+def check_savable(name: str, *writers: Callable[[Path], tuple[str, ...] | None]) -> None:
     """Raises ModelError if a configuration or tokenizer can be loaded but not saved.
 
-    name: the model, for the message. writers: methods `save_pretrained` to test.
+    name: the model, for the message.
+    writers: the `save_pretrained` methods to test.
     """
     with tempfile.TemporaryDirectory() as folder:
         for write in writers:
@@ -85,29 +95,33 @@ def check_savable(name: str, *writers: Callable[[Path], Any]) -> None:
                 raise ModelError(name, problem, "Correct the file in the model's folder.") from None
 
 
-def resolve_export_dtype(name: str, section: ModelConfig, *, scores: bool = False) -> torch.dtype:
+def resolve_export_dtype(name: str, config: ModelConfig, *, scores: bool = False) -> torch.dtype:
     """Returns the data type for `export.dtype`. `auto`: that of the base model. scores: it is for a reward model."""
     if name != "auto":
         return DTYPES[name]
     if scores:  # rounding to bf16 would change scores noticeably
         return torch.float32
-    configured = load_model_config(section).dtype  # GPT-2 and other old models have none
-    return configured if isinstance(configured, torch.dtype) else read_stored_dtype(section)
+    configured = load_model_config(config).dtype  # GPT-2 and other old models have none
+    return configured if isinstance(configured, torch.dtype) else read_stored_dtype(config)
 
 
-def _padding_of_scores(tokenizer: Any) -> int | None:
+def _choose_reward_pad_token_id(tokenizer: "PreTrainedTokenizerBase") -> int | None:
     """Returns the id of the padding token, or None if conversations end with it. In that case, transformers would use
     the score of an earlier token. Without the id, it raises an error for padded sequences."""
     chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
-    text = tokenizer.apply_chat_template(chat, tokenize=False) if tokenizer.chat_template else f"a{tokenizer.eos_token}"
+    text = f"a{tokenizer.eos_token}"
+    if tokenizer.chat_template:
+        text = tokenizer.apply_chat_template(chat, tokenize=False)
     last = tokenizer(text, add_special_tokens=False)["input_ids"][-1]
     return None if last == tokenizer.pad_token_id else tokenizer.pad_token_id
 
 
-def _end_token_ids(tokenizer: Any, model: Any, end_tokens: Sequence[str]) -> list[int]:
+def _collect_end_token_ids(
+    tokenizer: "PreTrainedTokenizerBase", model: "PreTrainedModel", end_tokens: Sequence[str]
+) -> list[int]:
     ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in end_tokens]
-    for known in (model.generation_config.eos_token_id, model.config.get_text_config().eos_token_id):
-        ids += known if isinstance(known, list) else [] if known is None else [known]
+    ids += list_eos_token_ids(model.generation_config.eos_token_id)
+    ids += list_eos_token_ids(model.config.get_text_config().eos_token_id)
     return list(dict.fromkeys(ids))
 
 

@@ -4,14 +4,19 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from raylm.errors import ModelError
 from raylm.models.folder import hide_progress_bars, read_json
 from raylm.models.structure import get_decoder_blocks, unwrap_model
+
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from peft.tuners.tuners_utils import BaseTunerLayer
+    from transformers import PreTrainedModel
 
 MIN_SHARD_BYTES = 50 * 2**20
 MAX_SHARD_BYTES = 5 * 2**30
@@ -38,10 +43,10 @@ def read_stored_shapes(folder: Path) -> dict[str, list[int]]:
     return shapes
 
 
-def map_weights_to_keys(model: Any, keys: Iterable[str]) -> dict[str, str]:
+def map_weights_to_keys(model: "PreTrainedModel", keys: Iterable[str]) -> dict[str, str]:
     """Returns for the weights of a loaded model their names in its files, which transformers can have renamed.
 
-    keys: all names in the files. Omits weights that the files lack, and those that transformers has split or joined.
+    keys: all names in the files. Omits weights that the files lack, and those that transformers has split or fused.
     """
     from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
 
@@ -59,16 +64,20 @@ def map_weights_to_keys(model: Any, keys: Iterable[str]) -> dict[str, str]:
     return keys_by_name
 
 
-def write_model(model: Any, weights: Iterable[tuple[str, Tensor]], folder: Path, dtype: torch.dtype) -> None:
-    """Writes a model as transformers does, with other weights than its own, cast to `dtype`. weights: see
-    `convert_to_stored_tensors`."""
-    causal = unwrap_model(model)
-    size = sum(parameter.numel() for parameter in causal.parameters()) * dtype.itemsize
+def write_model(
+    model: "PreTrainedModel | PeftModel", weights: Iterable[tuple[str, Tensor]], folder: Path, dtype: torch.dtype
+) -> None:
+    """Writes a model as transformers does, with other weights than its own, cast to `dtype`.
+
+    weights: see `convert_to_stored_tensors`.
+    """
+    unwrapped = unwrap_model(model)
+    size = sum(parameter.numel() for parameter in unwrapped.parameters()) * dtype.itemsize
     # Before the weights, because it deletes all files of weights that it does not write itself.
     with hide_progress_bars():
-        causal.save_pretrained(folder, state_dict={})
-    causal.config.dtype = dtype  # save_pretrained has written the data type of the weights in memory
-    causal.config.save_pretrained(folder)
+        unwrapped.save_pretrained(folder, state_dict={})
+    unwrapped.config.dtype = dtype  # save_pretrained has written the data type of the weights in memory
+    unwrapped.config.save_pretrained(folder)
     write_shards(convert_to_stored_tensors(model, weights, dtype), folder, num_bytes=size)
 
 
@@ -82,14 +91,14 @@ def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, *, num_byt
     limit = choose_shard_bytes(num_bytes)
     folder.mkdir(parents=True, exist_ok=True)
     shards: list[list[str]] = []
-    for shard in _groups_of(tensors, limit):
+    for shard in _group_into_shards(tensors, limit):
         save_file(shard, folder / f"part-{len(shards)}", metadata={"format": "pt"})
         shards.append(list(shard))
-    names = [f"model-{number + 1:05}-of-{len(shards):05}.safetensors" for number in range(len(shards))]
+    names = [f"model-{shard_index + 1:05}-of-{len(shards):05}.safetensors" for shard_index in range(len(shards))]
     if len(shards) == 1:
         names = ["model.safetensors"]
-    for number, name in enumerate(names):
-        (folder / f"part-{number}").rename(folder / name)
+    for shard_index, name in enumerate(names):
+        (folder / f"part-{shard_index}").rename(folder / name)
     if len(shards) > 1:
         total = sum((folder / name).stat().st_size for name in names)
         files = {tensor: name for name, shard in zip(names, shards, strict=True) for tensor in shard}
@@ -102,10 +111,10 @@ def choose_shard_bytes(num_bytes: int) -> int:
     return min(MAX_SHARD_BYTES, max(MIN_SHARD_BYTES, num_bytes // NUM_SHARDS))
 
 
-def _groups_of(tensors: Iterable[tuple[str, Tensor]], limit: int) -> Iterator[dict[str, Tensor]]:
+def _group_into_shards(tensors: Iterable[tuple[str, Tensor]], limit: int) -> Iterator[dict[str, Tensor]]:
     shard: dict[str, Tensor] = {}
     for name, tensor in tensors:
-        if shard and sum(one.nbytes for one in shard.values()) + tensor.nbytes > limit:
+        if shard and sum(member.nbytes for member in shard.values()) + tensor.nbytes > limit:
             yield shard
             shard = {}
         shard[name] = tensor.contiguous()
@@ -113,54 +122,60 @@ def _groups_of(tensors: Iterable[tuple[str, Tensor]], limit: int) -> Iterator[di
 
 
 def convert_to_stored_tensors(
-    model: Any, weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype
+    model: "PreTrainedModel | PeftModel", weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype
 ) -> Iterator[tuple[str, Tensor]]:
     """Converts weights to the names and shapes in the files of the model, and to `dtype`.
 
-    transformers joins the experts of some models when it loads them. They are split again, one decoder block at a time.
+    transformers fuses the experts of some models when it loads them. They are split again, one decoder block at a time.
     weights: with the names of the modules, and the weights of a block in sequence. Raises ModelError if a weight
     becomes infinite in `dtype`.
     """
     from transformers.core_model_loading import revert_weight_conversion
 
-    causal = unwrap_model(model)
+    unwrapped = unwrap_model(model)
     blocks = get_decoder_blocks(model)
-    prefix = next(name for name, module in causal.named_modules() if module is blocks)
-    part: dict[str, Tensor] = {}
-    current = ""
+    prefix = next(name for name, module in unwrapped.named_modules() if module is blocks)
+    block_weights: dict[str, Tensor] = {}
+    current_block = ""
     for name, tensor in weights:
-        block = name.removeprefix(f"{prefix}.").split(".")[0] if name.startswith(f"{prefix}.") else name
-        if part and block != current:
-            yield from revert_weight_conversion(causal, part).items()
-            part = {}
-        current = block
-        part[name] = tensor.detach().to(dtype) if tensor.is_floating_point() else tensor
+        block = name  # a weight outside the decoder blocks is converted alone
+        if name.startswith(f"{prefix}."):
+            block = name.removeprefix(f"{prefix}.").split(".")[0]
+        if block_weights and block != current_block:
+            yield from revert_weight_conversion(unwrapped, block_weights).items()
+            block_weights = {}
+        current_block = block
+        block_weights[name] = tensor.detach().to(dtype) if tensor.is_floating_point() else tensor
         # The extreme values show it 20 times faster than torch.isfinite(...).all().
-        if part[name].is_floating_point() and not all(map(torch.isfinite, torch.aminmax(part[name]))):
+        if block_weights[name].is_floating_point() and not all(map(torch.isfinite, torch.aminmax(block_weights[name]))):
             raise ModelError(name, f"has values that are too large for {dtype}.", "Set export.dtype=fp32 or bf16.")
-    yield from revert_weight_conversion(causal, part).items()
+    yield from revert_weight_conversion(unwrapped, block_weights).items()
 
 
-def iterate_merged_tensors(adapted: Any) -> Iterator[tuple[str, Tensor]]:
-    """Merges the adapters and the trained rows of tokens of a PEFT model, and yields one weight at a time.
+def iterate_merged_tensors(peft_model: "PeftModel") -> Iterator[tuple[str, Tensor]]:
+    """Merges the adapters and the trainable tokens of a PEFT model, and yields one weight at a time.
 
     Names are those of the base model. Modules in `modules_to_save` replace those of the base.
     """
     from peft.tuners.tuners_utils import BaseTunerLayer
 
-    causal = unwrap_model(adapted)
-    layers: dict[int, list[Any]] = {}
-    for module in causal.modules():
+    unwrapped = unwrap_model(peft_model)
+    layers: dict[int, list[BaseTunerLayer]] = {}
+    for module in unwrapped.modules():
         if isinstance(module, BaseTunerLayer):
             layers.setdefault(id(module.get_base_layer().weight), []).append(module)
-    added = re.compile(rf"base_layer\.|token_adapter\.|modules_to_save\.{adapted.active_adapter}\.")
-    for name, tensor in iterate_unique_tensors(causal):
-        if not re.search(r"\.(lora_|trainable_tokens_|original_module\.)", name):
-            yield added.sub("", name), _merge(tensor, layers[id(tensor)]) if id(tensor) in layers else tensor
+    peft_infix = re.compile(rf"base_layer\.|token_adapter\.|modules_to_save\.{peft_model.active_adapter}\.")
+    for name, tensor in iterate_unique_tensors(unwrapped):
+        if re.search(r"\.(lora_|trainable_tokens_|original_module\.)", name):
+            continue
+        if id(tensor) in layers:
+            yield peft_infix.sub("", name), _merge(tensor, layers[id(tensor)])
+        else:
+            yield peft_infix.sub("", name), tensor
 
 
 @torch.no_grad()
-def _merge(weight: Tensor, layers: Iterable[Any]) -> Tensor:
+def _merge(weight: Tensor, layers: Iterable["BaseTunerLayer"]) -> Tensor:
     """Returns a weight with the changes of PEFT layers, in fp32. Does not change the model."""
     stored = weight.data
     weight.data = stored.to(torch.float32, copy=True)
@@ -172,10 +187,10 @@ def _merge(weight: Tensor, layers: Iterable[Any]) -> Tensor:
     return merged
 
 
-def iterate_unique_tensors(causal: Any) -> Iterator[tuple[str, Tensor]]:
+def iterate_unique_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """Yields the weights and saved buffers of a model. Tied weights are yielded only once."""
     seen: set[int] = set()
-    for name, tensor in causal.state_dict(keep_vars=True).items():
+    for name, tensor in model.state_dict(keep_vars=True).items():
         if id(tensor) not in seen:
             seen.add(id(tensor))
             yield name, tensor

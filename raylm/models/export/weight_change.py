@@ -1,8 +1,8 @@
-"""Measures in the weights which share of a training's change remains after rounding.
+"""Measures in the weights which fraction of a training's change remains after rounding.
 
-The share of a tensor is the projection of its remaining change on its trained change, so random errors add nothing to
-it. Tensors count by their number of changed elements, so a few large changes, such as the rows of new tokens, cannot
-hide the loss of many small ones. Unlike log-probabilities, this measure does not depend on prompts.
+The fraction of a tensor is the projection of its remaining change on its trained change, so random errors add nothing
+to it. Tensors count by their number of changed elements, so a few large changes, such as the embeddings of new tokens,
+cannot hide the loss of many small ones. Unlike log-probabilities, this measure does not depend on prompts.
 """
 
 import math
@@ -13,34 +13,34 @@ from torch import Tensor
 
 _CHUNK_ELEMENTS = 2**20
 
-Version = Callable[[str, Tensor], Tensor]
+StoredVersion = Callable[[str, Tensor], Tensor]
 """Returns a stored version of a trained weight, from its name and its values."""
 
 
 @torch.no_grad()
 def measure_weight_fractions(
-    base: Mapping[str, Tensor], trained: Iterable[tuple[str, Tensor]], versions: Sequence[Version]
+    base: Mapping[str, Tensor], trained: Iterable[tuple[str, Tensor]], versions: Sequence[StoredVersion]
 ) -> list[float] | None:
-    """Returns the share of the change from `base` to `trained` that each version keeps, from 0 to 1.
+    """Returns the fraction of the change from `base` to `trained` that each version keeps, from 0 to 1.
 
-    Returns None if no weight has changed. Weights and rows that the base lacks are not counted.
+    Returns None if no weight has changed. Weights and tokens that the base model lacks are not counted.
     """
     totals = [0.0] * len(versions)
     total_changed = 0
     for name, weight in trained:
         if name not in base or not weight.is_floating_point():
             continue
-        for number, version in enumerate(versions):
-            share, num_changed = _share_of_tensor(base[name], weight, version(name, weight))
-            totals[number] += share * num_changed
+        for index, version in enumerate(versions):
+            fraction, num_changed = _measure_tensor_fraction(base[name], weight, version(name, weight))
+            totals[index] += fraction * num_changed
         total_changed += num_changed
     if not total_changed:
         return None
     return [min(max(total / total_changed, 0.0), 1.0) if math.isfinite(total) else 0.0 for total in totals]
 
 
-def _share_of_tensor(base: Tensor, trained: Tensor, stored: Tensor) -> tuple[float, int]:
-    """Returns the share, and the number of changed elements."""
+def _measure_tensor_fraction(base: Tensor, trained: Tensor, stored: Tensor) -> tuple[float, int]:
+    """Returns the kept fraction of one tensor's change, and the number of changed elements."""
     size = min(base.numel(), trained.numel())
     chunks = (tensor.flatten()[:size].split(_CHUNK_ELEMENTS) for tensor in (base, trained, stored))
     kept = 0.0

@@ -38,7 +38,7 @@ _PLAIN_INITS = ("gaussian", "eva", "orthogonal", "mica", "lora_ga")
 _FEATURES = {
     "use_dora": "uses DoRA",
     "modules_to_save": "contains full modules (modules_to_save)",
-    "trainable_token_indices": "contains rows of new tokens (trainable_token_indices)",
+    "trainable_token_indices": "contains embeddings of new tokens (trainable_token_indices)",
     "lora_bias": "has biases (lora_bias)",
     "alora_invocation_tokens": "is an activated LoRA (alora_invocation_tokens)",
     "layer_replication": "replicates layers (layer_replication)",
@@ -122,49 +122,52 @@ def check_adapter_folder(folder: str, model: str) -> int:
     return check_servable(config, shapes, folder, linear=read_linear_shapes(model))
 
 
-def adopt_adapter_settings(section: LoraConfig) -> LoraConfig:
-    """Replaces the settings of section `lora` by those of the adapter that training continues.
+def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
+    """Replaces the `lora` settings by those of the adapter that training continues.
 
     Raises ModelError if raylm cannot train the adapter, or if a setting contradicts it.
     """
-    assert section.adapter is not None
-    folder = Path(section.adapter).expanduser().resolve()
-    where = f"lora.adapter={section.adapter}"
-    config, shapes = read_adapter(folder, where)
-    _check_trainable(config, shapes, where)
-    adapted = {
-        match[1] for name in shapes if (match := re.search(r"([^.]+)\.lora_(?:embedding_)?A(?:\.weight)?$", name))
-    }
+    assert config.adapter is not None
+    folder = Path(config.adapter).expanduser().resolve()
+    where = f"lora.adapter={config.adapter}"
+    adapter_config, shapes = read_adapter(folder, where)
+    _check_trainable(adapter_config, shapes, where)
+    matches = (re.search(r"([^.]+)\.lora_(?:embedding_)?A(?:\.weight)?$", name) for name in shapes)
+    adapted = {match[1] for match in matches if match}
     settings = {
-        "rank": config["r"],
-        "alpha": config["lora_alpha"],
+        "rank": adapter_config["r"],
+        "alpha": adapter_config["lora_alpha"],
         "target_modules": tuple(sorted(adapted)),
-        **{key: config.get(key) or False for key in ("use_rslora", "use_dora")},
-        **{key: config.get(key) or {} for key in ("rank_pattern", "alpha_pattern")},
+        **{key: adapter_config.get(key) or False for key in ("use_rslora", "use_dora")},
+        **{key: adapter_config.get(key) or {} for key in ("rank_pattern", "alpha_pattern")},
         # For reward models, PEFT always trains the score head and lists its possible names.
-        "modules_to_save": tuple(sorted({*(config.get("modules_to_save") or ())} - {"score", "classifier"})),
-        **({"trainable_tokens": True} if config.get("trainable_token_indices") else {}),
+        "modules_to_save": tuple(sorted({*(adapter_config.get("modules_to_save") or ())} - {"score", "classifier"})),
     }
-    listed = config.get("trainable_token_indices") or {}  # a list for the embedding, or a list for each layer
-    trained_rows = set(listed) if isinstance(listed, list) else set().union(*listed.values())
-    if not trained_rows.issuperset(section.trainable_token_indices):
-        problem = f"{where} does not contain these rows."
+    if adapter_config.get("trainable_token_indices"):
+        settings["trainable_tokens"] = True
+    listed = adapter_config.get("trainable_token_indices") or {}  # a list for the embedding, or a list for each layer
+    trained_token_ids = set(listed) if isinstance(listed, list) else set().union(*listed.values())
+    if not trained_token_ids.issuperset(config.trainable_token_indices):
+        problem = f"{where} does not contain these tokens."
         remedy = "Merge the adapter with raylm adapter merge, set model.path to the result, and remove lora.adapter."
         raise ModelError("lora.trainable_token_indices", problem, remedy)
-    for key in sorted(section.model_fields_set & settings.keys()):
-        value = getattr(section, key)
-        if (tuple(sorted(value)) if isinstance(value, tuple) else value) != settings[key]:
+    for key in sorted(config.model_fields_set & settings.keys()):
+        value = getattr(config, key)
+        comparable = tuple(sorted(value)) if isinstance(value, tuple) else value
+        if comparable != settings[key]:
             shown = list(settings[key]) if isinstance(settings[key], tuple) else settings[key]
             raise ModelError(f"lora.{key}", f"{value} contradicts {where}, which has {shown}.", "Remove the setting.")
-    if "dropout" not in section.model_fields_set:
-        settings["dropout"] = config.get("lora_dropout") or 0.0
-    return section.model_copy(update={**settings, "adapter": str(folder)})
+    if "dropout" not in config.model_fields_set:
+        settings["dropout"] = adapter_config.get("lora_dropout") or 0.0
+    return config.model_copy(update={**settings, "adapter": str(folder)})
 
 
 def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str) -> None:
     parts = ("lora_", "trainable_tokens", *(config.get("modules_to_save") or ()))
     base = next((name for name in names if not any(part in name for part in parts)), None)
-    problem = _extra(config, ignored=_TRAINABLE) or (f"contains a weight of the base ({base})" if base else "")
+    problem = _describe_extra_feature(config, ignored=_TRAINABLE)
+    if base and not problem:
+        problem = f"contains a weight of the base ({base})"
     if problem:
         remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL) and train a new adapter on the result."
         raise ModelError(where, f"{problem}, which raylm does not train.", remedy)
@@ -189,19 +192,19 @@ def check_servable(
 ) -> int:
     """Checks that vLLM can serve an adapter. Returns its rank. Raises ModelError.
 
-    linear: result of `read_linear_shapes` for the base. None: names and shapes are not checked, with a warning.
-    max_rank: limit of the running server, or None.
+    linear: result of `read_linear_shapes` for the base model. None: names and shapes are not checked, with a warning.
+    max_rank: `max_lora_rank` of the running server, or None.
     """
     _check_features(config, where)
-    found = _pairs(tensors, where)
-    pairs = {name: pair for name, pair in found.items() if not _VISION.search(name)} or found
-    if len(pairs) < len(found):  # text-only training with PEFT also adds them, and does not change them
+    all_pairs = _pair_matrices(tensors, where)
+    pairs = {name: pair for name, pair in all_pairs.items() if not _VISION.search(name)} or all_pairs
+    if len(pairs) < len(all_pairs):  # text-only training with PEFT also adds them, and does not change them
         logger.warning("%s: vLLM ignores its part for the vision tower. If it was trained on images, merge it.", where)
     rank = max(_check_module(config, name, pair, where, linear) for name, pair in pairs.items())
     if linear is None:
         logger.warning(
             "%s: its names and shapes are not checked, because the linear modules of the base are unknown, as for a "
-            "model with its own code. vLLM ignores modules that the base lacks, so test the answers of this adapter.",
+            "model with its own code. vLLM ignores modules that the base lacks, so test this adapter's output.",
             where,
         )
     warn_about_layers(pairs, linear or (), where)
@@ -260,32 +263,32 @@ def read_linear_shapes(model: str) -> dict[str, Shape] | None:
     from raylm.models.vision import build_non_decoder_pattern
 
     try:
-        built = build_meta_model(ModelConfig(path=model))
+        meta_model = build_meta_model(ModelConfig(path=model))
     except (ModelError, OSError, ValueError, ImportError, RuntimeError, KeyError, TypeError, AttributeError):
         return None
-    head = built.get_output_embeddings()
-    outside = build_non_decoder_pattern(built)
+    head = meta_model.get_output_embeddings()
+    outside = build_non_decoder_pattern(meta_model)
     weights = {
         f"{name}.weight": module.weight
-        for name, module in built.named_modules()
+        for name, module in meta_model.named_modules()
         if isinstance(module, torch.nn.Linear) and module is not head and not (outside and re.match(outside, name))
     }
     if outside:
-        weights |= revert_weight_conversion(built, weights)
-    joined_experts = {name: weight for name, weight in built.named_parameters() if ".experts." in name}
-    for name, weight in revert_weight_conversion(built, joined_experts).items():
+        weights |= revert_weight_conversion(meta_model, weights)
+    fused_experts = {name: weight for name, weight in meta_model.named_parameters() if ".experts." in name}
+    for name, weight in revert_weight_conversion(meta_model, fused_experts).items():
         if name.endswith(".weight") and weight.ndim == 2:
             weights[name] = weight
     return {name.removesuffix(".weight"): tuple(weight.shape) for name, weight in weights.items()} or None
 
 
 def _check_features(config: Mapping[str, Any], where: str) -> None:
-    if problem := _extra(config):
+    if problem := _describe_extra_feature(config):
         remedy = "It cannot be merged either: run it with PEFT." if any(map(config.get, _UNMERGEABLE)) else _MERGE
         raise ModelError(where, f"{problem}, which vLLM does not serve.", remedy)
 
 
-def _extra(config: Mapping[str, Any], *, ignored: tuple[str, ...] = ()) -> str:
+def _describe_extra_feature(config: Mapping[str, Any], *, ignored: tuple[str, ...] = ()) -> str:
     """Describes a feature that plain LoRA does not have, such as `uses DoRA`. Returns an empty string for plain
     LoRA."""
     init = config.get("init_lora_weights", True)
@@ -298,7 +301,7 @@ def _extra(config: Mapping[str, Any], *, ignored: tuple[str, ...] = ()) -> str:
     return next((text for key, text in _FEATURES.items() if config.get(key) and key not in ignored), "")
 
 
-def _pairs(tensors: Mapping[str, Shape], where: str) -> dict[str, dict[str, Shape]]:
+def _pair_matrices(tensors: Mapping[str, Shape], where: str) -> dict[str, dict[str, Shape]]:
     """Returns the shapes of the two matrices of each module: name -> {"A": shape, "B": shape}."""
     pairs: dict[str, dict[str, Shape]] = {}
     for name, shape in tensors.items():
@@ -322,15 +325,15 @@ def _check_module(
     linear: Mapping[str, Shape] | None,
 ) -> int:
     """Checks the two matrices of a module. Returns their rank."""
-    first = pair["A"]
-    second = pair["B"]
-    rank = _rank_of(config, name)
-    if len(first) != 2 or len(second) != 2 or math.prod((*first, *second)) == 0:
-        raise ModelError(where, f"the matrices of {name} have the shapes {first} and {second}.", _COPY)
-    if first[0] != second[1] or first[0] != rank:
+    a_shape = pair["A"]
+    b_shape = pair["B"]
+    rank = _get_module_rank(config, name)
+    if len(a_shape) != 2 or len(b_shape) != 2 or math.prod((*a_shape, *b_shape)) == 0:
+        raise ModelError(where, f"the matrices of {name} have the shapes {a_shape} and {b_shape}.", _COPY)
+    if rank is None or a_shape[0] != b_shape[1] or a_shape[0] != rank:
         raise ModelError(
             where,
-            f"the matrices of {name} have the ranks {first[0]} and {second[1]}, but {CONFIG_FILE} says {rank}.",
+            f"the matrices of {name} have the ranks {a_shape[0]} and {b_shape[1]}, but {CONFIG_FILE} says {rank}.",
             _COPY,
         )
     if linear is None and not name.endswith("lm_head"):
@@ -341,16 +344,16 @@ def _check_module(
             f"adapts {name}, which is not a linear module of the base, or is its output layer.",
             f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')}). {_MERGE}",
         )
-    if linear[name] != (second[0], first[1]):
+    if linear[name] != (b_shape[0], a_shape[1]):
         raise ModelError(
             where,
-            f"is for a {name} of {second[0]} x {first[1]}, but the base has {linear[name][0]} x {linear[name][1]}.",
+            f"is for a {name} of {b_shape[0]} x {a_shape[1]}, but the base has {linear[name][0]} x {linear[name][1]}.",
             f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')}).",
         )
     return rank
 
 
-def _rank_of(config: Mapping[str, Any], name: str) -> Any:
+def _get_module_rank(config: Mapping[str, Any], name: str) -> int | None:
     """Returns the rank of a module by PEFT's rule: the first key of rank_pattern that matches the end of its name, else
     `r`."""
     for pattern, rank in (config.get("rank_pattern") or {}).items():

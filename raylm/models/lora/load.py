@@ -1,4 +1,4 @@
-"""Loads adapters, saved by raylm or by plain PEFT, into their base model.
+"""Loads adapters, saved by raylm or by plain PEFT, into their base model, and merges them.
 
 PEFT ignores tensors whose names match no module, and initializes missing ones. An adapter with other names, for example
 from a compiled model, would then have no effect. So raylm raises an error for unused and for missing tensors.
@@ -7,7 +7,7 @@ from a compiled model, would then have no effect. So raylm raises an error for u
 import logging
 import warnings
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -20,6 +20,10 @@ from raylm.models.lora.apply import list_embedding_layers, untie_adapted
 from raylm.models.lora.files import CONFIG_FILE, check_not_merged, read_adapter, warn_about_layers
 from raylm.models.vocabulary import NEW_TOKENS_KEY, get_new_token_ids
 
+if TYPE_CHECKING:
+    from peft import PeftConfig, PeftModel
+    from transformers import PreTrainedModel
+
 logger = logging.getLogger(__name__)
 
 _PROBE_TOKENS = 16
@@ -29,7 +33,7 @@ _TOLERANCE = 1e-3
 _UNMERGED = "Use the adapter without merging it."
 
 
-def read_peft_config(folder: Path) -> Any:
+def read_peft_config(folder: Path) -> "PeftConfig":
     """Reads the PEFT configuration of an adapter folder. Raises ModelError if it or the safetensors file is missing."""
     from peft import PeftConfig
 
@@ -40,7 +44,9 @@ def read_peft_config(folder: Path) -> Any:
         raise ModelError(str(folder), f"{CONFIG_FILE} is not valid: {first_line(error)}") from None
 
 
-def load_peft_adapter(model: Any, folder: Path, peft_config: Any, *, trainable: bool = False) -> Any:
+def load_peft_adapter(
+    model: "PreTrainedModel", folder: Path, peft_config: "PeftConfig", *, trainable: bool = False
+) -> "PeftModel":
     """Loads an adapter into a model. Returns the PEFT model. On the meta device, checks only names and shapes.
 
     Raises ModelError if a tensor of the adapter matches no module of the model, or one is missing.
@@ -54,8 +60,8 @@ def load_peft_adapter(model: Any, folder: Path, peft_config: Any, *, trainable: 
     try:
         with warnings.catch_warnings():  # of tied layers, another path of the base, and copies to the meta device
             warnings.simplefilter("ignore")
-            adapted = get_peft_model(model, peft_config)
-            loaded = adapted.load_adapter(str(folder), "default", is_trainable=trainable, torch_device="cpu")
+            peft_model = get_peft_model(model, peft_config)
+            loaded = peft_model.load_adapter(str(folder), "default", is_trainable=trainable, torch_device="cpu")
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         problem = f"does not fit {name}: {' '.join(str(error).split())[:200]}"
         raise ModelError(str(folder), problem, "Give the base model it was trained on.") from None
@@ -65,81 +71,89 @@ def load_peft_adapter(model: Any, folder: Path, peft_config: Any, *, trainable: 
         raise ModelError(str(folder), problem, "Give the base model it was trained on, or rename the tensors.")
     if loaded.missing_keys:
         raise ModelError(str(folder), f"lacks {loaded.missing_keys[0]}, which its {CONFIG_FILE} asks for.")
-    modules = dict(adapted.named_modules())
+    modules = dict(peft_model.named_modules())
     tuned = [name for name, module in modules.items() if isinstance(module, BaseTunerLayer)]
     warn_about_layers(tuned, [name for name, module in modules.items() if hasattr(module, "weight")], str(folder))
-    return adapted
+    return peft_model
 
 
-def continue_adapter(model: Any, section: LoraConfig) -> Any:
+def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel":
     """Loads the adapter of `lora.adapter` into a model. Only the parameters of the adapter require gradients.
 
     On the meta device, checks only names and shapes. Raises ModelError if the adapter belongs to another model.
     """
-    assert section.adapter is not None
-    folder = Path(section.adapter).expanduser()
+    assert config.adapter is not None
+    folder = Path(config.adapter).expanduser()
     peft_config = read_peft_config(folder)
-    is_scorer = model.get_output_embeddings() is None
-    if is_scorer != (peft_config.task_type == "SEQ_CLS"):
-        kinds = ("a language model", "a reward model")
+    is_reward_model = model.get_output_embeddings() is None
+    is_reward_adapter = peft_config.task_type == "SEQ_CLS"
+    if is_reward_model and not is_reward_adapter:
         raise ModelError(
             str(folder),
-            f"is an adapter of {kinds[not is_scorer]}, and the run trains {kinds[is_scorer]}.",
-            "Merge it with raylm adapter merge, set model.path to the result, and remove lora.adapter."
-            if is_scorer
-            else "Set objective.name=reward, or use another adapter.",
+            "is an adapter of a language model, and the run trains a reward model.",
+            "Merge it with raylm adapter merge, set model.path to the result, and remove lora.adapter.",
         )
-    peft_config.lora_dropout = section.dropout
-    rows = get_new_token_ids(model.config)
-    if rows and not peft_config.trainable_token_indices:
+    if is_reward_adapter and not is_reward_model:
+        raise ModelError(
+            str(folder),
+            "is an adapter of a reward model, and the run trains a language model.",
+            "Set objective.name=reward, or use another adapter.",
+        )
+    peft_config.lora_dropout = config.dropout
+    new_token_ids = get_new_token_ids(model.config)
+    if new_token_ids and not peft_config.trainable_token_indices:
         logger.warning(
-            "%s does not hold the %d tokens that are new to this model: they are not trained", folder, len(rows)
+            "%s does not contain the %d tokens that are new to this model: they are not trained",
+            folder,
+            len(new_token_ids),
         )
     return load_peft_adapter(model, folder, peft_config, trainable=True)
 
 
-def load_base_with_adapter(section: ModelConfig, folder: Path, *, num_tokens: int) -> Any:
+def load_base_with_adapter(config: ModelConfig, folder: Path, *, num_tokens: int) -> "PeftModel":
     """Loads a base model in fp32 on the CPU, and an adapter into it. Does not merge them.
 
     num_tokens: size of the tokenizer in the adapter folder, 0 if it has none. If the adapter was trained with another
-    number of embedding rows, the base is resized. Raises ModelError if the adapter lacks new rows, or belongs to
-    another model.
+    vocabulary size, the base model is resized.
+
+    Raises ModelError if the adapter lacks the embeddings of new tokens, or belongs to another model.
     """
     peft_config = read_peft_config(folder)
     if peft_config.is_prompt_learning:
         raise ModelError(str(folder), f"is of PEFT type {peft_config.peft_type.value}, which changes no weights.")
-    model = load_model(section, torch.device("cpu"), scores=peft_config.task_type == "SEQ_CLS")
-    num_rows = model.get_input_embeddings().weight.shape[0]
-    added = set(range(num_rows, num_tokens))
-    saved = _saved_rows(folder, list_embedding_layers(model))
+    model = load_model(config, torch.device("cpu"), scores=peft_config.task_type == "SEQ_CLS")
+    vocab_size = model.get_input_embeddings().weight.shape[0]
+    added = set(range(vocab_size, num_tokens))
+    saved_size = _read_saved_vocab_size(folder, list_embedding_layers(model))
     if (
         added
-        and not saved
-        and not all(added <= held for held in _trained_rows(peft_config, list_embedding_layers(model)))
+        and not saved_size
+        and not all(added <= trained for trained in _list_trained_token_ids(peft_config, list_embedding_layers(model)))
     ):
         raise ModelError(
             str(folder),
-            f"was trained with {num_tokens} tokens and does not hold the rows from {num_rows} on, which "
-            f"{section.path} lacks.",
+            f"was trained with {num_tokens} tokens and does not contain the tokens from {vocab_size} on, which "
+            f"{config.path} lacks.",
             "Use the extended model as the base.",
         )
-    if (rows := saved or max(num_rows, num_tokens)) != num_rows:
-        model.resize_token_embeddings(rows, mean_resizing=False)
+    new_size = saved_size or max(vocab_size, num_tokens)
+    if new_size != vocab_size:
+        model.resize_token_embeddings(new_size, mean_resizing=False)
     if added:
-        setattr(model.config, NEW_TOKENS_KEY, [num_rows, len(added)])
+        setattr(model.config, NEW_TOKENS_KEY, [vocab_size, len(added)])
     return load_peft_adapter(model, folder, peft_config)
 
 
 @torch.no_grad()
-def merge_and_verify(adapted: Any, name: str) -> Any:
+def merge_and_verify(peft_model: "PeftModel", name: str) -> "PreTrainedModel":
     """Merges an adapter into its base in place, and returns the model.
 
     Raises ModelError if its logits differ from those before merging. name: the adapter, for messages.
     """
-    expected = compute_sample_logits(adapted)
-    untie_adapted(adapted)
+    expected = compute_sample_logits(peft_model)
+    untie_adapted(peft_model)
     try:
-        model = adapted.merge_and_unload()
+        model = peft_model.merge_and_unload()
     except (RuntimeError, ValueError) as error:  # NotImplementedError is a RuntimeError
         raise ModelError(name, f"cannot be merged: {first_line(error)}", _UNMERGED) from None
     difference = float((compute_sample_logits(model) - expected).abs().max())
@@ -153,34 +167,32 @@ def merge_and_verify(adapted: Any, name: str) -> Any:
 
 
 @torch.no_grad()
-def compute_sample_logits(model: Any) -> torch.Tensor:
+def compute_sample_logits(model: "PreTrainedModel | PeftModel") -> torch.Tensor:
     """Returns the logits of a short sequence with tokens from the full range of the vocabulary, in fp32."""
-    num_rows = model.get_input_embeddings().weight.shape[0]
-    ids = torch.linspace(0, num_rows - 1, _PROBE_TOKENS).long()[None]
+    vocab_size = model.get_input_embeddings().weight.shape[0]
+    ids = torch.linspace(0, vocab_size - 1, _PROBE_TOKENS).long()[None]
     with run_in_fp32(model):
         logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits
     return logits.float()
 
 
-def _saved_rows(folder: Path, layers: list[str]) -> int | None:
-    """Returns the number of rows if an adapter has the full embedding and output layer, else None."""
+def _read_saved_vocab_size(folder: Path, layers: list[str]) -> int | None:
+    """Returns the vocabulary size if an adapter has the full embedding and output layer, else None."""
     _, shapes = read_adapter(folder, str(folder))
-    saved = [
-        next(
-            (
-                shape[0]
-                for name, shape in shapes.items()
-                if name.endswith((f"{layer}.weight", f"{layer}.base_layer.weight"))
-            ),
-            None,
-        )
-        for layer in layers
-    ]
-    return None if None in saved else saved[0]
+    sizes = []
+    for layer in layers:
+        endings = (f"{layer}.weight", f"{layer}.base_layer.weight")
+        matching = [shape for name, shape in shapes.items() if name.endswith(endings)]
+        if not matching:
+            return None
+        sizes.append(matching[0][0])
+    return sizes[0]
 
 
-def _trained_rows(peft_config: Any, layers: list[str]) -> list[set[int]]:
-    """Returns the trained rows of each layer. In the configuration, a plain list belongs to the embedding."""
+def _list_trained_token_ids(peft_config: "PeftConfig", layers: list[str]) -> list[set[int]]:
+    """Returns the trainable tokens of each layer. In the configuration, a plain list belongs to the embedding."""
     listed = getattr(peft_config, "trainable_token_indices", None) or {}
-    rows = {layers[0]: listed} if isinstance(listed, list) else listed
-    return [{row for name, numbers in rows.items() if layer.endswith(name) for row in numbers} for layer in layers]
+    by_layer = {layers[0]: listed} if isinstance(listed, list) else listed
+    return [
+        {token_id for name, ids in by_layer.items() if layer.endswith(name) for token_id in ids} for layer in layers
+    ]

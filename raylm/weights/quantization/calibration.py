@@ -1,4 +1,4 @@
-"""Token ids for the calibration of 4-bit weights. Any text helps, so rows need no answer and can have any length."""
+"""Calibration data for GPTQ, as token ids. Any text helps, so rows need no assistant turn and can have any length."""
 
 import logging
 import math
@@ -17,46 +17,46 @@ logger = logging.getLogger(__name__)
 
 CALIBRATION_TOKENS = 16_384
 MAX_ROW_TOKENS = 512
-"""Of a longer row, only the end is used, which has the answer."""
+"""Of a longer row, only the end is used, which has the assistant turn."""
 _MAX_FILES = 16
 _NO_LIMIT = 2**30
 
 
-def read_dataset_rows(section: DataConfig, source: TokenizerSource) -> list[list[int]]:
+def read_dataset_rows(config: DataConfig, source: TokenizerSource) -> list[list[int]]:
     """Returns rows of `data.train` with about CALIBRATION_TOKENS tokens, from the first block of several files.
 
-    A pair has the tokens of both answers, and a row without an answer those of its prompt. Raises DataError if the
-    files cannot be read or have no usable row.
+    A preference pair has the tokens of chosen and rejected, and a prompt-only row those of its prompt. Raises DataError
+    if the files cannot be read or have no usable row.
     """
-    section = section.model_copy(update={"max_seq_len": _NO_LIMIT})
-    files = list_files(section.train)
-    tokenizer = build_row_tokenizer(files, section, source)
-    numbers = range(0, len(files), math.ceil(len(files) / _MAX_FILES))
+    config = config.model_copy(update={"max_seq_len": _NO_LIMIT})
+    files = list_files(config.train)
+    tokenizer = build_row_tokenizer(files, config, source)
+    file_indices = range(0, len(files), math.ceil(len(files) / _MAX_FILES))
     rows: list[list[int]] = []
     problem = "There are no rows."
-    for number in numbers:
-        raw = next(read_files([number], files, section, seed=0))
+    for file_index in file_indices:
+        raw = next(read_files([file_index], files, config, seed=0))
         sequences = tokenizer.tokenize(raw).select(["input_ids", "reason", "problem"]).to_pylist()
         problem = next((f"A row {row['problem']}" for row in sequences if row["reason"]), problem)
         if all(row["reason"] for row in sequences):
             try:
-                prompts = PromptReader(files, section, source, max_tokens=_NO_LIMIT)
+                prompts = PromptReader(files, config, source, max_tokens=_NO_LIMIT)
             except ModelError:  # the model has no chat template
                 continue
             sequences = prompts.tokenize(raw).select(["input_ids", "reason"]).to_pylist()
         usable = [row["input_ids"] for row in sequences if not row["reason"]]
         if 0 < len(usable) < len(sequences):
             skipped = format_count(len(sequences) - len(usable), "row")
-            logger.info("%s: the calibration cannot use %s", format_path(files[number].path), skipped)
-        rows += _spread(usable, CALIBRATION_TOKENS // len(numbers))
+            logger.info("%s: the calibration cannot use %s", format_path(files[file_index].path), skipped)
+        rows += _select_evenly_spaced(usable, CALIBRATION_TOKENS // len(file_indices))
     if not rows:
-        raise DataError(section.train[0].path, problem)
+        raise DataError(config.train[0].path, problem)
     return rows
 
 
 def read_rollout_rows(folder: Path) -> list[list[int]]:
-    """Returns prompts with their completions from the last rounds of online training, with about CALIBRATION_TOKENS
-    tokens. Empty if the folder has no rounds."""
+    """Returns prompts with their completions from the last generation batches of online RL, with about
+    CALIBRATION_TOKENS tokens. Empty if the folder has no rollouts."""
     from pyarrow import feather
 
     rows: list[list[int]] = []
@@ -65,13 +65,13 @@ def read_rollout_rows(folder: Path) -> list[list[int]]:
         rows += [row["prompt_ids"] + row["completion_ids"] for row in table.to_pylist()]
         if _count_tokens(rows) >= CALIBRATION_TOKENS:
             break
-    return _spread([row for row in rows if row], CALIBRATION_TOKENS)
+    return _select_evenly_spaced([row for row in rows if row], CALIBRATION_TOKENS)
 
 
-def _spread(rows: Sequence[list[int]], num_tokens: int) -> list[list[int]]:
+def _select_evenly_spaced(rows: Sequence[list[int]], num_tokens: int) -> list[list[int]]:
     """Returns evenly spaced rows with about this number of tokens."""
     count = min(len(rows), math.ceil(len(rows) * num_tokens / max(1, _count_tokens(rows))))
-    return [rows[place * len(rows) // count][-MAX_ROW_TOKENS:] for place in range(count)]
+    return [rows[index * len(rows) // count][-MAX_ROW_TOKENS:] for index in range(count)]
 
 
 def _count_tokens(rows: Sequence[list[int]]) -> int:

@@ -1,60 +1,71 @@
-"""GPTQ: rounds weights to INT4 so that the outputs of a layer change least (arXiv:2210.17323)."""
+"""GPTQ: rounds the weights of one layer to INT4 so that its outputs change least (arXiv:2210.17323, Algorithm 1).
+
+Columns are rounded one after the other, and the remaining columns are corrected for the error of each. Columns with
+large inputs come first (activation order), because the last ones are corrected least. `calibrate` in quantize.py
+collects the inputs.
+"""
 
 import torch
 from torch import Tensor
 
-from raylm.weights.quantization.int4_int8 import QuantizedWeight, compute_scales, round_to_grid
+from raylm.weights.quantization.int4_int8_fp8 import QuantizedWeight, compute_scales, round_to_grid
 
 _DAMPING = 0.01
-"""Fraction of the mean that is added to the diagonal."""
-_LAZY = 128
+"""Fraction of the mean of the Hessian's diagonal that is added to this diagonal."""
+_BLOCK_SIZE = 128
 """Number of columns after which all other columns are corrected."""
-_SHARES = (1.0, 0.95, 0.9, 0.85, 0.8, 0.75, 0.7)
+_CLIP_RATIOS = (1.0, 0.95, 0.9, 0.85, 0.8, 0.75, 0.7)
+"""Candidates for the scale of a group, as fractions of the scale that clips no weight."""
 
 
-def quantize_gptq(weight: Tensor, products: Tensor, group: int, dtype: torch.dtype) -> QuantizedWeight:
-    """Rounds to 4 bits, and corrects the columns that follow for the error of each column (GPTQ, arXiv:2210.17323,
-    Algorithm 1). Columns with large inputs come first, because the last ones are corrected least.
+def quantize_gptq(weight: Tensor, hessian: Tensor, group_size: int, dtype: torch.dtype) -> QuantizedWeight:
+    """Quantizes a weight to INT4.
 
-    weight: (out, in) fp32. products: (in, in) fp32, the sum of x x^T over the inputs x of the layer. group: columns of
-    a scale. dtype: that of the scales.
+    weight: (out, in) fp32.
+    hessian: (in, in) fp32, the sum of x x^T over the inputs x of the layer.
+    group_size: number of columns that share a scale.
+    dtype: data type of the scales.
     """
-    order = products.diagonal().argsort(descending=True)
-    scales = _best_scales(weight, products.diagonal(), group, dtype)
+    order = hessian.diagonal().argsort(descending=True)
+    scales = _search_scales(weight, hessian.diagonal(), group_size, dtype)
     weight = weight[:, order]
-    products = products[order][:, order]
-    by_column = scales.float()[:, order // group]
-    products.diagonal().add_(_DAMPING * products.diagonal().mean() + 1e-8)
-    factor = torch.linalg.cholesky(torch.cholesky_inverse(torch.linalg.cholesky(products)), upper=True)
-    numbers = torch.empty_like(weight, dtype=torch.int8)
-    for start in range(0, len(order), _LAZY):
-        end = min(start + _LAZY, len(order))
-        part = weight[:, start:end]
-        rows = factor[start:end]
+    hessian = hessian[order][:, order]
+    column_scales = scales.float()[:, order // group_size]
+    hessian.diagonal().add_(_DAMPING * hessian.diagonal().mean() + 1e-8)
+    inverse_cholesky = torch.linalg.cholesky(torch.cholesky_inverse(torch.linalg.cholesky(hessian)), upper=True)
+    codes = torch.empty_like(weight, dtype=torch.int8)
+    for start in range(0, len(order), _BLOCK_SIZE):
+        end = min(start + _BLOCK_SIZE, len(order))
+        block = weight[:, start:end]
+        rows = inverse_cholesky[start:end]
         errors = torch.empty(len(weight), end - start)
         for column in range(end - start):
-            scale = by_column[:, start + column]
-            numbers[:, start + column] = round_to_grid(part[:, column] / scale, "int4")
-            rounded = numbers[:, start + column] * scale
-            errors[:, column] = (part[:, column] - rounded) / rows[column, start + column]
-            part[:, column + 1 :] -= errors[:, column, None] * rows[column, start + column + 1 : end]
+            scale = column_scales[:, start + column]
+            codes[:, start + column] = round_to_grid(block[:, column] / scale, "int4")
+            rounded = codes[:, start + column] * scale
+            errors[:, column] = (block[:, column] - rounded) / rows[column, start + column]
+            block[:, column + 1 :] -= errors[:, column, None] * rows[column, start + column + 1 : end]
         weight[:, end:] -= errors @ rows[:, end:]
-    return QuantizedWeight("int4", numbers[:, order.argsort()], scales)
+    return QuantizedWeight("int4", codes[:, order.argsort()], scales)
 
 
-def _best_scales(weight: Tensor, importance: Tensor, group: int, dtype: torch.dtype) -> Tensor:
-    """Returns the scales for which rounding has the smallest squared error. Smaller ones cut off the largest weights.
+def _search_scales(weight: Tensor, importance: Tensor, group_size: int, dtype: torch.dtype) -> Tensor:
+    """Returns the scales for which rounding has the smallest squared error. Smaller ones clip the largest weights.
 
     importance: (in,), weight of the error of each column.
     """
-    parts = weight.unflatten(1, (-1, group))
-    largest = compute_scales(parts, "int4", torch.float32)
-    found = torch.empty(0)
-    least = torch.empty(0)
-    for share in _SHARES:
-        scales = (largest * share).to(dtype)
-        rounded = round_to_grid(parts / scales[..., None].float(), "int4") * scales[..., None].float()
-        errors = ((rounded - parts).square() * importance.view(-1, group)).sum(-1)
-        found = torch.where(errors < least, scales, found) if len(found) else scales
-        least = torch.minimum(errors, least) if len(least) else errors
-    return found
+    groups = weight.unflatten(1, (-1, group_size))
+    largest = compute_scales(groups, "int4", torch.float32)
+    best_scales = torch.empty(0)
+    best_errors = torch.empty(0)
+    for ratio in _CLIP_RATIOS:
+        scales = (largest * ratio).to(dtype)
+        rounded = round_to_grid(groups / scales[..., None].float(), "int4") * scales[..., None].float()
+        errors = ((rounded - groups).square() * importance.view(-1, group_size)).sum(-1)
+        if len(best_scales):
+            best_scales = torch.where(errors < best_errors, scales, best_scales)
+            best_errors = torch.minimum(errors, best_errors)
+        else:
+            best_scales = scales
+            best_errors = errors
+    return best_scales

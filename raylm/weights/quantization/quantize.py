@@ -1,4 +1,4 @@
-"""`raylm export --quantize`: writes a model with weights of 8 or 4 bits for vLLM, and measures what it loses.
+"""`raylm export --quantize`: writes a model with FP8, INT8 or INT4 weights for vLLM, and measures what it loses.
 
 The folder gets its name only after transformers has read it back with the expected weights. All numbers in the result
 are computed from its files.
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -46,7 +46,6 @@ from raylm.models.rope import get_max_positions
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.formatting import format_count, format_percent
 from raylm.utils.urls import hide_secrets
-from raylm.weights.hub import resolve_source_folder
 from raylm.weights.quantization.calibration import (
     CALIBRATION_TOKENS,
     MAX_ROW_TOKENS,
@@ -62,6 +61,10 @@ from raylm.weights.quantization.int4_int8_fp8 import (
     plan_layout,
     round_to_nearest,
 )
+from raylm.weights.source import resolve_source_folder
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +74,7 @@ _LARGE_LOSS = 0.02
 """Relative increase of the loss above which a warning is logged."""
 _CARD = "README.md"
 
-Convert = Callable[[str], QuantizedWeight]
+QuantizeLayer = Callable[[str], QuantizedWeight]
 """Returns the quantized weight of the layer with this name."""
 
 
@@ -79,9 +82,10 @@ Convert = Callable[[str], QuantizedWeight]
 class QuantizeResult:
     """A quantized model.
 
-    loss_before, loss_after: in nats per token, as `raylm evaluate` computes them, or None. loss_note: the rows of these
-    losses, or the reason why there are none. kept_ratio: share of the training's change that the folder keeps; 1 is all
-    of it, and 0 is the base model. None if it is unknown, as for a model that raylm has not exported.
+    loss_before, loss_after: in nats per token, as `raylm evaluate` computes them, or None.
+    loss_note: the rows of these losses, or the reason why there are none.
+    kept_ratio: fraction of the training's change that the folder keeps; 1 is all of it, and 0 is the base model. None
+        if it is unknown, as for a model that raylm has not exported.
     """
 
     folder: str
@@ -102,8 +106,12 @@ class _Baseline:
     loss: FolderLoss | None = None
 
 
-def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeResult:
-    """Writes a quantized model. See `raylm.quantize`."""
+def run_quantization(model: str, target: Path, kind: str, data: str | None) -> QuantizeResult:
+    """Quantizes a run, a folder or a hub model into the folder `target`. Implements `raylm.quantize`.
+
+    kind: one of QUANTIZATION_TYPES.
+    data: dataset for the calibration of INT4, and for the loss if the run has no evaluation data.
+    """
     if kind not in QUANTIZATION_TYPES:
         raise ConfigError(
             f"type={kind}", "is not a type of quantized weights.", f"Use {', '.join(QUANTIZATION_TYPES)}."
@@ -115,20 +123,24 @@ def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeR
     _check_source(source)
     original = _load(source)
     layout = plan_layout(original, source, kind)
-    run = RunDir(source.parent) if source.name == "export" and (source.parent / CONFIG_FILE).is_file() else None
-    section = _data_of(run, data)
-    rows = _calibration_rows(source, section, None if data else run) if kind == "int4" else []
-    baseline = _measure_baseline(source, section, data, kind)
+    run = None
+    if source.name == "export" and (source.parent / CONFIG_FILE).is_file():
+        run = RunDir(source.parent)
+    data_config = _resolve_data_config(run, data)
+    rows = []
+    if kind == "int4":
+        rows = _read_calibration_rows(source, data_config, None if data else run)
+    baseline = _measure_baseline(source, data_config, data, kind)
     with write_model_folder(target) as folder:
         folder.mkdir()
         calibrated = folder.with_name("calibrated")  # removed with the hidden folder around both
         calibrated.mkdir()
         if rows:
             calibrate(original, layout, rows, calibrated)
-        convert = partial(_convert, layout, calibrated)
-        _write_files(source, folder, layout, convert)
+        quantize_layer = partial(_quantize_layer, layout, calibrated)
+        _write_files(source, folder, layout, quantize_layer)
         quantized = _load(folder)
-        _compare_weights(original, quantized, layout, convert)
+        _compare_weights(original, quantized, layout, quantize_layer)
         kept_ratio = read_back_derived(source, folder, quantized)
         before = baseline.loss.nll if baseline.loss else None
         after = measure_loss(folder, baseline.config).nll if baseline.config else None
@@ -139,13 +151,15 @@ def quantize(model: str, target: Path, kind: str, data: str | None) -> QuantizeR
         _write_card(source, folder, result)
     if before and after and after > (1 + _LARGE_LOSS) * before:
         advice = " type=int8 loses less." if kind == "int4" else ""
-        logger.warning("the loss rises by %.1f %%, so answers can be worse.%s", 100 * (after / before - 1), advice)
+        logger.warning("the loss rises by %.1f %%, so completions can be worse.%s", 100 * (after / before - 1), advice)
     return result
 
 
-def calibrate(model: Any, layout: QuantizationLayout, rows: Sequence[Sequence[int]], folder: Path) -> None:
-    """Quantizes the layers in the order of the forward pass, each with the inputs that the quantized layers before it
-    give. Writes each to a file in `folder`, so that only one is in memory. rows: token ids."""
+def calibrate(
+    model: "PreTrainedModel", layout: QuantizationLayout, rows: Sequence[Sequence[int]], folder: Path
+) -> None:
+    """Runs GPTQ on the layers in the order of the forward pass, each with the inputs that the quantized layers before
+    it give. Writes each to a file in `folder`, so that only one is in memory. rows: token ids."""
     image_token = getattr(model.config, "image_token_id", None)  # without pixels, it stands for nothing
     tokens = [token for row in rows for token in row if token != image_token]
     logger.info("calibrating with %s of %s", format_count(len(tokens), "token"), format_count(len(rows), "row"))
@@ -155,16 +169,18 @@ def calibrate(model: Any, layout: QuantizationLayout, rows: Sequence[Sequence[in
     length = min(MAX_ROW_TOKENS, len(tokens), get_max_positions(model.config) or MAX_ROW_TOKENS)
     ids = torch.tensor(tokens[: len(tokens) // length * length]).view(-1, length)  # without padding
 
-    def quantize_layer(name: str, dtype: torch.dtype, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+    def quantize_before_call(name: str, dtype: torch.dtype, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         # The first token of a text can have states a thousand times as large. Without this, only it would count.
         states = torch.nn.functional.normalize(inputs[0].flatten(0, -2))
-        rounded = quantize_gptq(layer.weight.data, states.T @ states, layout.group, dtype)
-        np.savez(folder / f"{name}.npz", numbers=rounded.numbers.numpy(), scales=rounded.scales.float().numpy())
-        layer.weight.data = rounded.values()
+        quantized_weight = quantize_gptq(layer.weight.data, states.T @ states, layout.group_size, dtype)
+        np.savez(
+            folder / f"{name}.npz", codes=quantized_weight.codes.numpy(), scales=quantized_weight.scales.float().numpy()
+        )
+        layer.weight.data = quantized_weight.dequantize()
 
     with run_in_fp32(model), torch.no_grad():
         hooks = [
-            layer.register_forward_pre_hook(partial(quantize_layer, name, layer.weight.dtype))
+            layer.register_forward_pre_hook(partial(quantize_before_call, name, layer.weight.dtype))
             for name, layer in layout.layers.items()
         ]
         model.base_model(input_ids=ids, use_cache=False)
@@ -179,50 +195,52 @@ def _check_source(folder: Path) -> None:
         raise ModelError(str(folder), problem, "Serve it as it is, or use llm-compressor.")
 
 
-def _load(folder: Path) -> Any:
+def _load(folder: Path) -> "PreTrainedModel":
     """Returns a language model or reward model whose files are memory-mapped."""
     scores = has_score_head(read_json(folder / "config.json").get("architectures"))
     return load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32", scores=scores)
 
 
-def _data_of(run: RunDir | None, data: str | None) -> DataConfig | None:
-    """Returns the section `data` of the run, with `data` as its training data and with its held-out rows."""
+def _resolve_data_config(run: RunDir | None, data: str | None) -> DataConfig | None:
+    """Returns the data configuration of the run, with `data` as its training data and with its held-out rows."""
     if run is None:
         return DataConfig(train=data) if data else None
-    section = load_config(TrainConfig, run.path / CONFIG_FILE).data
-    if not section.eval and (run.path / HELD_OUT).is_file():
-        section = section.model_copy(update={"eval": (EvalSourceConfig(path=str(run.path / HELD_OUT)),)})
+    data_config = load_config(TrainConfig, run.path / CONFIG_FILE).data
+    if not data_config.eval and (run.path / HELD_OUT).is_file():
+        data_config = data_config.model_copy(update={"eval": (EvalSourceConfig(path=str(run.path / HELD_OUT)),)})
     if data:
-        section = section.model_copy(update={"train": (SourceConfig(path=data),), "sample": 1.0, "max_rows": None})
-    return section
+        data_config = data_config.model_copy(
+            update={"train": (SourceConfig(path=data),), "sample": 1.0, "max_rows": None}
+        )
+    return data_config
 
 
-def _calibration_rows(folder: Path, section: DataConfig | None, run: RunDir | None) -> list[list[int]]:
-    """Returns token ids from the rounds of the run, or else from the training data. Raises ConfigError."""
+def _read_calibration_rows(folder: Path, data_config: DataConfig | None, run: RunDir | None) -> list[list[int]]:
+    """Returns token ids from the rollouts of the run, or else from the training data. Raises ConfigError."""
     remedy = "Add a dataset: data=FILE. Or use type=int8, which needs none."
     rows = read_rollout_rows(run.rollouts) if run else []
     if rows:
         return rows
-    if section is None or not section.train:
+    if data_config is None or not data_config.train:
         raise ConfigError(str(folder), "has no training data, which 4-bit weights need.", remedy)
     try:
-        return read_dataset_rows(section, TokenizerSource(str(folder), str(folder)))
+        return read_dataset_rows(data_config, TokenizerSource(str(folder), str(folder)))
     except DataError as error:
         raise ConfigError(error.where, f"cannot calibrate 4-bit weights: {error.problem}", remedy) from None
 
 
-def _measure_baseline(folder: Path, section: DataConfig | None, data: str | None, kind: str) -> _Baseline:
+def _measure_baseline(folder: Path, data_config: DataConfig | None, data: str | None, kind: str) -> _Baseline:
     """Measures the original model on the first evaluation dataset of its run, or else on `data`."""
-    if section is None or not (section.eval or data):
+    if data_config is None or not (data_config.eval or data):
         return _Baseline("there is no evaluation data. Add data=FILE.")
-    dataset = section.eval[0] if section.eval else EvalSourceConfig(path=data)
+    dataset = data_config.eval[0] if data_config.eval else EvalSourceConfig(path=data)
     config = EvaluateConfig(
         model=str(folder),
         data=[dataset],
-        template=section.template,
-        chat_template_kwargs=section.template_options,
-        role_map=section.role_map,
-        system=section.system,
+        template=data_config.template,
+        chat_template_kwargs=data_config.template_options,
+        role_map=data_config.role_map,
+        system=data_config.system,
     )
     try:
         loss = measure_loss(folder, config)
@@ -235,23 +253,23 @@ def _measure_baseline(folder: Path, section: DataConfig | None, data: str | None
         note += f", limit={loss.limit}"
     if loss.num_skipped:
         note += f"; {loss.num_skipped} more cannot be scored"
-    if kind == "int4" and not section.eval:
+    if kind == "int4" and not data_config.eval:
         note += "; this is the calibration data"
     return _Baseline(note, config, loss)
 
 
-def _convert(layout: QuantizationLayout, calibrated: Path, name: str) -> QuantizedWeight:
+def _quantize_layer(layout: QuantizationLayout, calibrated: Path, name: str) -> QuantizedWeight:
     """Returns the result of `calibrate` for a layer. Rounds 8-bit weights, and layers that text does not reach."""
     weight = layout.layers[name].weight.data
     file = calibrated / f"{name}.npz"
     if not file.is_file():
-        return round_to_nearest(weight.float(), layout.kind, layout.group, weight.dtype)
+        return round_to_nearest(weight.float(), layout.kind, layout.group_size, weight.dtype)
     with np.load(file) as arrays:
         scales = torch.from_numpy(arrays["scales"]).to(weight.dtype)
-        return QuantizedWeight(layout.kind, torch.from_numpy(arrays["numbers"]), scales)
+        return QuantizedWeight(layout.kind, torch.from_numpy(arrays["codes"]), scales)
 
 
-def _write_files(source: Path, folder: Path, layout: QuantizationLayout, convert: Convert) -> None:
+def _write_files(source: Path, folder: Path, layout: QuantizationLayout, quantize_layer: QuantizeLayer) -> None:
     """Writes weights and configuration, and copies the tokenizer and the other files of the model."""
     for path in (*list_model_files(source), *list_code_files(source)):
         if path.is_dir():  # further chat templates
@@ -261,10 +279,12 @@ def _write_files(source: Path, folder: Path, layout: QuantizationLayout, convert
     settings = {**read_json(source / "config.json"), "quantization_config": build_quantization_config(layout)}
     (folder / "config.json").write_text(json.dumps(settings, indent=2))
     num_bytes = sum(file.stat().st_size for file in list_weight_files(source))
-    write_shards(_tensors(source, layout, convert), folder, num_bytes=num_bytes)
+    write_shards(_iterate_tensors(source, layout, quantize_layer), folder, num_bytes=num_bytes)
 
 
-def _tensors(source: Path, layout: QuantizationLayout, convert: Convert) -> Iterator[tuple[str, Tensor]]:
+def _iterate_tensors(
+    source: Path, layout: QuantizationLayout, quantize_layer: QuantizeLayer
+) -> Iterator[tuple[str, Tensor]]:
     """Yields the tensors of a model's files, with the quantized ones in place of those of the layers."""
     from safetensors import safe_open
 
@@ -272,12 +292,14 @@ def _tensors(source: Path, layout: QuantizationLayout, convert: Convert) -> Iter
         with safe_open(path, framework="pt") as file:
             for key in file.keys():  # noqa: SIM118  (it is not a dictionary)
                 if key in layout.layer_of_key:
-                    yield from convert(layout.layer_of_key[key]).stored(key).items()
+                    yield from quantize_layer(layout.layer_of_key[key]).to_stored_tensors(key).items()
                 else:
                     yield key, file.get_tensor(key)
 
 
-def _compare_weights(original: Any, quantized: Any, layout: QuantizationLayout, convert: Convert) -> None:
+def _compare_weights(
+    original: "PreTrainedModel", quantized: "PreTrainedModel", layout: QuantizationLayout, quantize_layer: QuantizeLayer
+) -> None:
     """Raises ModelError unless the model that was read back has the quantized weights, and else those of the original.
 
     This also finds a tensor that the loader has not found, because it leaves such a weight uninitialized or random.
@@ -289,7 +311,7 @@ def _compare_weights(original: Any, quantized: Any, layout: QuantizationLayout, 
     for name, weight in original.named_parameters():
         layer = name.removesuffix(".weight")
         if layer in layers:
-            is_equal = torch.equal(dequantize_weight(layers[layer]), convert(layer).values())
+            is_equal = torch.equal(dequantize_weight(layers[layer]), quantize_layer(layer).dequantize())
         else:
             is_equal = torch.equal(quantized.get_parameter(name).to(weight.dtype), weight)
         if not is_equal:

@@ -13,7 +13,7 @@ _TEXT_KEYS = (*MESSAGE_LISTS, "content", "reasoning", "input", "outputs")
 
 
 def iterate_texts(sources: Sequence[SourceConfig]) -> Iterator[str]:
-    """Yields every text of every row: messages, prompts and answers. Raises DataError if a row cannot be read."""
+    """Yields every text of every row: messages, prompts and completions. Raises DataError if a row cannot be read."""
     for file_row in iterate_rows(sources, {}):
         if file_row.row is None:
             raise DataError(file_row.where, file_row.problem)
@@ -22,8 +22,10 @@ def iterate_texts(sources: Sequence[SourceConfig]) -> Iterator[str]:
 
 def extract_texts(value: Any) -> Iterator[str]:
     """Yields the texts in the value of a parsed row."""
-    if isinstance(value, str) and (text := value.replace(IMAGE_MARK, "")):
-        yield text
+    if isinstance(value, str):
+        text = value.replace(IMAGE_MARK, "")
+        if text:
+            yield text
     elif isinstance(value, dict):
         yield from extract_texts([value[key] for key in value if key in _TEXT_KEYS])
     elif isinstance(value, list | tuple):

@@ -27,8 +27,9 @@ _NOTICES = ("LICENSE*", "LICENCE*", "NOTICE*", "COPYING*", "USE_POLICY*")
 class VocabularyResult:
     """The extended model.
 
-    tokens: number of tokens from the configuration. pieces: number of tokens learned from the corpus. rows_before,
-    rows: rows of the embedding.
+    tokens: number of tokens from the configuration.
+    pieces: number of tokens learned from the corpus.
+    rows_before, rows: vocabulary size of the embedding before and after.
     """
 
     output: str
@@ -47,16 +48,16 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     output = Path(config.output).expanduser()
     check_output_folder(output)
     list_files(config.corpus, "the setting corpus")
-    rows_before = read_vocab_size(config.base_model_config)
+    old_vocab_size = read_vocab_size(config.base_model_config)
     folder = resolve_model_folder(config.model, config.revision)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:
         check_supports_merges(tokenizer.backend_tokenizer, config.model)
     extension = VocabularyExtension(tokenizer, config.model)
-    if extension.first_id > rows_before:
+    if extension.first_id > old_vocab_size:
         raise ModelError(
             config.model,
-            f"its tokenizer has ids up to {extension.first_id - 1}, but its embedding has only {rows_before} rows.",
+            f"its tokenizer has ids up to {extension.first_id - 1}, but its embedding has only {old_vocab_size}.",
             "Use the tokenizer of the original model, and name the new tokens in tokens or special.",
         )
     extension.add_tokens(config.special, special=True)
@@ -64,22 +65,24 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     if config.corpus:
         assert config.size is not None
         extension.learn(iterate_texts(config.corpus), min_frequency=config.min_frequency, limit=config.size)
-        if (learned := extension.num_learned) < config.size:
+        learned = extension.num_learned
+        if learned < config.size:
             problem = f"has only {learned} possible tokens that would save at least {config.min_frequency} tokens each"
             if not learned:
                 raise DataError("corpus", f"{problem}.", "Use more text, or lower min_frequency.")
             logger.warning("corpus: %s, instead of %d", problem, config.size)
-    num_given = len(extension.added) - extension.num_learned
+    num_listed = len(extension.added) - extension.num_learned
     num_learned = extension.num_learned
-    rows = max(rows_before, extension.num_tokens)
-    logger.info("%s: added %d tokens, and %d learned from the corpus", config.model, num_given, num_learned)
+    vocab_size = max(old_vocab_size, extension.num_tokens)
+    logger.info("%s: added %d tokens, and %d learned from the corpus", config.model, num_listed, num_learned)
     model = load_as_stored(config.base_model_config)
-    extend_embeddings(model, {token.id: token.parts for token in extension.added}, num_rows=rows)
+    extend_embeddings(model, {token.id: token.parts for token in extension.added}, vocab_size=vocab_size)
     with write_model_folder(output, model.config) as scratch:
         model.save_pretrained(scratch)
         extension.save(scratch)
         copy_processor(folder, config.revision, scratch)
-        for pattern in _NOTICES if Path(folder).is_dir() else ():
-            for file in filter(Path.is_file, Path(folder).glob(pattern)):
-                shutil.copyfile(file, scratch / file.name)
-    return VocabularyResult(str(output), num_given, num_learned, extension.first_id, rows_before, rows)
+        if Path(folder).is_dir():
+            for pattern in _NOTICES:
+                for file in filter(Path.is_file, Path(folder).glob(pattern)):
+                    shutil.copyfile(file, scratch / file.name)
+    return VocabularyResult(str(output), num_listed, num_learned, extension.first_id, old_vocab_size, vocab_size)

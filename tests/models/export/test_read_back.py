@@ -1,4 +1,4 @@
-"""Exports are read back and compared with the trainer, and say which share of the training's change they keep."""
+"""Exports are read back and compared with the trainer, and report which fraction of the training's change they keep."""
 
 import json
 import logging
@@ -228,7 +228,7 @@ def test_fp16_is_not_chosen_for_a_model_that_has_not_run(
     def fail(*_: Any) -> None:
         raise RuntimeError("needs a GPU")
 
-    monkeypatch.setattr(export, "log_probs_of", fail)
+    monkeypatch.setattr(export, "compute_probe_log_probs", fail)
     train_and_export(base, tmp_path, *FULL, "optimizer.learning_rate=6e-5")
     assert read(tmp_path / "export", "config.json")["dtype"] == "float32"
 

@@ -58,7 +58,7 @@ def truncate(folder: Path) -> None:
 REFUSED = [
     ("dora", edit_config(use_dora=True), "uses DoRA.*raylm adapter merge"),
     ("saved", edit_config(modules_to_save=["lm_head"]), "contains full modules.*raylm adapter merge"),
-    ("rows", edit_config(trainable_token_indices=[320, 321]), "contains rows of new tokens.*raylm adapter merge"),
+    ("rows", edit_config(trainable_token_indices=[320, 321]), "contains embeddings of new tokens.*raylm adapter merge"),
     ("bias", edit_config(bias="lora_only"), r"has biases \(bias=lora_only\).*raylm adapter merge"),
     ("lora-bias", edit_config(lora_bias=True), r"has biases \(lora_bias\)"),
     (

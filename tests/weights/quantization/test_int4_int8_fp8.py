@@ -25,9 +25,9 @@ from raylm.models.quantized_layers import find_quantized_layers
 from raylm.serving.checks import check_quantization
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
-from raylm.weights.quantization import int4_int8
+from raylm.weights.quantization import int4_int8_fp8
 from raylm.weights.quantization.gptq import quantize_gptq
-from raylm.weights.quantization.int4_int8 import pack_int4, plan_layout, round_to_nearest, unpack_int4
+from raylm.weights.quantization.int4_int8_fp8 import pack_int4, plan_layout, round_to_nearest, unpack_int4
 from raylm.weights.quantization.quantize import calibrate
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
@@ -121,7 +121,7 @@ def test_vllm_answers_with_each_type_that_a_server_accepts(
     data = tmp_path / "rows.json"
     folder = tmp_path / kind
     data.write_text(json.dumps([{"text": f"this is row number {number}"} for number in range(40)]))
-    monkeypatch.setitem(int4_int8._LARGEST, "int8", 64.0)
+    monkeypatch.setitem(int4_int8_fp8._LARGEST, "int8", 64.0)
     raylm.quantize(model, folder, kind, str(data))
     check_quantization(kind, str(folder), use_gpu=False)
     lines = vllm.run(ASK, tmp_path, str(folder), VLLM_CPU_KVCACHE_SPACE="1").splitlines()

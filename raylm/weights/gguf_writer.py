@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, suggest_name
@@ -17,10 +17,18 @@ from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
 from raylm.models.export.shards import list_weight_files
 from raylm.models.folder import read_json
+from raylm.models.generation_config import list_eos_token_ids
 from raylm.models.gguf_tokenizer import write_gguf_tokenizer
 from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.utils.locks import work_folder
+
+if TYPE_CHECKING:
+    import numpy as np
+    import torch
+    from gguf import GGMLQuantizationType, GGUFWriter, TensorNameMap
+    from safetensors import safe_open
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 GGUF_TYPES = ("f32", "f16", "bf16", "q8_0", "q4_0")
 """Data types of matrices, by llama.cpp's names."""
@@ -56,44 +64,49 @@ ARCHITECTURES = {
 
 
 class GgufTensor(NamedTuple):
-    """A tensor of the file. storage: gguf.GGMLQuantizationType; read: returns it as a contiguous fp32 array."""
+    """A tensor to write.
+
+    storage: its data type in the file.
+    read: returns it as a contiguous fp32 array.
+    """
 
     shape: tuple[int, ...]
-    storage: Any
-    read: Callable[[], Any]
+    storage: "GGMLQuantizationType"
+    read: "Callable[[], np.ndarray]"
 
 
-def write_gguf(folder: Path, file: Path, kind: str) -> float | None:
-    """Writes the model in a folder to a new GGUF file. kind: one of TYPES. Vectors are stored in fp32.
+def write_gguf(folder: Path, file: Path, gguf_type: str) -> float | None:
+    """Writes the model in a folder to a new GGUF file. gguf_type: one of GGUF_TYPES. Vectors are stored in fp32.
 
-    Returns the share of the training's change that the weights in the file keep, or None if it is unknown. Raises
+    Returns the fraction of the training's change that the weights in the file keep, or None if it is unknown. Raises
     ModelError if the model is not supported, or the file exists or cannot be written.
     """
-    check_gguf_target(file, kind)
+    check_gguf_target(file, gguf_type)
     check_not_quantized(folder)
     try:
         with work_folder(file) as work:
-            _write(folder, work / file.name, kind)
-            has_probe = (folder / PROBE_FILE).is_file()
-            kept_ratio = read_back_derived(folder, work, _read_back(folder, work / file.name)) if has_probe else None
+            _write_file(folder, work / file.name, gguf_type)
+            kept_ratio = None
+            if (folder / PROBE_FILE).is_file():
+                kept_ratio = read_back_derived(folder, work, _read_back(folder, work / file.name))
             (work / file.name).rename(file)
     except (OSError, ValueError) as error:
         raise ModelError(str(file), f"cannot be written: {first_line(error)}") from None
     return kept_ratio
 
 
-def _read_back(folder: Path, file: Path) -> Any:
+def _read_back(folder: Path, file: Path) -> "PreTrainedModel":
     """Returns the model of the folder, in which each module reads its weights from the GGUF file when it is called."""
     import gguf
     import torch
 
     model = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
-    architecture = _architecture(model.config, str(folder))
-    names = _tensor_names(model.config, architecture)
+    architecture = _find_architecture(model.config, str(folder))
+    names = _get_tensor_name_map(model.config, architecture)
     tensors = {tensor.name: tensor for tensor in gguf.GGUFReader(file).tensors}
     keys = {weight: key for key, weight in model.named_parameters()}
 
-    def forward(module: Any, *arguments: Any, **options: Any) -> Any:
+    def forward(module: torch.nn.Module, *arguments: torch.Tensor, **options: Any) -> torch.Tensor:
         originals = {weight: weight.data for weight in module.parameters()}
         for weight in originals:
             stored = tensors[names.get_name(keys[weight], try_suffixes=(".weight", ".bias"))]
@@ -110,23 +123,24 @@ def _read_back(folder: Path, file: Path) -> Any:
     return model
 
 
-def _write(folder: Path, file: Path, kind: str) -> None:
+def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
     import gguf
     import numpy as np
     from transformers import AutoTokenizer
 
     config = load_model_config(ModelConfig(path=str(folder)))
-    architecture = _architecture(config, str(folder))
+    architecture = _find_architecture(config, str(folder))
     with closing(gguf.GGUFWriter(file, architecture.name)) as writer, ExitStack() as files:
-        tensors = _tensors(folder, config, architecture, kind, files)
+        tensors = _list_tensors(folder, config, architecture, gguf_type, files)
         writer.add_name(folder.parent.name if folder.name == "export" else folder.name)
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
-        writer.add_file_type(gguf.LlamaFileType[f"{'ALL' if kind == 'f32' else 'MOSTLY'}_{kind.upper()}"])
-        _write_shape(writer, config, architecture)
+        file_type = "ALL_F32" if gguf_type == "f32" else f"MOSTLY_{gguf_type.upper()}"
+        writer.add_file_type(gguf.LlamaFileType[file_type])
+        _write_hyperparameters(writer, config, architecture)
         tensors |= _write_rope(writer, config, architecture)
-        num_rows = tensors["token_embd.weight"].shape[0]
+        vocab_size = tensors["token_embd.weight"].shape[0]
         tokenizer = AutoTokenizer.from_pretrained(folder)
-        write_gguf_tokenizer(writer, tokenizer, str(folder), num_rows=num_rows, ends=_ends(folder))
+        write_gguf_tokenizer(writer, tokenizer, str(folder), vocab_size=vocab_size, ends=_read_end_token_ids(folder))
         for name, (shape, storage, _) in tensors.items():
             block, size = gguf.GGML_QUANT_SIZES[storage]
             writer.add_tensor_info(name, shape, np.dtype(np.float32), math.prod(shape) // block * size, storage)
@@ -134,10 +148,10 @@ def _write(folder: Path, file: Path, kind: str) -> None:
         writer.write_kv_data_to_file()
         writer.write_ti_data_to_file()
         for _, storage, read in tensors.values():
-            writer.write_tensor_data(_quantized(read(), storage, folder))
+            writer.write_tensor_data(_quantize_tensor(read(), storage, folder))
 
 
-def _architecture(config: Any, name: str) -> Architecture:
+def _find_architecture(config: "PreTrainedConfig", name: str) -> Architecture:
     """Returns the architecture of a model. Raises ModelError if llama.cpp has none that computes the same."""
     architecture = ARCHITECTURES.get(config.model_type)
     model_class = (config.architectures or [config.model_type])[0]
@@ -150,7 +164,7 @@ def _architecture(config: Any, name: str) -> Architecture:
     return architecture
 
 
-def _quantized(weights: Any, storage: Any, folder: Path) -> Any:
+def _quantize_tensor(weights: "np.ndarray", storage: "GGMLQuantizationType", folder: Path) -> "np.ndarray":
     """Converts a tensor to the data type of the file. Raises ModelError if a value is not finite, or too large."""
     import gguf
     import numpy as np
@@ -164,23 +178,22 @@ def _quantized(weights: Any, storage: Any, folder: Path) -> Any:
     return converted
 
 
-def _ends(folder: Path) -> list[int]:
-    """Returns the ids of the tokens that end answers."""
-    ends = read_json(folder / "generation_config.json").get("eos_token_id")
-    return ends if isinstance(ends, list) else [] if ends is None else [ends]
+def _read_end_token_ids(folder: Path) -> list[int]:
+    """Returns the ids of the tokens that end completions."""
+    return list_eos_token_ids(read_json(folder / "generation_config.json").get("eos_token_id"))
 
 
-def check_gguf_target(file: Path, kind: str) -> None:
+def check_gguf_target(file: Path, gguf_type: str) -> None:
     """Raises ModelError if the file exists, or its folder or the type does not."""
-    if kind not in GGUF_TYPES:
-        raise ModelError(f"type={kind}", "is not a type of GGUF exports.", suggest_name(kind, GGUF_TYPES))
+    if gguf_type not in GGUF_TYPES:
+        raise ModelError(f"type={gguf_type}", "is not a type of GGUF exports.", suggest_name(gguf_type, GGUF_TYPES))
     if file.exists():
         raise ModelError(str(file), "exists.", "Delete it, or choose another name.")
     if not file.parent.is_dir():
         raise ModelError(str(file.parent), "is not a folder.", "Create it, or choose another name.")
 
 
-def _write_shape(writer: Any, config: Any, architecture: Architecture) -> None:
+def _write_hyperparameters(writer: "GGUFWriter", config: "PreTrainedConfig", architecture: Architecture) -> None:
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
     window = getattr(config, "sliding_window", None)
     context = get_max_positions(config)
@@ -204,7 +217,7 @@ def _write_shape(writer: Any, config: Any, architecture: Architecture) -> None:
         writer.add_final_logit_softcapping(cap)
 
 
-def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[str, GgufTensor]:
+def _write_rope(writer: "GGUFWriter", config: "PreTrainedConfig", architecture: Architecture) -> dict[str, GgufTensor]:
     """Writes the rotary positions. Returns a tensor with the factors of Llama 3's scaling. Raises ModelError for other
     scalings that llama.cpp does not support for this architecture."""
     import gguf
@@ -239,15 +252,15 @@ def _write_rope(writer: Any, config: Any, architecture: Architecture) -> dict[st
     return {}
 
 
-def _tensors(
-    folder: Path, config: Any, architecture: Architecture, kind: str, files: ExitStack
+def _list_tensors(
+    folder: Path, config: "PreTrainedConfig", architecture: Architecture, gguf_type: str, files: ExitStack
 ) -> dict[str, GgufTensor]:
     """Returns the tensors of the file by name. Raises ModelError for weights that the architecture does not have."""
     import torch
     from safetensors import safe_open
     from transformers import AutoModelForCausalLM
 
-    names = _tensor_names(config, architecture)
+    names = _get_tensor_name_map(config, architecture)
     tensors: dict[str, GgufTensor] = {}
     for path in list_weight_files(folder):
         weights = files.enter_context(safe_open(path, framework="pt"))
@@ -256,8 +269,8 @@ def _tensors(
             if name is None:
                 raise ModelError(f"{path}: {key}", f"is not part of llama.cpp's {architecture.name}.")
             shape = tuple(weights.get_slice(key).get_shape())
-            read = partial(_read, weights, key, config, architecture)
-            tensors[name] = GgufTensor(shape, _storage(name, shape, kind), read)
+            read = partial(_read_tensor, weights, key, config, architecture)
+            tensors[name] = GgufTensor(shape, _choose_storage(name, shape, gguf_type), read)
     with torch.device("meta"):
         expected = [key for key, _ in AutoModelForCausalLM.from_config(config).named_parameters()]
     missing = [key for key in expected if names.get_name(key, try_suffixes=(".weight", ".bias")) not in tensors]
@@ -266,7 +279,7 @@ def _tensors(
     return tensors
 
 
-def _tensor_names(config: Any, architecture: Architecture) -> Any:
+def _get_tensor_name_map(config: "PreTrainedConfig", architecture: Architecture) -> "TensorNameMap":
     """Returns gguf's table from the names of weights in transformers to those in a file."""
     import gguf
 
@@ -274,37 +287,42 @@ def _tensor_names(config: Any, architecture: Architecture) -> Any:
     return gguf.get_tensor_name_map(number, config.num_hidden_layers)
 
 
-def _storage(name: str, shape: tuple[int, ...], kind: str) -> Any:
+def _choose_storage(name: str, shape: tuple[int, ...], gguf_type: str) -> "GGMLQuantizationType":
     """Returns the data type of a tensor. Embedding and output layer lose the most with 4 bits, so they get 8."""
     from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
 
     if len(shape) == 1:
         return GGMLQuantizationType.F32
-    kind = "q8_0" if kind == "q4_0" and not name.startswith("blk.") else kind
-    storage = GGMLQuantizationType[kind.upper()]
+    if gguf_type == "q4_0" and not name.startswith("blk."):
+        gguf_type = "q8_0"
+    storage = GGMLQuantizationType[gguf_type.upper()]
     return storage if shape[-1] % GGML_QUANT_SIZES[storage][0] == 0 else GGMLQuantizationType.F16
 
 
-def _read(weights: Any, key: str, config: Any, architecture: Architecture) -> Any:
+def _read_tensor(
+    weights: "safe_open", key: str, config: "PreTrainedConfig", architecture: Architecture
+) -> "np.ndarray":
     """Returns a tensor in fp32, in llama.cpp's layout."""
     tensor = weights.get_tensor(key).float()
     if key.endswith("norm.weight"):
         tensor = tensor + architecture.norm_offset
-    if heads := _swapped_heads(key, config, architecture):
+    if heads := _count_swapped_heads(key, config, architecture):
         tensor = tensor.unflatten(0, (heads, 2, -1)).swapaxes(1, 2).reshape(tensor.shape)
     return tensor.contiguous().numpy()
 
 
-def _restore_layout(tensor: Any, key: str, config: Any, architecture: Architecture) -> Any:
-    """Reverses the changes of `_read`."""
+def _restore_layout(
+    tensor: "torch.Tensor", key: str, config: "PreTrainedConfig", architecture: Architecture
+) -> "torch.Tensor":
+    """Reverses the changes of `_read_tensor`."""
     if key.endswith("norm.weight"):
         tensor = tensor - architecture.norm_offset
-    if heads := _swapped_heads(key, config, architecture):
+    if heads := _count_swapped_heads(key, config, architecture):
         tensor = tensor.unflatten(0, (heads, -1, 2)).swapaxes(1, 2).reshape(tensor.shape)
     return tensor
 
 
-def _swapped_heads(key: str, config: Any, architecture: Architecture) -> int:
+def _count_swapped_heads(key: str, config: "PreTrainedConfig", architecture: Architecture) -> int:
     """Returns the number of heads of a weight whose rows llama.cpp has in another order, and 0 for other weights."""
     if architecture.swaps_halves and ".q_proj." in key:
         return config.num_attention_heads
