@@ -1,4 +1,4 @@
-"""From the rewards of answers to their advantages. Arrays are (prompts, samples); NaN is an answer without a reward."""
+"""Computes advantages from rewards. Arrays are (prompts, num_generations); NaN is a rollout without a reward."""
 
 import numpy as np
 
@@ -7,10 +7,10 @@ _EPSILON = 1e-4
 
 
 def penalize_length(rewards: np.ndarray, lengths: np.ndarray, *, max_tokens: int, overlong_tokens: int) -> np.ndarray:
-    """Lowers the rewards of long answers: linearly by up to 1 within the last `overlong_tokens` tokens before the
+    """Lowers the rewards of long completions: linearly by up to 1 within the last `overlong_tokens` tokens before the
     limit.
 
-    lengths: number of tokens of each answer. Source: DAPO, arXiv:2503.14476, Eq. 13.
+    lengths: number of tokens of each completion. Source: DAPO, arXiv:2503.14476, Eq. 13.
     """
     if not overlong_tokens:
         return rewards
@@ -18,28 +18,28 @@ def penalize_length(rewards: np.ndarray, lengths: np.ndarray, *, max_tokens: int
 
 
 def has_signal(rewards: np.ndarray) -> np.ndarray:
-    """Returns whether the answers to each prompt have different rewards, (prompts,) bool. Without a difference, there
+    """Returns whether the rollouts of each prompt have different rewards, (prompts,) bool. Without a difference, there
     is no gradient."""
-    known = np.isfinite(rewards)
-    highest = np.where(known, rewards, -np.inf).max(1)
-    lowest = np.where(known, rewards, np.inf).min(1)
+    is_scored = np.isfinite(rewards)
+    highest = np.where(is_scored, rewards, -np.inf).max(1)
+    lowest = np.where(is_scored, rewards, np.inf).min(1)
     return np.asarray(highest - lowest > 1e-6)
 
 
-def compute_advantages(rewards: np.ndarray, how: str) -> np.ndarray:
-    """Returns the advantages. how: see `ObjectiveConfig.advantages`. Answers without a reward get 0."""
-    known = np.isfinite(rewards)
-    counts = known.sum(1, keepdims=True)
-    values = np.where(known, rewards, 0.0)
+def compute_advantages(rewards: np.ndarray, estimator: str) -> np.ndarray:
+    """Returns the advantages. estimator: see `ObjectiveConfig.advantages`. Rollouts without a reward get 0."""
+    is_scored = np.isfinite(rewards)
+    counts = is_scored.sum(1, keepdims=True)
+    values = np.where(is_scored, rewards, 0.0)
     mean = values.sum(1, keepdims=True) / np.maximum(counts, 1)
-    centered = np.where(known, rewards - mean, 0.0)
-    if how == "best":
+    centered = np.where(is_scored, rewards - mean, 0.0)
+    if estimator == "best":
         advantages = np.zeros_like(values)
-        advantages[np.arange(len(values)), np.where(known, rewards, -np.inf).argmax(1)] = 1.0
-    elif how == "standardized":
+        advantages[np.arange(len(values)), np.where(is_scored, rewards, -np.inf).argmax(1)] = 1.0
+    elif estimator == "standardized":
         deviation = np.sqrt(np.square(centered).sum(1, keepdims=True) / np.maximum(counts - 1, 1))
         advantages = centered / (deviation + _EPSILON)
-    elif how == "leave_one_out":
+    elif estimator == "leave_one_out":
         advantages = centered * counts / np.maximum(counts - 1, 1)
     else:
         advantages = centered
@@ -47,6 +47,8 @@ def compute_advantages(rewards: np.ndarray, how: str) -> np.ndarray:
 
 
 def select_best_and_worst(rewards: np.ndarray) -> np.ndarray:
-    """Returns the positions of the answers with the highest and the lowest reward for each prompt, (prompts, 2)."""
-    known = np.isfinite(rewards)
-    return np.stack([np.where(known, rewards, -np.inf).argmax(1), np.where(known, rewards, np.inf).argmin(1)], axis=1)
+    """Returns the positions of the rollouts with the highest and the lowest reward for each prompt, (prompts, 2)."""
+    is_scored = np.isfinite(rewards)
+    return np.stack(
+        [np.where(is_scored, rewards, -np.inf).argmax(1), np.where(is_scored, rewards, np.inf).argmin(1)], axis=1
+    )

@@ -1,4 +1,4 @@
-"""A vLLM engine in a Ray actor that answers prompts with the current weights of a training."""
+"""A vLLM engine in a Ray actor that generates rollouts with the trainer's current weights."""
 
 import asyncio
 import logging
@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 from raylm.config.engine import count_engine_gpus
@@ -28,38 +28,43 @@ from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, Roll
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.cluster import get_results
 
+if TYPE_CHECKING:
+    import torch
+    from ray.actor import ActorHandle
+    from vllm import SamplingParams
+
 logger = logging.getLogger(__name__)
 
 _CPU_CACHE_GIB = 1.0
 _MAX_CONCURRENCY = 100_000
-"""Requests that an engine has at a time. vLLM lets them wait."""
+"""Maximum number of concurrent requests to an engine. vLLM queues them."""
 _GPU_MEMORY = 0.9
 _CPU_BLOCK_SIZE = 32
 """Tokens per block of the prefix cache. vLLM's default on CPUs is 128, so shorter prompts would not be shared."""
 
 
 class Prompt(NamedTuple):
-    """A tokenized prompt. place: its file and row. row: arguments of reward functions
-    (data/tokenization/prompts.py)."""
+    """A tokenized prompt."""
 
-    place: str
+    location: str
+    """Its file and row."""
     ids: list[int]
     row: str
+    """The prompt and its columns as JSON, for reward functions and agents (data/tokenization/prompts.py)."""
 
 
 class Rollout(NamedTuple):
-    """An answer to a prompt, or a whole conversation.
-
-    sequences: its tokens, several if a program has changed what was said before. is_truncated: an answer has
-    reached the maximum length, or a limit has ended the conversation. turns: all messages after the prompt, if a
-    program has talked to the model. outcome: how this program ended.
-    """
+    """A completion of a prompt, or a whole conversation."""
 
     sequences: list[RolloutSequence]
+    """Its tokens. There are several sequences if an agent has changed earlier messages."""
     text: str
     is_truncated: bool
+    """Whether a completion has reached the maximum length, or a limit has ended the conversation."""
     turns: list[dict[str, Any]] | None = None
+    """All messages after the prompt. None without an agent or environment."""
     outcome: AgentOutcome | None = None
+    """How the agent or environment has ended."""
 
     @property
     def num_tokens(self) -> int:
@@ -74,32 +79,33 @@ class PolicyWeights(NamedTuple):
     folder: Path
 
 
-def choose_weights_folder(rounds: Path, num_bytes: int) -> Path:
+def choose_weights_folder(rollouts_folder: Path, num_bytes: int) -> Path:
     """Returns where trainer and engines exchange weights: in shared memory if Ray has one node and there is space for
-    num_bytes, else in the run directory. rounds: folder there."""
+    num_bytes, else in `rollouts_folder` of the run directory."""
     import ray
 
-    memory = Path("/dev/shm")
-    is_alone = ray.is_initialized() and sum(node["Alive"] for node in ray.nodes()) == 1
-    has_space = memory.is_dir() and shutil.disk_usage(memory).free > num_bytes
-    return memory / "raylm-weights" if is_alone and has_space else rounds / "weights"
+    shared_memory = Path("/dev/shm")
+    has_one_node = ray.is_initialized() and sum(node["Alive"] for node in ray.nodes()) == 1
+    has_space = shared_memory.is_dir() and shutil.disk_usage(shared_memory).free > num_bytes
+    return shared_memory / "raylm-weights" if has_one_node and has_space else rollouts_folder / "weights"
 
 
 class RolloutRequest(NamedTuple):
-    """What an engine answers at a time. key: identifies it; the seed of an answer depends on its key only. None:
-    returns the most likely answers. samples: number of answers. max_tokens: limit below `rollout.max_tokens`."""
+    """A request to an engine for the rollouts of one prompt."""
 
     prompt: Prompt
     key: str | None
-    samples: int
+    """Identifies the request, and determines its seed. None selects greedy decoding."""
+    num_generations: int
     max_tokens: int | None = None
+    """A limit below `rollout.max_tokens`."""
 
 
-def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path) -> list[Any]:
+def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path) -> "list[ActorHandle]":
     """Starts the engines of a run as Ray actors. They end with this process.
 
-    gpu_fraction: fraction of a GPU for each engine; below 1 if it shares the GPU with a worker. run_dir: gets their
-    warnings.
+    gpu_fraction: fraction of a GPU for each engine; below 1 if it is colocated with a worker.
+    run_dir: gets their warnings.
     """
     import ray
 
@@ -117,8 +123,8 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
         scheduling_strategy="DEFAULT",  # not on the resources of the worker that starts them
         runtime_env={"env_vars": environment},
     )(RolloutEngine)
-    share = gpu_fraction if use_gpu else None
-    return [actor.remote(config, gpu_fraction=share, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
+    fraction = gpu_fraction if use_gpu else None
+    return [actor.remote(config, gpu_fraction=fraction, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
 
 
 class EnginePool:
@@ -126,7 +132,7 @@ class EnginePool:
 
     progress = ""
 
-    def __init__(self, actors: Sequence[Any]) -> None:
+    def __init__(self, actors: "Sequence[ActorHandle]") -> None:
         """actors: of RolloutEngine."""
         self._actors = actors
 
@@ -135,35 +141,38 @@ class EnginePool:
         for actor in self._actors:
             actor.__ray_terminate__.options(max_task_retries=0).remote()
 
-    def start(self) -> Any:
-        """See RolloutEngine."""
+    def start(self) -> "torch.dtype":
+        """Waits until all engines have started. Returns the data type of their weights."""
         return get_results([actor.start.remote() for actor in self._actors])[0]
 
     def load(self, weights: PolicyWeights) -> None:
-        """See RolloutEngine."""
+        """Loads the weights into all engines."""
         get_results([actor.load.remote(weights) for actor in self._actors])
 
-    def rest(self) -> None:
-        """See RolloutEngine."""
-        get_results([actor.rest.remote() for actor in self._actors])
+    def sleep(self) -> None:
+        """Frees the memory of GPUs that the engines share with workers."""
+        get_results([actor.sleep.remote() for actor in self._actors])
 
-    def answer(self, weights: PolicyWeights, requests: Sequence[RolloutRequest]) -> Iterator[tuple[int, list[Rollout]]]:
-        """Yields the place of each request and its answers as soon as they are complete. Answers to the same prompt
-        come from the same engine, which has its states."""
+    def generate(
+        self, weights: PolicyWeights, requests: Sequence[RolloutRequest]
+    ) -> Iterator[tuple[int, list[Rollout]]]:
+        """Yields the index of each request and its rollouts as soon as they are complete. Requests with the same prompt
+        go to the same engine, which has the prompt in its prefix cache."""
         import ray
 
-        prompts = {place: number for number, place in enumerate(dict.fromkeys(one.prompt.row for one in requests))}
+        rows = dict.fromkeys(request.prompt.row for request in requests)
+        prompt_numbers = {row: number for number, row in enumerate(rows)}
         pending = {}
-        for place, request in enumerate(requests):
-            actor = self._actors[prompts[request.prompt.row] % len(self._actors)]
-            pending[actor.answer.remote(weights, request)] = place
+        for index, request in enumerate(requests):
+            actor = self._actors[prompt_numbers[request.prompt.row] % len(self._actors)]
+            pending[actor.generate.remote(weights, request)] = index
         while pending:
             (reference,), _ = ray.wait(list(pending))
             yield pending.pop(reference), get_results([reference])[0]
 
 
 class RolloutEngine:
-    """Loads an engine with the weights of the base model. Runs in a Ray actor."""
+    """A vLLM engine that starts with the weights of the base model. Runs in a Ray actor."""
 
     def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
         """gpu_fraction, run_dir: see `start_engines`. gpu_fraction is None without a GPU."""
@@ -172,23 +181,28 @@ class RolloutEngine:
         log_actor_to_events(run_dir, "engine")
         assert config.rollout is not None
         self._config = config
-        self._section = config.rollout
+        self._rollout_config = config.rollout
         data = config.data
         source = locate_tokenizer(config.model)
         self._tokenizer = source.load()
         self._stop_token_ids = collect_end_token_ids(self._tokenizer, config.model.path, data)
-        self._loaded: PolicyWeights | None = None
+        self._loaded_weights: PolicyWeights | None = None
         self._lock = asyncio.Lock()
-        self._can_sleep = bool(gpu_fraction and gpu_fraction < 1 and not self._section.max_staleness)
-        self._sleeps = False
-        on_gpu = {"gpu_memory_utilization": (gpu_fraction or 1) * _GPU_MEMORY, "enable_sleep_mode": self._can_sleep}
+        self._can_sleep = bool(gpu_fraction and gpu_fraction < 1 and not self._rollout_config.max_staleness)
+        self._is_sleeping = False
+        device_options: dict[str, float | bool] = {"block_size": _CPU_BLOCK_SIZE}
+        if gpu_fraction:
+            device_options = {
+                "gpu_memory_utilization": gpu_fraction * _GPU_MEMORY,
+                "enable_sleep_mode": self._can_sleep,
+            }
         options = {
-            **(on_gpu if gpu_fraction else {"block_size": _CPU_BLOCK_SIZE}),
+            **device_options,
             "worker_extension_cls": "raylm.rollouts.weight_sync.Extension",
             "weight_transfer_config": {"backend": "raylm"},
             "logprobs_mode": "processed_logprobs",  # at the sampling temperature, as the trainer computes them
             "enable_prefix_caching": True,
-            **self._section.engine,
+            **self._rollout_config.engine,
         }
         self._engine = load_engine(
             source.folder,
@@ -199,42 +213,46 @@ class RolloutEngine:
             options=make_model_options(config.model, options),
             asynchronous=True,
         )
-        self._programs = AgentRunner(self._section) if self._section.is_multi_turn else None
-        self._endpoint: AgentServer | None = None
+        self._runner = AgentRunner(self._rollout_config) if self._rollout_config.is_multi_turn else None
+        self._server: AgentServer | None = None
 
-    async def start(self) -> Any:
+    async def start(self) -> "torch.dtype":
         """Returns the data type of the weights. Like any call, waits until the engine has started."""
-        await self.rest()
+        await self.sleep()
         return self._engine.model_config.dtype
 
     async def load(self, weights: PolicyWeights) -> None:
-        """Replaces the weights, if these are newer. Running requests continue with them: their states are computed
+        """Replaces the weights, if these are newer. Running requests continue with them, and their KV cache is computed
         again."""
         async with self._lock:
-            if self._sleeps:
+            if self._is_sleeping:
                 await self._engine.wake_up()
-                self._sleeps = False
-            if self._loaded is None:
+                self._is_sleeping = False
+            if self._loaded_weights is None:
                 # Only the model matters. A session has a section `rollout` without rewards, which is not valid.
                 config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveConfig()})
                 await init_weight_transfer(self._engine, {"config": config.model_dump_json()})
-            if self._loaded is None or weights.folder > self._loaded.folder:
+            if self._loaded_weights is None or weights.folder > self._loaded_weights.folder:
                 await transfer_weights(self._engine, {"folder": str(weights.folder)}, version=str(weights.step))
-                self._loaded = weights
+                self._loaded_weights = weights
 
-    async def rest(self) -> None:
+    async def sleep(self) -> None:
         """Frees the memory of a GPU that a worker shares, until weights are loaded again."""
         async with self._lock:
-            if self._can_sleep and not self._sleeps:
+            if self._can_sleep and not self._is_sleeping:
                 await self._engine.sleep()
-                self._sleeps = True
+                self._is_sleeping = True
 
-    async def answer(self, weights: PolicyWeights, request: RolloutRequest) -> list[Rollout]:
-        """Answers a prompt, or lets the program of the run talk to the model. weights: see `load`; an engine that has
-        replaced a lost one does not have them."""
+    async def generate(self, weights: PolicyWeights, request: RolloutRequest) -> list[Rollout]:
+        """Samples completions of a prompt, or runs a conversation of the agent or environment.
+
+        weights: are loaded first, because an engine that has replaced a lost one does not have them.
+        """
         await self.load(weights)
         try:
-            return await (self._sample(request) if self._programs is None else self._converse(request, self._programs))
+            if self._runner is None:
+                return await self._sample(request)
+            return await self._converse(request, self._runner)
         except Exception:
             if self._engine.errored:  # Ray starts another engine, and repeats the request
                 logger.exception("the engine is lost")
@@ -247,49 +265,55 @@ class RolloutEngine:
         return CompletionReader(self._tokenizer, markers)
 
     async def _sample(self, request: RolloutRequest) -> list[Rollout]:
-        given = make_final_only_params(n=request.samples, max_tokens=request.max_tokens)
-        prompt = {"prompt_token_ids": list(request.prompt.ids)}
+        requested = make_final_only_params(n=request.num_generations, max_tokens=request.max_tokens)
+        params = self._make_sampling_params(requested, request.key)
         ids = request.prompt.ids
-        outputs = [one async for one in self._engine.generate(prompt, self._sampling(given, request.key), uuid4().hex)]
-        answers = []
-        for one in sorted(outputs[-1].outputs, key=lambda one: one.index):
-            text = self._reader.read_output(ids, one).text
-            answers.append(Rollout([RolloutSequence(ids).answered(one)], text, one.finish_reason == "length"))
-        return answers
+        outputs = [
+            output async for output in self._engine.generate({"prompt_token_ids": list(ids)}, params, uuid4().hex)
+        ]
+        rollouts = []
+        for completion in sorted(outputs[-1].outputs, key=lambda completion: completion.index):
+            text = self._reader.read_output(ids, completion).text
+            sequence = RolloutSequence(ids).answered(completion)
+            rollouts.append(Rollout([sequence], text, completion.finish_reason == "length"))
+        return rollouts
 
-    async def _converse(self, request: RolloutRequest, programs: AgentRunner) -> list[Rollout]:
+    async def _converse(self, request: RolloutRequest, runner: AgentRunner) -> list[Rollout]:
         async with self._lock:
-            self._endpoint = self._endpoint or await start_agent_server(
-                self._engine, self._tokenizer, self._config.data
-            )
-        key = request.key
-        sampling = self._sampling
+            if self._server is None:
+                self._server = await start_agent_server(self._engine, self._tokenizer, self._config.data)
+
+        def make_call_params(requested: "SamplingParams", call_number: int) -> "SamplingParams":
+            return self._make_sampling_params(requested, request.key and f"{request.key}:{call_number}")
+
         conversation = ConversationRecorder(
             self._tokenizer,
-            lambda given, call: sampling(given, key and f"{key}:{call}"),
+            make_call_params,
             self._reader,
-            max_tokens=self._section.max_tokens,
+            max_tokens=self._rollout_config.max_tokens,
         )
-        with self._endpoint.serving(conversation) as address:
-            outcome = await programs.run(request.prompt.row, address, derive_seeds(request, self._config))
+        with self._server.serving(conversation) as base_url:
+            outcome = await runner.run(request.prompt.row, base_url, derive_seeds(request, self._config))
         is_truncated = conversation.is_truncated or conversation.is_full or LIMIT_REACHED in outcome.problem
-        if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no answer was awaited
+        if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no response was awaited
             reason = outcome.problem and f": {outcome.problem}"
-            outcome = AgentOutcome(None, f"has not got an answer of the model{reason}", has_failed=True)
-        # Only an agent knows its prompt.
-        text = "\n".join(map(describe_message, conversation.messages if self._section.agent else conversation.turns))
+            outcome = AgentOutcome(None, f"has not received a completion from the model{reason}", has_failed=True)
+        messages = (
+            conversation.messages if self._rollout_config.agent else conversation.turns
+        )  # an agent writes its prompt
+        text = "\n".join(map(describe_message, messages))
         return [Rollout(conversation.sequences, text, is_truncated, conversation.turns, outcome)]
 
-    def _sampling(self, given: Any, key: str | None) -> Any:
-        """Returns the parameters of a request. Other samplers than that of the temperature would make the probabilities
-        wrong. given: the parameters that a client wants."""
+    def _make_sampling_params(self, requested: "SamplingParams", key: str | None) -> "SamplingParams":
+        """Returns the sampling parameters for those that a client has requested. Drops `top_p` and similar settings,
+        because the trainer's probabilities include only the temperature. key: see RolloutRequest."""
         from vllm import SamplingParams
 
         kept = ("n", "stop", "output_kind", "skip_special_tokens", "spaces_between_special_tokens")
-        limits = (self._section.max_tokens, given.max_tokens)
+        limits = (self._rollout_config.max_tokens, requested.max_tokens)
         return SamplingParams(
-            **{name: getattr(given, name) for name in kept},
-            temperature=0.0 if key is None else self._section.temperature,
+            **{name: getattr(requested, name) for name in kept},
+            temperature=0.0 if key is None else self._rollout_config.temperature,
             seed=None if key is None else derive_seed(self._config.run.seed, key),
             max_tokens=min(limit for limit in limits if limit),
             stop_token_ids=self._stop_token_ids or None,
@@ -300,10 +324,10 @@ class RolloutEngine:
 def derive_seeds(request: RolloutRequest, config: TrainConfig) -> Seeds:
     """Returns the seeds of a conversation. The keys of the conversations about one prompt are `GROUP:SAMPLE`.
 
-    The seeds of an evaluation depend on the row and its place in its file, so each evaluation has the same tasks.
+    The seeds of an evaluation depend on the row and its position in its file, so each evaluation has the same tasks.
     """
     assert config.rollout is not None
-    key = request.key or f"{os.path.basename(request.prompt.place)}:{request.prompt.row}"
+    key = request.key or f"{os.path.basename(request.prompt.location)}:{request.prompt.row}"
     group = key.rpartition(":")[0] if request.key and config.rollout.num_generations > 1 else key
     return Seeds(
         conversation=derive_seed(config.run.seed, f"program {key}") % 2**SEED_BITS,
@@ -312,13 +336,14 @@ def derive_seeds(request: RolloutRequest, config: TrainConfig) -> Seeds:
 
 
 def describe_message(message: Mapping[str, Any]) -> str:
-    """Returns the role and the text of a message, and the calls of tools. message: of a chat
-    completion, or an item of the responses API."""
+    """Returns the role and the text of a message, and its tool calls. message: of a chat
+    completion, or an item of the Responses API."""
     role = message.get("role", "tool")
-    items = [message] if message.get("type") == "function_call" else message.get("tool_calls") or ()
+    is_call = message.get("type") == "function_call"
+    items = [message] if is_call else message.get("tool_calls") or ()
     calls = [call.get("function", call) for call in items]
     parts = [
         "assistant:" if calls else f"{role}:",
         str(message.get("content") or message.get("output") or ""),
     ]
-    return " ".join([*parts, *(f"{one['name']}({one['arguments']})" for one in calls)]).strip()
+    return " ".join([*parts, *(f"{call['name']}({call['arguments']})" for call in calls)]).strip()

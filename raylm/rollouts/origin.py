@@ -1,8 +1,8 @@
-"""Decides whether recorded rounds belong to the attempt that would train on them.
+"""Decides whether recorded generation batches belong to the attempt that would train on them.
 
-A resumed run reads the rounds after its checkpoint instead of generating them. That is right only if it would generate
-the same ones: with the same code, from the same weights. Other rounds are stale. They move to a subfolder of
-`rollouts/`, where they show what went wrong, and are made again.
+A resumed run reads the generation batches after its checkpoint instead of generating them. That is right only if it
+would generate the same ones: with the same code, from the same weights. Other batches are stale. They move to a
+subfolder of `rollouts/`, where they show what went wrong, and are generated again.
 """
 
 import logging
@@ -21,35 +21,37 @@ from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
-_PROGRAMS = ("rollout.agent", "rollout.environment")
+_AGENT_SETTINGS = ("rollout.agent", "rollout.environment")
 _REWARDS = "rollout.rewards"
-_OF_ROUNDS = (CONTENT, ROWS, TOKENS, "model.rope", "training.global_batch_size", "rollout.")
-"""Prefixes of the keys of an identity that determine what a round contains."""
+_ROLLOUT_KEYS = (CONTENT, ROWS, TOKENS, "model.rope", "training.global_batch_size", "rollout.")
+"""Prefixes of the keys of an identity that determine what a generation batch contains."""
 
 
 def check_replayed_run(run_dir: str, identity: Mapping[str, Any]) -> None:
-    """Raises CheckpointError if the rounds of `rollout.replay` come from another model, other prompts or other settings
-    of section `rollout` than a run with this identity has."""
+    """Raises CheckpointError if the rollouts of `rollout.replay` come from another model, other prompts or other
+    settings of section `rollout` than a run with this identity has."""
     attempts = read_attempts(Path(run_dir))
     if attempts:
-        remedy = "Restore it, or remove rollout.replay to generate new rounds."
+        remedy = "Restore it, or remove rollout.replay to generate new rollouts."
         keys = flatten(attempts[-1].fingerprint) | flatten(identity)
-        others = [key for key in keys if not key.startswith(_OF_ROUNDS)]
+        others = [key for key in keys if not key.startswith(_ROLLOUT_KEYS)]
         check_fingerprint(Path(run_dir), attempts[-1], identity, remedy=remedy, ignored=others)
 
 
 def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
-    """Moves the rounds and unrated answers that `attempt` would not generate again to `rollouts/stale-NUMBER`. Steps
-    before its first one stay. earlier: all attempts before it."""
+    """Moves the generation batches and partial files that `attempt` would not generate again to
+    `rollouts/stale-NUMBER`. Steps before its first one stay. earlier: all attempts before it."""
     if not run.rollouts.is_dir() or not attempt.fingerprint.get("rollout"):
         return
-    makers = _attempts_after(earlier, attempt.first_step)
-    is_unknown = not makers  # of a version that recorded no attempts
-    has_new_program = is_unknown or any(
-        maker.code.get(key) != attempt.code.get(key) for maker in makers for key in _PROGRAMS
+    producers = _select_producers(earlier, attempt.first_step)
+    is_unknown = not producers  # of a version that recorded no attempts
+    has_new_agent = is_unknown or any(
+        producer.code.get(key) != attempt.code.get(key) for producer in producers for key in _AGENT_SETTINGS
     )
-    has_new_code = has_new_program or any(maker.code.get(_REWARDS) != attempt.code.get(_REWARDS) for maker in makers)
-    if not has_new_code and not any(_updates_differ(maker, attempt) for maker in makers):
+    has_new_code = has_new_agent or any(
+        producer.code.get(_REWARDS) != attempt.code.get(_REWARDS) for producer in producers
+    )
+    if not has_new_code and not any(_updates_differ(producer, attempt) for producer in producers):
         return
     folder = run.rollouts / f"stale-{attempt.number}"
     num_steps = sum(
@@ -59,25 +61,28 @@ def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: A
     steps_per_generation = attempt.fingerprint["rollout"]["steps_per_generation"]
     for file in run.rollouts.glob("partial-*"):
         number = int(file.name.split("-")[1])
-        if has_new_program or number * steps_per_generation > attempt.first_step:
+        if has_new_agent or number * steps_per_generation > attempt.first_step:
             folder.mkdir(exist_ok=True)
             file.replace(folder / file.name)
     if num_steps:
         cause = "other code" if has_new_code else "the weights of other optimizer settings"
         steps = format_count(num_steps, "step")
-        logger.warning("The answers of %s come from %s, so they are made again. They move to %s.", steps, cause, folder)
+        logger.warning(
+            "The rollouts of %s come from %s, so they are generated again. They move to %s.", steps, cause, folder
+        )
 
 
-def _attempts_after(attempts: Sequence[Attempt], step: int) -> list[Attempt]:
-    """Returns the attempts whose rounds after `step` can still be there: the last one that started at this step or
+def _select_producers(attempts: Sequence[Attempt], step: int) -> list[Attempt]:
+    """Returns the attempts whose rollouts after `step` can still exist: the last one that started at this step or
     before it, which has removed older stale ones, and all later ones."""
     first = max((index for index, attempt in enumerate(attempts) if attempt.first_step <= step), default=0)
     return list(attempts[first:])
 
 
 def _updates_differ(before: Attempt, now: Attempt) -> bool:
-    """Returns whether two attempts get different weights from the same rounds. A longer run changes most schedules."""
-    if any(before.fingerprint[section] != now.fingerprint[section] for section in ("optimizer", "schedule")):
+    """Returns whether two attempts get different weights from the same rollouts. A longer run changes most
+    schedules."""
+    if any(before.fingerprint[key] != now.fingerprint[key] for key in ("optimizer", "schedule")):
         return True
     if before.num_steps is None or now.num_steps is None:  # a session
         return True
@@ -90,9 +95,9 @@ def _updates_differ(before: Attempt, now: Attempt) -> bool:
 
 
 def _remove_stale_steps(file: Path, folder: Path, first_step: int, *, has_new_code: bool) -> int:
-    """Removes the stale steps of a round, and returns their number. Keeps a copy of the whole round in `folder`.
+    """Removes the stale steps of a generation batch, and returns their number. Keeps a full copy in `folder`.
 
-    With new code, all steps from `first_step` on are stale, else those with answers of later weights.
+    With new code, all steps from `first_step` on are stale, else those with rollouts of later weights.
     """
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -114,9 +119,9 @@ def _remove_stale_steps(file: Path, folder: Path, first_step: int, *, has_new_co
     write_atomically(folder / file.name, file.read_bytes())
     kept = table.filter(pc.less(table["step"], first_stale))
     if kept.num_rows:
-        sink = pa.BufferOutputStream()
-        feather.write_feather(kept, sink, compression="zstd")
-        write_atomically(file, sink.getvalue().to_pybytes())
+        buffer = pa.BufferOutputStream()
+        feather.write_feather(kept, buffer, compression="zstd")
+        write_atomically(file, buffer.getvalue().to_pybytes())
     else:
         file.unlink()
     return len(set(steps[steps >= first_stale].tolist()))

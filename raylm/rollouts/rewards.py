@@ -1,11 +1,12 @@
-"""Calls reward functions and reward models on generated answers.
+"""Calls reward functions and reward models on rollouts.
 
 Functions have the signature of TRL's: `f(prompts, completions, **columns)` returns a number for each completion. They
-run in Ray actors, so an error, a crash or an endless loop cannot harm the training. Each call rates the answers to one
-prompt, so a failed call costs only these answers. scores.py has the rules for answers without a reward.
+run in Ray actors, so an error, a crash or an endless loop cannot harm the training. Each call scores the rollouts of
+one prompt, so a failed call costs only these rollouts. scores.py has the rules for rollouts without a reward.
 
-Functions run in the main thread, because some use signals, such as math-verify. If the calls of a round take long, more
-processes start, for functions that wait for a server. A quick function keeps its global variables in one process.
+Functions run in the main thread, because some use signals, such as math-verify. If the calls for a generation batch are
+slow, more processes start, for functions that wait for a server. A quick function keeps its global variables in one
+process.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
@@ -37,41 +38,47 @@ from raylm.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.imports import describe_error, load_function
 
+if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.actor import ActorHandle
+
 logger = logging.getLogger(__name__)
 
-_MAX_PROCESSES, _PATIENCE_S = 16, 1.0
-"""Maximum number of processes of a function, and the time after which another one starts if calls wait."""
+_MAX_PROCESSES = 16
+"""Maximum number of processes of a function."""
+_PATIENCE_S = 1.0
+"""Time after which another process starts if calls are waiting."""
 
 _NOT_PASSED = {
     "environments": "each environment is in the process of its conversation. Return the reward from its get_reward",
-    "log_extra": "reward functions cannot add columns to the recorded answers",
+    "log_extra": "reward functions cannot add columns to the recorded rollouts",
     "log_metric": "reward functions cannot add metrics",
 }
 """Arguments that TRL passes to reward functions and raylm does not -> the reason."""
 
-Answers = Sequence[str | list[dict[str, Any]]]
-"""The answers to a prompt: their texts, or the messages of several turns."""
+Completions = Sequence[str | list[dict[str, Any]]]
+"""The completions of a prompt: their texts, or the messages of several turns."""
 
 
 @dataclass(frozen=True, slots=True)
 class RolloutGroup:
-    """The answers to a prompt.
-
-    row: the prompt, see data/tokenization/prompts.py. token_ids: the sampled tokens of each answer, None if they are
-    unknown. outcomes: how the program of each answer ended, empty without a program.
-    """
+    """The rollouts of one prompt."""
 
     row: str
-    answers: Answers
+    """The prompt and its columns as JSON (data/tokenization/prompts.py)."""
+    completions: Completions
     token_ids: Sequence[list[int]] | None = None
+    """The sampled tokens of each rollout. None if they are unknown."""
     outcomes: Sequence[AgentOutcome] = ()
+    """How the agent or environment of each rollout has ended. Empty if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainerState:
     """The argument `trainer_state` of reward functions, with the names of transformers.
 
-    global_step: number of steps before the round or the evaluation. max_steps: number of steps of the run.
+    global_step: number of steps before the generation batch or the evaluation.
+    max_steps: number of steps of the run.
     """
 
     global_step: int
@@ -80,13 +87,13 @@ class TrainerState:
 
 @dataclass(frozen=True, slots=True)
 class CombinedScore:
-    """The score of an answer, and the reward of each source: NaN if it gave none. A program is the last source."""
+    """The score of a rollout, and the reward of each source (NaN if it gave none). An agent is the last source."""
 
     score: Score
     by_source: list[float]
 
 
-def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> AgentInfo:
+def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> AgentInfo:
     """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head.
 
     needs_rewards: see `ObjectiveConfig.needs_rewards`.
@@ -95,21 +102,21 @@ def check_rewards(section: RolloutConfig, *, needs_rewards: bool = True) -> Agen
     from raylm.objectives.load import check_model_use
     from raylm.objectives.roles import make_reward_model_use
 
-    if section.replay and not any(Path(section.replay).glob("rollouts/batch-*")):
-        raise ConfigError("rollout.replay", f"{section.replay} has no recorded rounds.", "Give an online run.")
-    for source in section.rewards:
+    if config.replay and not any(Path(config.replay).glob("rollouts/batch-*")):
+        raise ConfigError("rollout.replay", f"{config.replay} has no recorded rollouts.", "Give an online run.")
+    for source in config.rewards:
         if source.is_function:
             load_function(source.path)
         else:
             check_model_use(make_reward_model_use(source))
-    program = inspect_agent(section) if section.is_multi_turn else AgentInfo()
-    if needs_rewards and program.lacks_reward and not section.rewards:
-        problem = "has no method get_reward, and rollout.rewards is not set, so answers have no reward."
-        raise ConfigError("rollout.environment", f"{section.environment} {problem}")
-    return program
+    agent_info = inspect_agent(config) if config.is_multi_turn else AgentInfo()
+    if needs_rewards and agent_info.lacks_reward and not config.rewards:
+        problem = "has no method get_reward, and rollout.rewards is not set, so rollouts have no reward."
+        raise ConfigError("rollout.environment", f"{config.environment} {problem}")
+    return agent_info
 
 
-def check_reward_arguments(section: RolloutConfig, row: str, unavailable: Mapping[str, str] | None = None) -> None:
+def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping[str, str] | None = None) -> None:
     """Raises ConfigError for a reward function that needs an argument that it would not get. Warns if an argument of
     TRL keeps its default value.
 
@@ -124,7 +131,7 @@ def check_reward_arguments(section: RolloutConfig, row: str, unavailable: Mappin
         if name not in reasons
     ]
     available = [*passed, *columns]
-    for source in filter(lambda source: source.is_function, section.rewards):
+    for source in filter(lambda source: source.is_function, config.rewards):
         for name, parameter in inspect.signature(load_function(source.path)).parameters.items():
             if name in available or parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL):
                 continue
@@ -136,32 +143,33 @@ def check_reward_arguments(section: RolloutConfig, row: str, unavailable: Mappin
                 logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
 
 
-def find_prompt_use(section: RolloutConfig, *, agent_ignores_columns: bool = False) -> PromptUse:
+def find_prompt_use(config: RolloutConfig, *, agent_ignores_columns: bool = False) -> PromptUse:
     """Returns which columns of the dataset the reward functions, the environment or the agent get.
 
     agent_ignores_columns: see `AgentInfo.ignores_columns`.
     """
-    if section.is_multi_turn and not agent_ignores_columns:
+    if config.is_multi_turn and not agent_ignores_columns:
         return PromptUse(None)
-    functions = [load_function(source.path) for source in section.rewards if source.is_function]
+    functions = [load_function(source.path) for source in config.rewards if source.is_function]
     parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]
     names = frozenset(parameter.name for parameter in parameters if parameter.kind != parameter.VAR_KEYWORD)
     return PromptUse(names, has_kwargs=any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters))
 
 
 class FunctionScorer:
-    """Rates answers with one function. Runs in a Ray actor."""
+    """Scores completions with one function. Runs in a Ray actor."""
 
     def __init__(self, path: str, markers: Sequence[ReasoningMarkers] = ()) -> None:
         self._markers = markers
         self._function = load_function(path)
         self._loop = asyncio.Runner()
         parameters = inspect.signature(self._function).parameters.values()
-        self._names = None if any(one.kind == one.VAR_KEYWORD for one in parameters) else {p.name for p in parameters}
+        has_kwargs = any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters)
+        self._names = None if has_kwargs else {parameter.name for parameter in parameters}
 
     def score(self, group: RolloutGroup, state: TrainerState | None = None) -> list[Score]:
-        """Returns the score of each answer to a prompt. state: None outside of a training."""
-        count = len(group.answers)
+        """Returns the score of each completion of a prompt. state: None outside of a training."""
+        count = len(group.completions)
         try:
             values = self._call(group, state)
             if isinstance(values, Iterable) and not isinstance(values, str | bytes | Mapping | Set):
@@ -174,19 +182,18 @@ class FunctionScorer:
         return [Score(Status.FAILED, problem=problem)] * count
 
     def _call(self, group: RolloutGroup, state: TrainerState | None) -> Any:
-        loaded: Mapping[str, Any] = json.loads(group.row)
-        answers = group.answers
-        prompt = loaded["prompt"]
-        count = len(answers)
-        completions = _as_turns(answers) if isinstance(prompt, list) else list(answers)
-        arguments: dict[str, Any] = {key: [value] * count for key, value in loaded["columns"].items()}
+        row: Mapping[str, Any] = json.loads(group.row)
+        prompt = row["prompt"]
+        count = len(group.completions)
+        completions = _to_turns(group.completions) if isinstance(prompt, list) else list(group.completions)
+        arguments: dict[str, Any] = {key: [value] * count for key, value in row["columns"].items()}
         arguments |= {"prompts": [prompt] * count, "completions": completions}
         if group.token_ids is not None:
             arguments["completion_ids"] = list(group.token_ids)
         if state is not None:
             arguments["trainer_state"] = state
         if self._names is None or "final_answers" in self._names:
-            last_turns = [_without_reasoning(turns, self._markers)[-1] for turns in _as_turns(group.answers)]
+            last_turns = [_remove_reasoning(turns, self._markers)[-1] for turns in _to_turns(group.completions)]
             arguments.setdefault("final_answers", [turn["content"] for turn in last_turns])
         if self._names is not None:
             arguments = {key: value for key, value in arguments.items() if key in self._names}
@@ -194,12 +201,12 @@ class FunctionScorer:
         return self._loop.run(values) if inspect.iscoroutine(values) else values
 
 
-def _as_turns(answers: Answers) -> list[Any]:
-    """Returns the messages of each answer."""
-    return [[{"role": "assistant", "content": one}] if isinstance(one, str) else one for one in answers]
+def _to_turns(completions: Completions) -> list[list[dict[str, Any]]]:
+    """Returns the messages of each completion."""
+    return [[{"role": "assistant", "content": item}] if isinstance(item, str) else item for item in completions]
 
 
-def _without_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[ReasoningMarkers]) -> list[dict[str, Any]]:
+def _remove_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[ReasoningMarkers]) -> list[dict[str, Any]]:
     """Returns the messages without the thinking in those of the model."""
     messages = [dict(turn) for turn in turns]
     for message in messages:
@@ -209,17 +216,17 @@ def _without_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[Rea
 
 
 class ModelScorer:
-    """Rates answers with a reward model. Runs in a Ray actor."""
+    """Scores completions with a reward model. Runs in a Ray actor."""
 
-    def __init__(self, section: RewardConfig, markers: Sequence[ReasoningMarkers] = (), *, use_gpu: bool) -> None:
+    def __init__(self, config: RewardConfig, markers: Sequence[ReasoningMarkers] = (), *, use_gpu: bool) -> None:
         import torch
 
         from raylm.objectives.load import locate_tokenizer
         from raylm.objectives.reward_scoring import BoundedEncoder, RewardModel
         from raylm.objectives.roles import make_reward_model_use
 
-        path = section.path
-        use = make_reward_model_use(section)
+        path = config.path
+        use = make_reward_model_use(config)
         source = locate_tokenizer(use.config)
         tokenizer = source.load()
         self._rows = build_row_tokenizer(
@@ -230,23 +237,27 @@ class ModelScorer:
         self._markers = markers
 
     def score(self, group: RolloutGroup, state: TrainerState | None = None) -> list[Score]:
-        """See FunctionScorer."""
-        loaded = json.loads(group.row)
-        prompt = loaded["prompt"]
+        """Returns the score of each completion of a prompt. Fails for those that are too long for the model."""
+        row = json.loads(group.row)
+        prompt = row["prompt"]
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
-        asked = loaded.get("template_input", {"messages": messages})
+        template_input = row.get("template_input", {"messages": messages})
         encoded: list[TokenSequence | RowProblem] = []
-        for turns in _as_turns(group.answers):
-            conversation = {**asked, "messages": [*asked["messages"], *_without_reasoning(turns, self._markers)]}
+        for turns in _to_turns(group.completions):
+            conversation = {
+                **template_input,
+                "messages": [*template_input["messages"], *_remove_reasoning(turns, self._markers)],
+            }
             rendering = self._rows.renderer.render(ParsedRow("conversation", conversation), 0)
             encoded += self._encoder.encode(rendering.sequences[-1:])
-        scores = iter(self._model.score([one for one in encoded if isinstance(one, TokenSequence)]))
-        return [
-            read_score(next(scores))
-            if isinstance(one, TokenSequence)
-            else Score(Status.FAILED, problem=str(one).rstrip("."))
-            for one in encoded
-        ]
+        rewards = iter(self._model.score([sequence for sequence in encoded if isinstance(sequence, TokenSequence)]))
+        scores = []
+        for sequence in encoded:
+            if isinstance(sequence, TokenSequence):
+                scores.append(read_score(next(rewards)))
+            else:
+                scores.append(Score(Status.FAILED, problem=str(sequence).rstrip(".")))
+        return scores
 
 
 class _ScorerActor:
@@ -270,17 +281,20 @@ class _ScorerActor:
         return ""
 
     def score(self, group: RolloutGroup, state: TrainerState | None) -> list[Score]:
-        """See FunctionScorer."""
+        """Returns the scores of the loaded source for a group."""
         return self._scorer.score(group, state)
 
 
 @dataclass(eq=False, slots=True)
 class _Process:
-    """actor: of _ScorerActor. loaded: reference to the result of its `load`. load_problem: set once it has failed."""
+    """A process of a reward source."""
 
-    actor: Any
-    loaded: Any
+    actor: "ActorHandle"
+    """A _ScorerActor."""
+    loaded: "ObjectRef[str]"
+    """Reference to the result of its `load`."""
     load_problem: str = ""
+    """Why loading has failed; empty until then."""
 
     def wait_until_loaded(self) -> None:
         """Sets `load_problem` and ends the actor if the source cannot be loaded."""
@@ -323,7 +337,7 @@ class ScorerPool:
         limit = _MAX_PROCESSES if self._source.is_function else 1
         ray.wait([self._loaded])
         with ThreadPoolExecutor(limit) as pool:
-            calls = [pool.submit(self._rate, group, state) for group in groups]
+            calls = [pool.submit(self._score_group, group, state) for group in groups]
             for call in calls:
                 call.add_done_callback(lambda _: on_call())
             while waiting := wait(calls, _PATIENCE_S).not_done:
@@ -331,7 +345,7 @@ class ScorerPool:
                     num_wanted = 1 if self._has_failed_to_load else min(len(waiting), limit)
                     if len(self._processes) < num_wanted and ray.wait([self._loaded], timeout=0)[0]:
                         self._start()
-        return [[_name_source(score, self._source.path) for score in call.result()] for call in calls]
+        return [[_add_source_name(score, self._source.path) for score in call.result()] for call in calls]
 
     def close(self) -> None:
         """Ends the processes, even if a function hangs."""
@@ -344,7 +358,7 @@ class ScorerPool:
         import ray
 
         num_gpus = 0 if self._source.is_function else self._source.num_gpus
-        actor: Any = ray.remote(num_cpus=0, num_gpus=num_gpus)(_ScorerActor).remote()
+        actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(_ScorerActor).remote()
         self._loaded = actor.load.remote(self._source, self._markers, self._run_dir)
         process = _Process(actor, self._loaded)
         self._processes.append(process)
@@ -363,11 +377,11 @@ class ScorerPool:
                     return process
                 self._processes.remove(process)
 
-    def _rate(self, group: RolloutGroup, state: TrainerState | None) -> list[Score]:
-        """Makes a call in a free process. If it crashes or takes too long, its answers have failed."""
+    def _score_group(self, group: RolloutGroup, state: TrainerState | None) -> list[Score]:
+        """Makes a call in a free process. If it crashes or takes too long, all its rollouts have failed."""
         import ray
 
-        if not group.answers:
+        if not group.completions:
             return []
         process = self._take_process()
         problem = process.load_problem
@@ -386,20 +400,20 @@ class ScorerPool:
         finally:
             if process in self._processes:
                 self._free.put(process)
-        return [Score(Status.FAILED, problem=problem)] * len(group.answers)
+        return [Score(Status.FAILED, problem=problem)] * len(group.completions)
 
 
 class CombinedRewards:
     """The weighted sum of all reward sources."""
 
     def __init__(
-        self, section: RolloutConfig, markers: Sequence[ReasoningMarkers] = (), *, run_dir: Path | None = None
+        self, config: RolloutConfig, markers: Sequence[ReasoningMarkers] = (), *, run_dir: Path | None = None
     ) -> None:
-        """markers: of the thinking of the model that has answered (data/templates/reasoning.py). run_dir: gets the
+        """markers: of the thinking of the policy model (data/templates/reasoning.py). run_dir: gets the
         warnings of the sources' processes."""
-        self._section = section
-        self._scorers = [ScorerPool(source, section.reward_timeout_s, markers, run_dir) for source in section.rewards]
-        self._program = "rollout.agent" if section.agent else "rollout.environment"
+        self._config = config
+        self._scorers = [ScorerPool(source, config.reward_timeout_s, markers, run_dir) for source in config.rewards]
+        self._agent_setting = "rollout.agent" if config.agent else "rollout.environment"
 
     def score(
         self,
@@ -407,10 +421,11 @@ class CombinedRewards:
         state: TrainerState | None = None,
         on_progress: Callable[[str], None] = lambda progress: None,
     ) -> list[list[CombinedScore]]:
-        """Returns the rating of each answer of each group, and logs the errors. The reward of a program is another
-        source. Conversations that have failed are not passed to the other sources.
+        """Returns the score of each rollout of each group, and logs the errors. The reward of an agent or environment
+        is another source. Conversations that have failed are not passed to the other sources.
 
-        state: None outside of a training. on_progress: called with texts such as `rewards 3 of 16`.
+        state: None outside of a training.
+        on_progress: called with texts such as `rewards 3 of 16`.
         """
         complete = [_drop_failed(group) for group in groups]
         num_done = itertools.count(1)
@@ -421,12 +436,12 @@ class CombinedRewards:
         with ThreadPoolExecutor(max(1, len(self._scorers))) as pool:
             results = list(pool.map(lambda scorers: scorers.score(complete, state, on_call), self._scorers))
         problems = Counter[str]()
-        ratings = [
-            self._combine(group, [result[place] for result in results], problems) for place, group in enumerate(groups)
+        combined_scores = [
+            self._combine(group, [result[index] for result in results], problems) for index, group in enumerate(groups)
         ]
         for problem, count in problems.items():
-            logger.warning("%s (%d of %d answers)", problem, count, sum(map(len, ratings)))
-        return ratings
+            logger.warning("%s (%d of %d rollouts)", problem, count, sum(map(len, combined_scores)))
+        return combined_scores
 
     def close(self) -> None:
         """Ends the processes of all sources, even if a function hangs."""
@@ -436,32 +451,37 @@ class CombinedRewards:
     def _combine(
         self, group: RolloutGroup, by_source: Sequence[Sequence[Score]], problems: Counter[str]
     ) -> list[CombinedScore]:
-        """Returns the ratings of a group. by_source: for each source, the scores of the answers that have not failed.
-        problems: gets the number of answers with each problem."""
-        weights = [source.weight for source in self._section.rewards] + ([1.0] if group.outcomes else [])
+        """Returns the combined scores of a group.
+
+        by_source: for each source, the scores of the rollouts that have not failed.
+        problems: gets the number of rollouts with each problem.
+        """
+        weights = [source.weight for source in self._config.rewards]
+        if group.outcomes:
+            weights.append(1.0)
         remaining = [iter(scores) for scores in by_source]
-        ratings = []
-        for _, outcome in itertools.zip_longest(group.answers, group.outcomes):
+        combined_scores = []
+        for _, outcome in itertools.zip_longest(group.completions, group.outcomes):
             if outcome and outcome.has_failed:
                 scores = [Score(Status.NO_OPINION)] * len(by_source)
             else:
                 scores = [next(source) for source in remaining]
             if outcome:
-                scores.append(_name_source(score_outcome(outcome), self._program))
+                scores.append(_add_source_name(score_outcome(outcome), self._agent_setting))
             if outcome and outcome.problem and not outcome.has_failed:  # such as a tool that raised an error
-                problems[f"{self._program}: {outcome.problem}"] += 1
+                problems[f"{self._agent_setting}: {outcome.problem}"] += 1
             total = add_scores(scores, weights)
             problems.update({score.problem for score in (*scores, total) if score.is_error})
-            ratings.append(CombinedScore(total, [score.reward for score in scores]))
-        return ratings
+            combined_scores.append(CombinedScore(total, [score.reward for score in scores]))
+        return combined_scores
 
 
 def score_outcome(outcome: AgentOutcome) -> Score:
-    """Returns the score that a program has given its conversation."""
+    """Returns the score that an agent or environment has given its conversation."""
     return Score(Status.FAILED, problem=outcome.problem) if outcome.has_failed else read_score(outcome.reward)
 
 
-def _name_source(score: Score, name: str) -> Score:
+def _add_source_name(score: Score, name: str) -> Score:
     return score if score.status == Status.SCORED else replace(score, problem=f"{name} {score.problem}")
 
 
@@ -471,4 +491,4 @@ def _drop_failed(group: RolloutGroup) -> RolloutGroup:
         return group
     is_kept = [not outcome.has_failed for outcome in group.outcomes]
     token_ids = group.token_ids and list(itertools.compress(group.token_ids, is_kept))
-    return RolloutGroup(group.row, list(itertools.compress(group.answers, is_kept)), token_ids)
+    return RolloutGroup(group.row, list(itertools.compress(group.completions, is_kept)), token_ids)

@@ -1,7 +1,7 @@
-"""The score of an answer: a reward, or one of three reasons why it has none.
+"""The score of a rollout: a reward, or one of three reasons why it has none.
 
-A source without an opinion is skipped, so the other sources decide. A source that failed or diverged leaves the answer
-without a reward. Counting it as 0 would keep more answers, but train on the remaining sources without notice.
+A source without an opinion is skipped, so the other sources decide. A source that failed or diverged leaves the rollout
+without a reward. Counting it as 0 would keep more rollouts, but train on the remaining sources without notice.
 """
 
 import math
@@ -16,11 +16,11 @@ from raylm.errors import UnscoredError
 _MAX_REWARD = 1e30
 """Larger rewards could be infinite in fp32."""
 _WINDOW = 8
-"""Number of rounds or evaluations to which `rollout.max_unscored_ratio` applies."""
+"""Number of generation batches or evaluations to which `rollout.max_unscored_ratio` applies."""
 
 
 class Status(StrEnum):
-    """Whether an answer has a reward, or why it has none."""
+    """Whether a rollout has a reward, or why it has none."""
 
     SCORED = "scored"
     NO_OPINION = "no_opinion"
@@ -33,7 +33,11 @@ class Status(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """reward: NaN unless the status is SCORED. problem: why there is no reward, such as `returned nan`."""
+    """The result of a reward source for one rollout.
+
+    reward: NaN unless the status is SCORED.
+    problem: why there is no reward, such as `returned nan`.
+    """
 
     status: Status
     reward: float = math.nan
@@ -46,7 +50,7 @@ class Score:
 
 
 def read_score(value: Any) -> Score:
-    """Converts the value that a reward source returned for one answer."""
+    """Converts the value that a reward source returned for one rollout."""
     if value is None:
         return Score(Status.NO_OPINION, problem="returned None")
     try:
@@ -58,7 +62,7 @@ def read_score(value: Any) -> Score:
 
 
 def add_scores(scores: Sequence[Score], weights: Sequence[float]) -> Score:
-    """Returns the score of an answer from those of its sources: the first error, otherwise the weighted sum of the
+    """Returns the score of a rollout from those of its sources: the first error, otherwise the weighted sum of the
     sources with an opinion."""
     for status in (Status.FAILED, Status.DIVERGED):
         for score in scores:
@@ -76,48 +80,53 @@ def add_scores(scores: Sequence[Score], weights: Sequence[float]) -> Score:
 
 
 def describe_rewards(part: str, rewards: Sequence[float], statuses: Sequence[str]) -> dict[str, float]:
-    """Returns the mean reward, and the fractions of the answers without one. The mean is omitted if no answer has a
-    reward. part: `train` or `eval`. rewards: of each answer, NaN without a reward."""
-    known = [reward for reward in rewards if not math.isnan(reward)]
-    metrics = {f"{part}/reward": sum(known) / len(known)} if known else {}
-    metrics[f"{part}/unscored"] = 1 - len(known) / len(rewards)
+    """Returns the mean reward, and the fractions of the rollouts without one. The mean is omitted if no rollout has a
+    reward.
+
+    part: `train` or `eval`.
+    rewards: of each rollout, NaN without a reward.
+    """
+    scored = [reward for reward in rewards if not math.isnan(reward)]
+    metrics = {f"{part}/reward": sum(scored) / len(scored)} if scored else {}
+    metrics[f"{part}/unscored"] = 1 - len(scored) / len(rewards)
     for status in (Status.NO_OPINION, Status.FAILED, Status.DIVERGED):
         metrics[f"{part}/unscored_{status}"] = statuses.count(status) / len(rewards)
     return metrics
 
 
 class UnscoredLimit:
-    """Stops a run in which too many answers have no reward."""
+    """Stops a run in which too many rollouts have no reward."""
 
-    def __init__(self, max_share: float, *, needs_rewards: bool) -> None:
-        """max_share: `rollout.max_unscored_ratio`. needs_rewards: if false, only errors count."""
-        self._max_share = max_share
+    def __init__(self, max_ratio: float, *, needs_rewards: bool) -> None:
+        """max_ratio: `rollout.max_unscored_ratio`. needs_rewards: if false, only errors count."""
+        self._max_ratio = max_ratio
         self._needs_rewards = needs_rewards
-        self._shares: dict[int, float] = {}
+        self._ratios: dict[int, float] = {}
 
     def check(self, number: int, groups: Sequence[Sequence[Score]]) -> None:
-        """Raises UnscoredError if no answer has a reward, or more than the limit in the last rounds have none. A single
-        prompt stops a run only with a limit of 0, and nothing stops it with a limit of 1.
+        """Raises UnscoredError if no rollout has a reward, or more than the limit in the last generation batches have
+        none. A single prompt stops a run only with a limit of 0, and nothing stops it with a limit of 1.
 
-        number: of the round, or the step of the evaluation. A further call with the same number replaces the earlier
-        one. groups: the scores of the answers to each prompt.
+        number: of the generation batch, or the step of the evaluation. Another call with the same number replaces the
+            earlier one.
+        groups: the scores of the rollouts of each prompt.
         """
         scores = [score for group in groups for score in group]
-        unscored = [score for score in scores if self._counts(score)]
-        self._shares[number] = len(unscored) / len(scores)
-        if not unscored or self._max_share == 1:
+        unscored = [score for score in scores if self._is_counted(score)]
+        self._ratios[number] = len(unscored) / len(scores)
+        if not unscored or self._max_ratio == 1:
             return
-        recent = sum(share for _, share in sorted(self._shares.copy().items())[-_WINDOW:])  # threads add rounds
-        allowed = max(self._max_share * _WINDOW, 1 / len(groups)) if self._max_share else 0.0
+        recent = sum(ratio for _, ratio in sorted(self._ratios.copy().items())[-_WINDOW:])  # other threads add items
+        allowed = max(self._max_ratio * _WINDOW, 1 / len(groups)) if self._max_ratio else 0.0
         if recent > allowed or (len(unscored) == len(scores) and len(groups) > 1):
             raise UnscoredError(
-                f"rollout.max_unscored_ratio={self._max_share:g}",
-                f"{len(unscored)} of {len(scores)} answers have no reward. {find_most_common_problem(unscored)}.",
-                "Fix this, or set rollout.max_unscored_ratio=1 to skip such answers. Then continue with "
+                f"rollout.max_unscored_ratio={self._max_ratio:g}",
+                f"{len(unscored)} of {len(scores)} rollouts have no reward. {find_most_common_problem(unscored)}.",
+                "Fix this, or set rollout.max_unscored_ratio=1 to skip such rollouts. Then continue with "
                 "training.resume=auto.",
             )
 
-    def _counts(self, score: Score) -> bool:
+    def _is_counted(self, score: Score) -> bool:
         return score.is_error or (self._needs_rewards and score.status == Status.NO_OPINION)
 
 

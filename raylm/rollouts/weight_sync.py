@@ -1,4 +1,4 @@
-"""Brings the weights of a training to a running vLLM engine, by vLLM's interface for weight transfer.
+"""Sends the trainer's weights to a running vLLM engine, through vLLM's interface for weight transfer.
 
 vLLM's workers import this module before they load the model, because it contains their extension.
 """
@@ -6,7 +6,6 @@ vLLM's workers import this module before they load the model, because it contain
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -28,9 +27,9 @@ if current_platform.is_cpu():
     import raylm.engines.patches.cpu  # noqa: F401  (vLLM accepts one extension, so this one includes the fixes)
 
 
-class TrainedWeights(WeightTransferEngine[Any, Any]):
-    """Loads the weights in a worker. Trainer and engine exchange them in files, which are in shared memory if there is
-    one node (`choose_weights_folder`).
+class TrainedWeights(WeightTransferEngine[SimpleNamespace, SimpleNamespace]):
+    """Loads the weights in a vLLM worker. Trainer and engine exchange them in files, which are in shared memory if
+    there is one node (`choose_weights_folder`).
 
     vLLM's own classes copy from GPU to GPU. They need full weights on the trainer's GPU, in the names of the model's
     files, and another group of processes after each lost engine.
@@ -38,25 +37,24 @@ class TrainedWeights(WeightTransferEngine[Any, Any]):
 
     init_info_cls = update_info_cls = SimpleNamespace
 
-    def init_transfer_engine(self, init_info: Any) -> None:
-        """init_info.config: a TrainConfig as JSON."""
+    def init_transfer_engine(self, init_info: SimpleNamespace) -> None:
+        """Loads the base model. init_info.config: a TrainConfig as JSON."""
         self._source = MergedWeights(TrainConfig.model_validate_json(init_info.config))
 
     def start_weight_update(self) -> None:
-        """See WeightTransferEngine."""
+        """Prepares the layers of the model to be loaded again."""
         initialize_layerwise_reload(self.model)
 
-    def update_weights(self, update_info: dict[str, Any]) -> None:
-        """See WeightTransferEngine, whose method fails on CPUs."""
+    def update_weights(self, update_info: dict[str, str]) -> None:
+        """Loads new weights. The method of the base class fails on CPUs."""
         self.receive_weights(self.parse_update_info(update_info))
 
-    def receive_weights(self, update_info: Any) -> None:
-        """update_info.folder: a checkpoint."""
-        model: Any = self.model
-        model.load_weights(self._source.read(Path(update_info.folder)))
+    def receive_weights(self, update_info: SimpleNamespace) -> None:
+        """Loads the checkpoint in `update_info.folder`."""
+        self.model.load_weights(self._source.read(Path(update_info.folder)))
 
     def finish_weight_update(self) -> None:
-        """See WeightTransferEngine."""
+        """Converts the loaded weights to the formats of the kernels."""
         finalize_layerwise_reload(self.model, self.model_config)
         # On CPUs, the output layer multiplies with a packed copy of its weights. If they are tied to the embedding,
         # vLLM 0.32 does not renew this copy.
@@ -65,7 +63,7 @@ class TrainedWeights(WeightTransferEngine[Any, Any]):
                 layer.quant_method.process_weights_after_loading(layer)
 
     def shutdown(self) -> None:
-        """See WeightTransferEngine."""
+        """Does nothing, because there are no connections to close."""
 
 
 WeightTransferEngineFactory.register_engine("raylm", TrainedWeights)
@@ -81,8 +79,8 @@ class MergedWeights:
 
     def __init__(self, config: TrainConfig) -> None:
         self._config = config
-        section = config.model.model_copy(update={"attention": "auto"})
-        self._model = prepare_model(load_for_sharding(section, torch.device("cpu"), precision="fp32"), config)
+        model_config = config.model.model_copy(update={"attention": "auto"})
+        self._model = prepare_model(load_for_sharding(model_config, torch.device("cpu"), precision="fp32"), config)
         self._trainable = LossModule(self._model).named_trainable_parameters() if config.method.merges else []
         for _, parameter in self._trainable:
             parameter.data = parameter.data.float()  # modules_to_save has the data type of the base

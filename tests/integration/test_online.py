@@ -166,7 +166,7 @@ def test_a_run_continues_with_a_repaired_agent(
         "run.dir": str(run),
         "training.method": "lisa",
     }
-    with pytest.raises(ConfigError, match=r"8 of 8 answers have no reward.*continue with training\.resume=auto"):
+    with pytest.raises(ConfigError, match=r"8 of 8 rollouts have no reward.*continue with training\.resume=auto"):
         raylm.train(settings, changed)
     assert "the sandbox is down" in caplog.text
     assert any("the sandbox is down" in event.get("warning", "") for event in read_events(run))
@@ -222,7 +222,7 @@ def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
     (engine,) = start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path)
     first = PolicyWeights(0, tmp_path / "run/checkpoints/step-00000001")
     ray.get(engine.load.remote(first))
-    answering = engine.answer.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 64))
+    answering = engine.generate.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 64))
     step = 0
     while not ray.wait([answering], timeout=0)[0]:
         step += 1
@@ -236,12 +236,12 @@ def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
     assert all(len(one) == 200 for answer, one in zip(answers, steps, strict=True) if answer.is_truncated)
 
     def answer_once() -> list[int]:
-        (answer,) = ray.get(engine.answer.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 1)))
+        (answer,) = ray.get(engine.generate.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 1)))
         return answer.sequences[0].token_ids
 
     before = answer_once()
     ray.get(engine.__ray_call__.remote(lambda actor: setattr(actor, "_can_sleep", True)))  # as on a shared GPU
-    ray.get(engine.rest.remote())
+    ray.get(engine.sleep.remote())
     assert answer_once() == before  # on CPUs, vLLM keeps the memory
     actor = psutil.Process(ray.get(engine.__ray_call__.remote(lambda _: os.getpid())))
     lost = [process for process in actor.children(recursive=True) if "EngineCore" in " ".join(process.cmdline())]

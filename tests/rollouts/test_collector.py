@@ -1,4 +1,4 @@
-"""Rounds with real processes for rewards, and engines that answer with given texts."""
+"""Generation batches with real processes for rewards, and engines that return fixed texts."""
 
 import asyncio
 import json
@@ -102,7 +102,7 @@ def functions(tmp_path: Path) -> Path:
 
 
 def score(source: str, *texts: str, **settings: Any) -> list[float]:
-    """Returns the rewards of prompts with one answer each."""
+    """Returns the rewards of prompts with one completion each."""
     rewards = CombinedRewards(RolloutConfig(rewards=source, **settings))
     try:
         return [rating.score.reward for (rating,) in rewards.score([RolloutGroup(ROW, [text]) for text in texts])]
@@ -119,8 +119,8 @@ def test_calls_that_wait_run_in_parallel(functions: Path) -> None:
     assert score(f"{functions}:meet", "guest-1", "guest-2") == [1, 1]
 
 
-def test_a_failed_call_costs_only_its_answers(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The second source rates all answers, which must not hide the failures of the first."""
+def test_a_failed_call_costs_only_its_rollouts(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The second source scores all rollouts, which must not hide the failures of the first."""
     rewards = CombinedRewards(RolloutConfig(rewards=[f"{functions}:faulty", f"{functions}:thinks"], reward_timeout_s=2))
     progress: list[str] = []
     ratings = rewards.score(
@@ -157,7 +157,9 @@ def rate(completions):
     ("fault", "cause"),
     [("import", "No module named 'only_on_the_driver'"), ("exit", "crashed its process while it was")],
 )
-def test_a_source_that_cannot_be_loaded_is_tried_once_per_round(tmp_path: Path, fault: str, cause: str) -> None:
+def test_a_source_that_cannot_be_loaded_is_tried_once_per_generation_batch(
+    tmp_path: Path, fault: str, cause: str
+) -> None:
     (tmp_path / "unloadable.py").write_text(UNLOADABLE)
     (tmp_path / "fault").write_text(fault)
     groups = [RolloutGroup(ROW, ["a"])] * 3
@@ -169,7 +171,7 @@ def test_a_source_that_cannot_be_loaded_is_tried_once_per_round(tmp_path: Path, 
         assert [rating.score.reward for (rating,) in rewards.score(groups)] == [1, 1, 1]
 
 
-def test_a_further_process_that_cannot_be_loaded_costs_no_answers(tmp_path: Path) -> None:
+def test_a_further_process_that_cannot_be_loaded_costs_no_rollouts(tmp_path: Path) -> None:
     (tmp_path / "unloadable.py").write_text(UNLOADABLE)
     (tmp_path / "fault").write_text("second")
     assert score(f"{tmp_path}/unloadable.py:rate", *"abc") == [1, 1, 1]
@@ -185,7 +187,7 @@ def test_warnings_of_a_source_reach_the_driver(functions: Path, caplog: pytest.L
     assert caplog.messages == [f"{functions}:warns: a weight is unused"]
 
 
-def test_the_reward_of_a_program_is_another_source(functions: Path) -> None:
+def test_the_reward_of_an_agent_is_another_source(functions: Path) -> None:
     """The function would raise an error for the conversation that has failed, and so fail the others."""
     rewards = CombinedRewards(RolloutConfig(rewards=f"{functions}:faulty", agent="a.py:solve"))
     outcomes = [
@@ -209,8 +211,8 @@ def online_config(model: Path, folder: Path, functions: Path, *overrides: str) -
     return make_config(model, folder / "run", "objective.name=grpo", *rollout, *data, *overrides)
 
 
-def make_rounds(config: TrainConfig) -> tuple[RolloutCollector, Any]:
-    """Returns a maker of rounds, and its engine."""
+def make_collector(config: TrainConfig) -> tuple[RolloutCollector, Any]:
+    """Returns a collector, and its engine."""
     import ray
 
     class Engine:
@@ -218,11 +220,11 @@ def make_rounds(config: TrainConfig) -> tuple[RolloutCollector, Any]:
             self.asked: list[str] = []
             self.load = SimpleNamespace(remote=lambda checkpoint: ray.put(None))
             self.start = SimpleNamespace(remote=lambda: ray.put(torch.float32))
-            self.rest = SimpleNamespace(remote=lambda: ray.put(None))
-            self.answer = SimpleNamespace(remote=self._answer)
+            self.sleep = SimpleNamespace(remote=lambda: ray.put(None))
+            self.generate = SimpleNamespace(remote=self._generate)
             self.__ray_terminate__ = SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda: None))
 
-        def _answer(self, weights: PolicyWeights, request: RolloutRequest) -> Any:
+        def _generate(self, weights: PolicyWeights, request: RolloutRequest) -> Any:
             self.asked.append(str(request.key))
             tokens = RolloutSequence(request.prompt.ids, [5, 6, 7], [-5.0, -5.0, -5.0], [0] * 3)
             return ray.put([Rollout([tokens], text, False) for text in ("<think>two and two</think>4", "4")])
@@ -234,67 +236,71 @@ def make_rounds(config: TrainConfig) -> tuple[RolloutCollector, Any]:
     return RolloutCollector(config, RunDir(Path(config.run.dir)).rollouts, table, plan, [engine], table), engine
 
 
-def test_a_round_has_the_answers_and_their_rewards(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    maker, _ = make_rounds(online_config(tiny_model_dir, tmp_path, functions))
-    table = maker.make(0, PolicyWeights(0, tmp_path))
-    maker.close()
+def test_a_generation_batch_has_the_rollouts_and_their_rewards(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path
+) -> None:
+    collector, _ = make_collector(online_config(tiny_model_dir, tmp_path, functions))
+    table = collector.collect(0, PolicyWeights(0, tmp_path))
+    collector.close()
     assert table["reward"].to_pylist() == [1, 0, 1, 0]
     assert table["completion_ids"].to_pylist() == [[5, 6, 7]] * 4
 
 
-def test_answers_are_kept_if_the_rewards_fail(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    maker, engine = make_rounds(online_config(tiny_model_dir, tmp_path, functions))
+def test_rollouts_are_kept_if_the_rewards_fail(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+    collector, engine = make_collector(online_config(tiny_model_dir, tmp_path, functions))
     (tmp_path / "broken").touch()
     with pytest.raises(ConfigError, match="the judge does not answer"):
-        maker.make(0, PolicyWeights(0, tmp_path))
+        collector.collect(0, PolicyWeights(0, tmp_path))
     (tmp_path / "broken").unlink()
-    table = maker.make(0, PolicyWeights(0, tmp_path))
-    maker.close()
+    table = collector.collect(0, PolicyWeights(0, tmp_path))
+    collector.close()
     assert table["reward"].null_count == 0
     assert len(engine.asked) == 2  # prompts
     assert [path.name for path in (tmp_path / "run/rollouts").iterdir()] == ["batch-000000.feather"]
 
 
-def test_a_longer_run_adds_the_missing_steps_to_a_round(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    rounds = tmp_path / "run/rollouts"
-    rounds.mkdir(parents=True)
+def test_a_longer_run_adds_the_missing_steps_to_a_generation_batch(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path
+) -> None:
+    folder = tmp_path / "run/rollouts"
+    folder.mkdir(parents=True)
     for num_steps in (3, 4):
         settings = ("rollout.steps_per_generation=2", f"training.max_steps={num_steps}")
         config = online_config(tiny_model_dir, tmp_path, functions, *settings)
-        maker, _ = make_rounds(config)
+        collector, _ = make_collector(config)
         job = WorkerJob(config, RunDir(tmp_path / "run"), num_steps, (4,), {"setting": 1}, None)
-        run_worker(job, WorkerData(rollouts=lambda maker=maker: maker), CPU, rank=0, world_size=1)
-        steps = feather.read_table(rounds / "batch-000001.feather")["step"].to_pylist()
+        run_worker(job, WorkerData(rollouts=lambda collector=collector: collector), CPU, rank=0, world_size=1)
+        steps = feather.read_table(folder / "batch-000001.feather")["step"].to_pylist()
         assert steps == [2] * 4 + [3] * 4 * (num_steps - 3)
 
 
-def test_complete_answers_are_kept_if_the_engine_fails(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+def test_complete_rollouts_are_kept_if_the_engine_fails(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
     """As after a kill in the middle of a line."""
     import ray
 
-    maker, engine = make_rounds(online_config(tiny_model_dir, tmp_path, functions))
-    answer = engine.answer.remote
+    collector, engine = make_collector(online_config(tiny_model_dir, tmp_path, functions))
+    generate = engine.generate.remote
 
     def lose() -> None:
         raise RuntimeError("the engine is lost")
 
-    engine.answer.remote = lambda *request: ray.remote(lose).remote() if engine.asked else answer(*request)
+    engine.generate.remote = lambda *request: ray.remote(lose).remote() if engine.asked else generate(*request)
     with pytest.raises(RuntimeError, match="the engine is lost"):
-        maker.make(0, PolicyWeights(0, tmp_path))
-    engine.answer.remote = answer
+        collector.collect(0, PolicyWeights(0, tmp_path))
+    engine.generate.remote = generate
     (log,) = (tmp_path / "run/rollouts").glob("partial-*")
     log.write_text(log.read_text() + '\n[1, [[["a')
-    table = maker.make(0, PolicyWeights(0, tmp_path))
-    maker.close()
+    table = collector.collect(0, PolicyWeights(0, tmp_path))
+    collector.close()
     assert (table.num_rows, len(engine.asked)) == (4, 2)
 
 
-def train(config: TrainConfig, maker: RolloutCollector) -> list[dict[str, Any]]:
+def train(config: TrainConfig, collector: RolloutCollector) -> list[dict[str, Any]]:
     """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(exist_ok=True)
     job = WorkerJob(config, run, 2, (4,), {"setting": 1}, find_newest_checkpoint(run.checkpoints))
-    assert run_worker(job, WorkerData(rollouts=lambda: maker), CPU, rank=0, world_size=1).steps == 2
+    assert run_worker(job, WorkerData(rollouts=lambda: collector), CPU, rank=0, world_size=1).steps == 2
     return read_metrics(run.path)
 
 
@@ -303,18 +309,18 @@ def values_of(lines: list[dict[str, Any]], name: str) -> list[float]:
 
 
 def make_conversations(config: TrainConfig, end: Callable[[str], AgentOutcome]) -> tuple[RolloutCollector, list[str]]:
-    """Returns a maker of rounds with a program, and the keys of its conversations. end: key -> outcome."""
+    """Returns a collector with an agent, and the keys of its conversations. end: key -> outcome."""
     import ray
 
-    maker, engine = make_rounds(config)
+    collector, engine = make_collector(config)
 
     def converse(weights: PolicyWeights, request: RolloutRequest) -> Any:
         engine.asked.append(str(request.key))
         tokens = RolloutSequence(request.prompt.ids, [5, 6, 7], [-5.0, 0.0, -5.0], [0, -1, 0])
         return ray.put([Rollout([tokens], "4", False, None, end(str(request.key)))])
 
-    engine.answer.remote = converse
-    return maker, engine.asked
+    engine.generate.remote = converse
+    return collector, engine.asked
 
 
 AGENT = ("rollout.rewards=[]", "rollout.agent=a.py:solve")
@@ -326,22 +332,22 @@ ENDS = {
 
 
 @pytest.mark.parametrize("status", ENDS)
-def test_a_repaired_program_repeats_only_the_conversations_without_a_reward(
+def test_a_repaired_agent_repeats_only_the_conversations_without_a_reward(
     tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str
 ) -> None:
     config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "rollout.max_unscored_ratio=0")
-    maker, _ = make_conversations(config, lambda key: ENDS[status] if key.endswith(":1") else AgentOutcome(0.0))
-    with pytest.raises(ConfigError, match=r"2 of 4 answers have no reward\. rollout\.agent r.* Fix this"):
-        train(config, maker)
-    maker, keys = make_conversations(config, lambda key: AgentOutcome(1.0))
-    assert values_of(train(config, maker), "train/reward") == [0.5, 1.0]
+    collector, _ = make_conversations(config, lambda key: ENDS[status] if key.endswith(":1") else AgentOutcome(0.0))
+    with pytest.raises(ConfigError, match=r"2 of 4 rollouts have no reward\. rollout\.agent r.* Fix this"):
+        train(config, collector)
+    collector, keys = make_conversations(config, lambda key: AgentOutcome(1.0))
+    assert values_of(train(config, collector), "train/reward") == [0.5, 1.0]
     assert [key[-2:] for key in keys if key.startswith("0:")] == [":1", ":1"]
 
 
 @pytest.mark.parametrize(
     ("status", "objective"), [("failed", "online_dpo"), ("diverged", "dapo"), ("no_opinion", "grpo")]
 )
-def test_without_a_limit_a_run_ends_although_no_answer_has_a_reward(
+def test_without_a_limit_a_run_ends_although_no_rollout_has_a_reward(
     tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str, objective: str
 ) -> None:
     settings = (*AGENT, f"objective.name={objective}", "data.eval=e.json")
@@ -362,32 +368,32 @@ def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
     tiny_model_dir: Path, functions: Path, tmp_path: Path
 ) -> None:
     config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "data.eval=e.json")
-    maker, _ = make_conversations(config, lambda key: ENDS["failed"] if key == "None" else AgentOutcome(1.0))
-    with pytest.raises(ConfigError, match="8 of 8 answers have no reward"):
-        train(config, maker)
-    assert (tmp_path / "run/checkpoints/step-00000002").is_dir(), "else repaired code would make all rounds again"
-    maker, keys = make_conversations(config, lambda key: AgentOutcome(2.0))
-    assert values_of(train(config, maker), "eval/reward") == [2]
+    collector, _ = make_conversations(config, lambda key: ENDS["failed"] if key == "None" else AgentOutcome(1.0))
+    with pytest.raises(ConfigError, match="8 of 8 rollouts have no reward"):
+        train(config, collector)
+    assert (tmp_path / "run/checkpoints/step-00000002").is_dir(), "else repaired code would generate all rollouts again"
+    collector, keys = make_conversations(config, lambda key: AgentOutcome(2.0))
+    assert values_of(train(config, collector), "eval/reward") == [2]
     assert keys == ["None"] * 8
     assert read_meta(tmp_path / "run/checkpoints/step-00000002").score == -2
 
 
 def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    """After the repair, the same answers are rated again. A judge without an opinion is not broken."""
+    """After the repair, the same rollouts are scored again. A judge without an opinion is not broken."""
     sources = f"rollout.rewards=['{functions}:judge', '{functions}:by_tokens']"
     config = online_config(tiny_model_dir, tmp_path, functions, sources, "training.max_steps=2")
-    maker, engine = make_rounds(config)
+    collector, engine = make_collector(config)
     for state, problem in (("failed", "raised ConnectionError: the judge is down"), ("diverged", "returned inf")):
         (tmp_path / "judge").write_text(state)
-        with pytest.raises(ConfigError, match=rf"4 of 4 answers have no reward\. .*judges\.py:judge {problem}"):
-            maker.make(0, PolicyWeights(0, tmp_path))
+        with pytest.raises(ConfigError, match=rf"4 of 4 rollouts have no reward\. .*judges\.py:judge {problem}"):
+            collector.collect(0, PolicyWeights(0, tmp_path))
     (tmp_path / "judge").write_text("no_opinion")
-    lines = train(config, maker)
+    lines = train(config, collector)
     assert values_of(lines, "train/reward") == [18, 18 + 1 / 2]  # the sum of the ids, and the part of the run
     assert len(engine.asked) == 4
 
 
-def test_distillation_needs_no_reward_of_a_program(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+def test_distillation_needs_no_reward_of_an_agent(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
     settings = ("objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "data.eval=e.json")
     config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, *settings, "rollout.max_unscored_ratio=0")
     lines = train(config, make_conversations(config, lambda key: AgentOutcome(None))[0])
@@ -395,34 +401,34 @@ def test_distillation_needs_no_reward_of_a_program(tiny_model_dir: Path, functio
     assert values_of(lines, "eval/completions/mean_length") == [2]
 
 
-def test_rating_is_progress(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
+def test_scoring_is_progress(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
     """`RatedAnswers` reports each change to the heartbeat. The ids of a conversation are those that were sampled."""
     settings = ("rollout.agent=a.py:solve", f"rollout.rewards={functions}:by_tokens")
     config = online_config(tiny_model_dir, tmp_path, functions, *settings)
-    maker, _ = make_conversations(config, lambda key: AgentOutcome(None))
-    table = maker.make(0, PolicyWeights(0, tmp_path))
-    maker.close()
-    assert maker.progress.startswith("rewards ")
+    collector, _ = make_conversations(config, lambda key: AgentOutcome(None))
+    table = collector.collect(0, PolicyWeights(0, tmp_path))
+    collector.close()
+    assert collector.progress.startswith("rewards ")
     assert table["reward"].to_pylist() == [12] * 4
 
 
-def test_a_conversation_without_an_answer_says_why(tokenizer: Any) -> None:
+def test_a_conversation_without_a_completion_says_why(tokenizer: Any) -> None:
     """The tools of an environment can make the first prompt too long. tests/rollouts/agents/test_runner.py has the
     outcome for that."""
 
     class Engine(RolloutEngine):
         def __init__(self) -> None:
             self._tokenizer = tokenizer
-            self._section = RolloutConfig(agent="true")
+            self._rollout_config = RolloutConfig(agent="true")
             settings = ("objective.name=grpo", "rollout.agent=true", "rollout.max_tokens=8")
             self._config = make_config(Path("model"), Path("run"), *settings)
             self._lock = asyncio.Lock()
-            self._endpoint = AgentServer(None, 0)
+            self._server = AgentServer(None, 0)
 
-    programs = AsyncMock(**{"run.return_value": AgentOutcome(1.0, "has reached data.max_seq_len")})
-    (answer,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "a", 1), programs))
-    assert answer.outcome == AgentOutcome(
-        None, "has not got an answer of the model: has reached data.max_seq_len", True
+    runner = AsyncMock(**{"run.return_value": AgentOutcome(1.0, "has reached data.max_seq_len")})
+    (rollout,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "a", 1), runner))
+    assert rollout.outcome == AgentOutcome(
+        None, "has not received a completion from the model: has reached data.max_seq_len", True
     )
 
 
@@ -439,7 +445,7 @@ def test_a_lost_engine_is_replaced(
         def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
             log_actor_to_events(run_dir, "engine")
             self._engine = SimpleNamespace(errored=True)
-            self._programs = None
+            self._runner = None
 
         async def load(self, weights: PolicyWeights) -> None:
             pass
@@ -455,7 +461,10 @@ def test_a_lost_engine_is_replaced(
     config = online_config(tiny_model_dir, tmp_path, functions)
     engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path))
     requests = [RolloutRequest(Prompt("", [], ""), key, 1) for key in ("a", "b")]
-    assert sorted(answer.text for _, (answer,) in engines.answer(PolicyWeights(0, tmp_path), requests)) == ["a", "b"]
+    assert sorted(rollout.text for _, (rollout,) in engines.generate(PolicyWeights(0, tmp_path), requests)) == [
+        "a",
+        "b",
+    ]
     engines.close()
     WorkerLog().show(json.loads((tmp_path / "events.jsonl").read_text().splitlines()[0]))
     assert "engine: the engine is lost" in caplog.text

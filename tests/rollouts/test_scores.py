@@ -1,4 +1,4 @@
-"""Answers without a reward: the three reasons, their sum over sources, their metrics and their limit."""
+"""Rollouts without a reward: the three reasons, their sum over sources, their metrics and their limit."""
 
 import math
 from typing import Any
@@ -52,9 +52,9 @@ def test_metrics_count_each_reason_and_invent_no_reward() -> None:
     assert "train/reward" not in describe_rewards("train", [math.nan], ["failed"])
 
 
-def count_rounds(max_share: float, scores: list[Score], *, needs_rewards: bool = True) -> int:
-    """Returns how many of 20 equal rounds are accepted. scores: of prompts with one answer each."""
-    limit = UnscoredLimit(max_share, needs_rewards=needs_rewards)
+def count_accepted(max_ratio: float, scores: list[Score], *, needs_rewards: bool = True) -> int:
+    """Returns how many of 20 equal generation batches are accepted. scores: of prompts with one rollout each."""
+    limit = UnscoredLimit(max_ratio, needs_rewards=needs_rewards)
     for number in range(20):
         try:
             limit.check(number, [[score] for score in scores])
@@ -65,15 +65,15 @@ def count_rounds(max_share: float, scores: list[Score], *, needs_rewards: bool =
 
 @pytest.mark.parametrize("score", [NONE, FAILED, DIVERGED])
 def test_the_limit(score: Score) -> None:
-    assert count_rounds(0.1, [score, *[ONE] * 15]) == 20
-    assert count_rounds(0.1, [score, *[ONE] * 3]) == 3
-    assert count_rounds(0.1, [score]) == 1, "a single call does not stop a run"
-    assert count_rounds(0.9, [score, score]) == 0
-    assert count_rounds(0, [score, *[ONE] * 99]) == 0
-    assert count_rounds(1, [score, score]) == 20
-    assert count_rounds(0, [score, score], needs_rewards=False) == (20 if score is NONE else 0)
+    assert count_accepted(0.1, [score, *[ONE] * 15]) == 20
+    assert count_accepted(0.1, [score, *[ONE] * 3]) == 3
+    assert count_accepted(0.1, [score]) == 1, "a single call does not stop a run"
+    assert count_accepted(0.9, [score, score]) == 0
+    assert count_accepted(0, [score, *[ONE] * 99]) == 0
+    assert count_accepted(1, [score, score]) == 20
+    assert count_accepted(0, [score, score], needs_rewards=False) == (20 if score is NONE else 0)
 
 
 def test_the_message_names_an_error_before_a_missing_opinion() -> None:
-    with pytest.raises(ConfigError, match=r"3 of 3 answers have no reward\. a\.py:f crashed its process\. Fix this"):
+    with pytest.raises(ConfigError, match=r"3 of 3 rollouts have no reward\. a\.py:f crashed its process\. Fix this"):
         UnscoredLimit(0.1, needs_rewards=True).check(0, [[NONE], [NONE], [FAILED]])

@@ -209,15 +209,13 @@ class Rollouts(RolloutEvaluation):
             previous = self._seconds
             self._seconds = dict(self._engines.seconds)
             run.log({f"time/{phase}_s": total - previous.get(phase, 0.0) for phase, total in self._seconds.items()})
-            if (
-                not self._config.max_staleness
-                and result.metrics.get("sampling_logp_difference", 0.0) > _MAX_LOGP_DIFFERENCE
-            ):
+            difference = result.metrics.get("sampling_logp_difference", 0.0)
+            if not self._config.max_staleness and difference > _MAX_LOGP_DIFFERENCE:
                 logger.warning(
                     "step %d: trainer and engine differ by %.2f nats per token on the same weights, so the gradients "
                     "are inaccurate. Set rollout.engine.dtype to the precision of the training.",
                     run.step,
-                    result.metrics["sampling_logp_difference"],
+                    difference,
                 )
 
     def evaluate(self, run: Run) -> dict[str, float]:
@@ -230,18 +228,18 @@ class Rollouts(RolloutEvaluation):
     def _start_generation(self, run: Run, index: int) -> Future[pa.Table]:
         """Starts to read or generate a generation batch. All ranks must call it, because all publish weights."""
         last_step = min((index + 1) * self._config.steps_per_generation, run.job.num_steps) - 1
-        recorded = self._engines.recorded(index) if self._engines else None
+        recorded = self._engines.read_recorded(index) if self._engines else None
         if run.strategy.broadcast(recorded is not None and last_step in recorded["step"].to_pylist()):
             return self._submit(lambda _: recorded)
         weights = self._publish_weights(run)
-        return self._submit(lambda collector: collector.make(index, weights))
+        return self._submit(lambda collector: collector.collect(index, weights))
 
 
 def compute_rollout_metrics(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
     """Returns the metrics of the rollouts of a step. Omits those of rewards if no rollout has a reward.
 
-    rows: the rows of the step in its generation batch, with
-    ROLLOUT_SCHEMA."""
+    rows: the rows of the step in its generation batch, with ROLLOUT_SCHEMA (rollouts/collector.py).
+    """
     rollout_indices, first_rows = index_rollouts(rows)
     counts = [(np.asarray(steps.values) >= 0).sum() for steps in rows["weights_steps"]]
     metrics = {

@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice, repeat
-from typing import Any
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -23,19 +24,23 @@ from raylm.models.structure import get_output_layer
 from raylm.objectives.base import map_labels_to_sequences
 from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
 from raylm.objectives.sft import SftObjective
+from raylm.rollouts.engine import EnginePool, Rollout, RolloutRequest
 from raylm.training.callbacks.base import Callback, Run, get_step_seed
 from raylm.training.callbacks.checkpoints import Checkpoints
 from raylm.training.callbacks.evaluation import forward_all
 from raylm.training.callbacks.online_reference import OnlineReference
-from raylm.training.callbacks.rollouts import RolloutEvaluation
+from raylm.training.callbacks.rollouts import EngineCallback
 from raylm.training.job import SessionCalls
-from raylm.training.step import accumulate_gradients
+from raylm.training.step import StepOutput, accumulate_gradients
 from raylm.training.worker.loop import run_loop
 from raylm.utils.imports import Pickled
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 Loss = Callable[[list[Tensor], Mapping[str, Any]], Tensor]
-"""Function of the log-probabilities of the trained tokens of a row, (tokens,) fp32 or two of them for a pair, and of
-the row. Returns its loss, 0-d."""
+"""A custom loss. It gets the log-probabilities of the trained tokens of a row, and the row, and returns a 0-d tensor.
+The list has one (tokens,) fp32 tensor, or two for a preference pair."""
 
 
 class SessionEnd(Exception):
@@ -44,50 +49,62 @@ class SessionEnd(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SessionBatch:
-    """Sequences that are computed together. rows: their rows in order, for a Loss. num_stored: the number of stored
-    sequences of each row; a pair is stored as one."""
+    """A micro-batch of a session's call."""
 
-    batch: BatchIndices
+    indices: BatchIndices
     rows: Sequence[Mapping[str, Any]] = ()
+    """Its dataset rows in order. Only a custom loss needs them."""
     num_stored: Sequence[int] = ()
+    """Number of stored sequences of each row. A preference pair is stored as one."""
 
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
-    """sums: of the loss and the objective's metrics over the units (labels, pairs or rows). log_probs: (tokens,) fp32
-    for each sequence."""
+    """The result of one micro-batch, or the sum of several."""
 
     sums: list[float]
+    """Sums of the loss and of the objective's metrics over the units."""
     units: int
+    """Number of labels, pairs or rows: what the loss is averaged over."""
     tokens: int
     loss_tokens: int
     log_probs: list[np.ndarray] = field(default_factory=list)
+    """(tokens,) fp32 for each sequence."""
 
 
-class SessionSampler(RolloutEvaluation):
-    """Starts the engines when a session first asks for answers. `start` of the base class needs all ranks."""
+@dataclass(frozen=True, slots=True)
+class _BatchLoss:
+    """The fields of BatchResult that a loss computes, as tensors with gradients."""
+
+    sums: Tensor
+    units: int
+    log_probs: Sequence[Tensor]
+
+
+class SessionSampler(EngineCallback[EnginePool]):
+    """Generates completions for `Session.sample`. The first call starts the engines."""
 
     _is_started = False
 
-    def answer(self, run: Run, requests: Sequence[Any]) -> list[Any]:
-        """Returns the answers to each request, from the current weights. Called by all ranks."""
+    def generate(self, run: Run, requests: Sequence[RolloutRequest]) -> list[list[Rollout]]:
+        """Returns the completions of each request, from the current weights. All ranks must call it."""
         if not self._is_started:
             super().start(run)
             self._is_started = True
-        weights = self._publish(run)
+        weights = self._publish_weights(run)
 
-        def answer(engines: Any) -> list[tuple[int, Any]]:
-            answers = sorted(engines.answer(weights, requests), key=lambda one: one[0])
-            engines.rest()
-            return answers
+        def generate_in_order(engines: EnginePool) -> list[list[Rollout]]:
+            indexed = sorted(engines.generate(weights, requests), key=itemgetter(0))
+            engines.sleep()
+            return [completions for _, completions in indexed]
 
-        return [answers for _, answers in self._wait(run, self._submit(answer), "generates answers")]
+        return self._wait(run, self._submit(generate_in_order), "generates completions")
 
     def start(self, run: Run) -> None:
         """Does nothing: not every session needs engines."""
 
     def close(self, run: Run) -> None:
-        """See Callback."""
+        """Stops the engines, if they were started."""
         if self._is_started:
             super().close(run)
 
@@ -103,7 +120,7 @@ class SessionSteps:
     """Takes the steps of a session: executes calls until one of them asks for the optimizer step."""
 
     def __init__(self, run: Run, callbacks: Sequence[Callback], calls: SessionCalls, sampler: SessionSampler) -> None:
-        """callbacks: all callbacks of the run. Raises ConfigError on a GPU that needs fp16."""
+        """Raises ConfigError on a GPU that needs fp16. callbacks: all callbacks of the run."""
         if run.scaler:  # several calls add to the same gradients, which it would scale again
             problem = "is fp16 on this GPU, which cannot be used in a session."
             raise ConfigError("training.precision", problem, "Set training.precision=fp32.")
@@ -111,21 +128,24 @@ class SessionSteps:
         self._calls = calls
         self._sampler = sampler
         self._reader = BatchReader(run.config.model)
-        (self._checkpoints,) = (one for one in callbacks if isinstance(one, Checkpoints))
-        self._initial = next((one for one in callbacks if isinstance(one, OnlineReference)), None)
+        (self._checkpoints,) = (callback for callback in callbacks if isinstance(callback, Checkpoints))
+        self._reference = next((callback for callback in callbacks if isinstance(callback, OnlineReference)), None)
 
-    def __call__(self, *_: Any, max_grad_norm: float, **__: Any) -> tuple[list[float], float, int, int]:
-        """See `train_step`. An error that all ranks have, or that of a single rank, does not end the session."""
+    def __call__(self, *_: object, max_grad_norm: float, **__: object) -> StepOutput:
+        """Executes calls until the next optimizer step. The loop calls it with the arguments of `train_step`.
+
+        An error goes to the caller and the session continues, if all ranks have this error or there is only one rank.
+        """
         run = self._run
         while True:
-            name, arguments = self._calls.receive(run.beat)
+            name, arguments = self._calls.receive(run.heartbeat)
             if name == "end":
                 raise SessionEnd
             try:
                 if name == "optimizer_step":
-                    result = self._optimizer_step(max_grad_norm, **arguments)
-                    self._calls.reply(result[1])
-                    return result
+                    output = self._optimizer_step(max_grad_norm, **arguments)
+                    self._calls.reply(output.grad_norm)
+                    return output
                 self._calls.reply(getattr(self, name)(**arguments))
             except Exception as error:
                 if run.strategy.world_size > 1 and not isinstance(error, TrainingError):
@@ -142,101 +162,105 @@ class SessionSteps:
         self._checkpoints.save(self._run)
         return self._run.step
 
-    def sample(self, requests: Sequence[Any]) -> list[Any]:
-        """Returns the answers to each request on rank 0."""
-        answers = self._sampler.answer(self._run, requests)
-        return answers if self._run.strategy.rank == 0 else []
+    def sample(self, requests: Sequence[RolloutRequest]) -> list[list[Rollout]]:
+        """Returns the completions of each request on rank 0, and nothing on other ranks."""
+        completions = self._sampler.generate(self._run, requests)
+        return completions if self._run.strategy.rank == 0 else []
 
-    def compute(self, packs: Sequence[SessionBatch], function: Pickled | None, *, trains: bool) -> list[BatchResult]:
-        """Returns the results of this rank's packs: every `world_size`-th one. trains: whether to add the gradients of
-        the summed loss to those since the last step. function: a Loss."""
+    def compute(
+        self, session_batches: Sequence[SessionBatch], function: Pickled | None, *, trains: bool
+    ) -> list[BatchResult]:
+        """Computes every `world_size`-th micro-batch, starting at this rank. Returns their results.
+
+        function: a custom Loss, or None for the objective of the run.
+        trains: whether to add the gradients of the summed loss to those since the last step.
+        """
         run = self._run
         strategy = self._run.strategy
-        own = packs[strategy.rank :: strategy.world_size]
+        assigned = session_batches[strategy.rank :: strategy.world_size]
         loss: Loss | None = function.load() if function else None
         # All ranks make the same number of passes, which are collectives.
-        missing = math.ceil(len(packs) / strategy.world_size) - len(own)
-        batches = [*self._reader.read(pack.batch for pack in own), *(make_empty_batch() for _ in range(missing))]
-        if loss is None and self._initial is not None:
+        num_missing = math.ceil(len(session_batches) / strategy.world_size) - len(assigned)
+        batches = [
+            *self._reader.read(session_batch.indices for session_batch in assigned),
+            *(make_empty_batch() for _ in range(num_missing)),
+        ]
+        if loss is None and self._reference is not None:
             run.micro_batches = batches
-            self._initial.before_step(run)
+            self._reference.before_step(run)
             run.micro_batches = ()
-        remaining = iter(own)
+        remaining = iter(assigned)
         results: list[BatchResult] = []
 
-        def compute(causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
+        def compute(model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
             if loss is None:
-                sums, units, log_probs = self._objective(causal, hidden, batch)
+                computed = self._compute_objective(model, hidden, batch)
             else:
-                sums, units, log_probs = _own_loss(loss, causal, hidden, batch, next(remaining, None))
-            tensors = [one.detach().float().cpu().numpy() for one in log_probs]
-            results.append(BatchResult(sums.tolist(), units, batch.num_tokens, batch.loss_tokens, tensors))
-            return sums
+                computed = _compute_custom_loss(loss, model, hidden, batch, next(remaining, None))
+            log_probs = [tensor.detach().float().cpu().numpy() for tensor in computed.log_probs]
+            sums = computed.sums.tolist()
+            results.append(BatchResult(sums, computed.units, batch.num_tokens, batch.loss_tokens, log_probs))
+            return computed.sums
 
         with strategy.module.override_objective(compute):
             if trains:
                 torch.manual_seed(get_step_seed(run) + strategy.rank)
-                accumulate_gradients(strategy, batches, units=1, precision=run.precision, beat=run.beat)
+                accumulate_gradients(strategy, batches, units=1, precision=run.precision, heartbeat=run.heartbeat)
             else:
                 for _ in forward_all(run, batches, "computes log-probabilities"):
                     pass
-        return results[: len(own)]
+        return results[: len(assigned)]
 
-    def _objective(self, causal: Any, hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, int, Sequence[Tensor]]:
-        """Returns the sums and the units of the objective of the configuration. The next-token loss has the
-        log-probabilities too."""
+    def _compute_objective(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> _BatchLoss:
+        """Computes the objective of the run. Only SFT without label smoothing also gives log-probabilities."""
         objective = self._run.strategy.module.objective
-        sums = objective(causal, hidden, batch)
+        sums = objective(model, hidden, batch)
         is_plain = type(objective) is SftObjective and not self._run.config.loss.label_smoothing
-        log_probs = (-objective.losses).split(_labels_of_sequences(batch)) if is_plain else ()
-        return sums, objective.count(batch), log_probs
+        log_probs = (-objective.losses).split(_count_labels_per_sequence(batch)) if is_plain else ()
+        return _BatchLoss(sums, objective.count(batch), log_probs)
 
-    def _optimizer_step(
-        self, max_grad_norm: float, *, results: BatchResult, learning_rate: float | None
-    ) -> tuple[list[float], float, int, int]:
+    def _optimizer_step(self, max_grad_norm: float, *, results: BatchResult, learning_rate: float | None) -> StepOutput:
         """Updates the weights with the mean of the gradients. results: sums over all calls since the last step."""
         strategy = self._run.strategy
-        section = self._run.config.optimizer
         groups = strategy.optimizer.param_groups
-        for parameter in (one for group in groups for one in group["params"] if one.grad is not None):
-            parameter.grad.div_(max(1, results.units))
-        norm = torch.as_tensor(strategy.grad_norm())
+        for group in groups:
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    parameter.grad.div_(max(1, results.units))
+        norm = torch.as_tensor(strategy.compute_grad_norm())
         if not math.isfinite(norm):
             problem = "the gradient is not finite; the weights were not updated."
             raise TrainingError(f"step {self._run.step + 1}", problem, "Lower the learning rate, or check the loss.")
         if norm > max_grad_norm:
             strategy.clip_gradients(max_grad_norm, norm)
-        factor = 1.0 if learning_rate is None else learning_rate / section.learning_rate
+        factor = 1.0 if learning_rate is None else learning_rate / self._run.config.optimizer.learning_rate
         for group in groups:
             group["lr"] *= factor
         strategy.optimizer_step()
-        means = [value / max(1, results.units) for value in results.sums]
-        return means, float(norm), results.tokens, results.loss_tokens
+        loss, *metrics = (value / max(1, results.units) for value in results.sums)
+        return StepOutput(loss, metrics, float(norm), results.tokens, results.loss_tokens)
 
 
-def _labels_of_sequences(batch: PackedBatch) -> list[int]:
+def _count_labels_per_sequence(batch: PackedBatch) -> list[int]:
     return torch.bincount(map_labels_to_sequences(batch), minlength=len(batch.seq_lengths)).tolist()
 
 
-def _own_loss(
-    function: Loss, causal: Any, hidden: Tensor, batch: PackedBatch, pack: SessionBatch | None
-) -> tuple[Tensor, int, Sequence[Tensor]]:
-    """Returns the summed loss of a user's function, the number of rows, and the log-probabilities. pack: None for a
-    batch without rows."""
+def _compute_custom_loss(
+    function: Loss, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, session_batch: SessionBatch | None
+) -> _BatchLoss:
+    """Sums a custom loss over the rows of a micro-batch. session_batch: None for a micro-batch without rows."""
     labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = compute_token_log_probs(
-        hidden.index_select(0, labeled), get_output_layer(causal), batch.labels[labeled]
-    )
-    sequences = log_probs.split(_labels_of_sequences(batch))
-    rows = list(zip(pack.rows, pack.num_stored, strict=True)) if pack else []
+    log_probs = compute_token_log_probs(hidden.index_select(0, labeled), get_output_layer(model), batch.labels[labeled])
+    sequences = log_probs.split(_count_labels_per_sequence(batch))
+    rows = list(zip(session_batch.rows, session_batch.num_stored, strict=True)) if session_batch else []
     remaining = iter(sequences)
     losses = [log_probs.sum() * 0]  # a batch without rows takes part in the backward pass
     for row, num_stored in rows:
         is_pair = len(batch.margins_or_labels) > 0
-        answers = list(islice(remaining, 2)) if is_pair else [torch.cat(list(islice(remaining, num_stored)))]
-        loss = function(answers, row)
+        parts = list(islice(remaining, 2 if is_pair else num_stored))
+        loss = function(parts if is_pair else [torch.cat(parts)], row)
         if not isinstance(loss, Tensor) or loss.shape:
             problem = f"returned {getattr(loss, 'shape', loss)!r}."
             raise ConfigError("the loss function", problem, "Return the loss of the row: a tensor without dimensions.")
         losses.append(loss)
-    return torch.stack([torch.stack(losses).sum()]), len(rows), sequences
+    return _BatchLoss(torch.stack([torch.stack(losses).sum()]), len(rows), sequences)

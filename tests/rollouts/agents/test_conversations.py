@@ -24,8 +24,8 @@ def config_with(settings: dict[str, Any]) -> TrainConfig:
     return load_config(TrainConfig, {}, base | settings)
 
 
-def seeds(key: str | None, place: str = "/a/rows.json: row 1", run_seed: int = 0) -> Seeds:
-    return derive_seeds(RolloutRequest(Prompt(place, [], "{}"), key, 1), config_with({"run.seed": run_seed}))
+def seeds(key: str | None, location: str = "/a/rows.json: row 1", run_seed: int = 0) -> Seeds:
+    return derive_seeds(RolloutRequest(Prompt(location, [], "{}"), key, 1), config_with({"run.seed": run_seed}))
 
 
 def test_the_conversations_about_a_prompt_share_only_the_seed_of_their_group() -> None:
@@ -62,10 +62,10 @@ def test_the_name_of_the_folder_does_not_change_an_agent(
     monkeypatch.chdir(folder)
     resolved = make_inputs_absolute(config_with({"rollout.agent": agent})).rollout
     assert resolved is not None
-    section = RolloutConfig.model_validate_json(resolved.model_dump_json())
-    assert section.is_command == bool(command)
+    config = RolloutConfig.model_validate_json(resolved.model_dump_json())
+    assert config.is_command == bool(command)
     if command:
-        assert section.command == [word.replace("FOLDER", str(folder)) for word in command]
+        assert config.command == [word.replace("FOLDER", str(folder)) for word in command]
 
 
 def test_a_command_that_does_not_exist_is_refused() -> None:
@@ -94,22 +94,22 @@ def test_a_conversation_must_end_before_the_run_counts_as_stuck(settings: dict[s
 def test_a_conversation_that_a_limit_has_ended_is_truncated(
     tokenizer: Any, status: int, text: str, problem: str, is_truncated: bool
 ) -> None:
-    endpoint = AgentServer(JSONResponse({"message": text}, status), 1)
+    server = AgentServer(JSONResponse({"message": text}, status), 1)
 
     class Engine(RolloutEngine):
         def __init__(self) -> None:
             self._config = config_with({})
-            self._section = RolloutConfig(agent="true")
+            self._rollout_config = RolloutConfig(agent="true")
             self._tokenizer = tokenizer
             self._lock = asyncio.Lock()
-            self._endpoint = endpoint
+            self._server = server
 
     class AgentThatIgnoresErrors:
-        async def run(self, row: str, address: str, seeds: Seeds) -> AgentOutcome:
-            async with httpx.AsyncClient(transport=httpx.ASGITransport(endpoint)) as client:
-                await client.post(f"{address}/chat/completions", content=json.dumps({"messages": []}))
+        async def run(self, row: str, base_url: str, seeds: Seeds) -> AgentOutcome:
+            async with httpx.AsyncClient(transport=httpx.ASGITransport(server)) as client:
+                await client.post(f"{base_url}/chat/completions", content=json.dumps({"messages": []}))
             return AgentOutcome(1.0, problem)
 
-    programs: Any = AgentThatIgnoresErrors()
-    (answer,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "0:0:0", 1), programs))
-    assert answer.is_truncated == is_truncated
+    runner: Any = AgentThatIgnoresErrors()
+    (rollout,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "0:0:0", 1), runner))
+    assert rollout.is_truncated == is_truncated
