@@ -99,7 +99,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
         batch = next(stream)
         started = time.perf_counter()
         if method == "lisa" and step % options.interval_steps == 0:
-            strategy.train_only(lisa.names(step // options.interval_steps))
+            strategy.train_only(lisa.select_parameters(step // options.interval_steps))
         train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=step)
         seconds = time.perf_counter() - started
         states = (value for slots in strategy.optimizer.state.values() for value in slots.values())

@@ -161,7 +161,7 @@ def _work(options: argparse.Namespace) -> None:
         held = _held() - held_before
         update()
 
-    strategy.optimizer_step = measured_update
+    strategy.optimizer_step = measured_update  # type: ignore[method-assign]
     rng = np.random.default_rng(options.rank)
     vocabulary = model.config.vocab_size
     for step in range(options.steps):

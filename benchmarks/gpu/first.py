@@ -92,9 +92,9 @@ def steps(strategy: Strategy, count: int, rows: int = 1) -> Iterator[tuple[float
         batches = packed_rows(rng, rows)
         torch.cuda.synchronize()
         started = time.perf_counter()
-        *_, tokens, labels = train_step(strategy, batches, max_grad_norm=1.0, precision=PRECISION, step=step)
+        output = train_step(strategy, batches, max_grad_norm=1.0, precision=PRECISION, step=step)
         torch.cuda.synchronize()
-        yield time.perf_counter() - started, tokens, labels
+        yield time.perf_counter() - started, output.tokens, output.loss_tokens
 
 
 def measure(size: str, attention: str, *settings: str, rows: int = 1) -> dict[str, Any]:

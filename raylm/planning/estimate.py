@@ -112,7 +112,10 @@ def plan_training(
         if evaluated.exact:
             plan_evaluation(config, evaluated.table.lengths, evaluated.table.weights.sources)
     module, trainable = _build_meta_module(config, precision)
-    steps_per_epoch, steps, tokens_per_step = estimate_steps(config, data)
+    length = estimate_steps(config, data)
+    steps_per_epoch = length.steps_per_epoch
+    steps = length.num_steps
+    tokens_per_step = length.tokens_per_step
     if data.source != "beginning":  # else the number of steps is unknown
         warn_about_run_length(config, steps)
     tokens = tokens_per_step * steps

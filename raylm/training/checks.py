@@ -34,7 +34,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     from raylm.training.model_checks import check_embedding, check_models, check_tokenizers
 
     check_optimizer(config.optimizer)
-    section = config.model
+    model = config.model
     model_config = check_models(config)
     if config.training.compile:
         check_compiler()
@@ -44,9 +44,9 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     if config.rollout:
         from raylm.rollouts.rewards import check_rewards
 
-        program = check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
-        has_tools = bool(program.tools)
-        resolved = replace(resolved, agent_ignores_columns=program.ignores_columns)
+        environment = check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
+        has_tools = bool(environment.tools)
+        resolved = replace(resolved, agent_ignores_columns=environment.ignores_columns)
     source = resolved.tokenizer
     tokenizer = source.load()
     if has_tools:
@@ -58,20 +58,20 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     for dataset_files in (resolved.train_files, resolved.eval_files):
         build_row_tokenizer(dataset_files, config.data, source, tokenizer)
     if config.data.chat_template_kwargs:
-        template = load_chat_template(config.data.template, tokenizer, section.path)
+        template = load_chat_template(config.data.template, tokenizer, model.path)
         for name in config.data.chat_template_kwargs.keys() - template.variables:
             remedy = suggest_name(name, sorted(template.variables)) if template.variables else "Remove it."
             raise DataError("data.chat_template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
     check_tokenizers(config, model_config, tokenizer, resolved.train_files)
     tokenizer, _ = prepare_export_tokenizer(config, tokenizer)
-    check_embedding(config, tokenizer, model_config, section.path)
+    check_embedding(config, tokenizer, model_config, model.path)
     if config.export.enabled:
-        check_savable(section.path, model_config.save_pretrained, tokenizer.save_pretrained)
+        check_savable(model.path, model_config.save_pretrained, tokenizer.save_pretrained)
     return resolved
 
 
 def check_device(config: TrainConfig, *, on_gpu: bool) -> None:
-    """Raises RaylmError if the processors of the workers do not support a setting."""
+    """Raises RaylmError if the devices of the workers do not support a setting."""
     from raylm.models.attention.packed import check_attention
     from raylm.utils.device import check_fp16
 

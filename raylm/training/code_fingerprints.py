@@ -1,5 +1,4 @@
-"""The settings of a run that name the user's code or a reward model, and their identities
-(raylm/runs/fingerprint.py)."""
+"""Fingerprints of the user's code and the reward models that the settings of a run name (runs/fingerprint.py)."""
 
 import shlex
 from pathlib import Path
@@ -13,7 +12,7 @@ from raylm.utils.urls import hide_arguments
 def digest_code(config: TrainConfig) -> dict[str, str]:
     """Returns a digest for each setting that names code or a reward model. It does not depend on the folder of the
     files, so they may move."""
-    digests = {setting: fingerprint_content(Code(names)) for setting, names in _names_by_setting(config).items()}
+    digests = {setting: fingerprint_content(Code(names)) for setting, names in _collect_code_names(config).items()}
     if config.rollout and config.rollout.rewards:
         digests["rollout.rewards"] = digest_rewards(config.rollout.rewards)
     return digests
@@ -21,12 +20,12 @@ def digest_code(config: TrainConfig) -> dict[str, str]:
 
 def list_code_files(config: TrainConfig) -> list[Path]:
     """Returns the files that the settings of a run name by their path. Ray sends modules with a job's folder."""
-    names = [name for names in _names_by_setting(config).values() for name in names]
+    names = [name for names in _collect_code_names(config).values() for name in names]
     return [file for name in names if Path(name).is_absolute() for file in find_code_files(name)]
 
 
-def _names_by_setting(config: TrainConfig) -> dict[str, list[str]]:
-    """Returns the functions, classes and addresses in each setting that has some, or the words of a command."""
+def _collect_code_names(config: TrainConfig) -> dict[str, list[str]]:
+    """Returns the functions, classes and URLs in each setting that has some, or the words of a command."""
     names = {
         "training.callbacks": list(config.training.callbacks),
         "objective.function": [config.objective.function or ""],

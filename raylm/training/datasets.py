@@ -3,6 +3,7 @@
 import hashlib
 import json
 import logging
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -44,19 +45,26 @@ SAMPLE_SEQUENCES = 65_536
 
 @dataclass(frozen=True, slots=True)
 class PreparedData:
-    """The tokenized data of a run.
+    """The tokenized data of a run."""
 
-    evaluation: the evaluation rows and their order, in which each epoch is one of the evaluation sets.
-    windows: with `data.window_tokens`, reads the training rows during the run. `store` and `report` are then those of a
-    sample. prompts: of the evaluation rows, if the model answers them. With online training, the training rows are
-    prompts too.
-    """
-
-    store: "TokenTable"
+    table: "TokenTable"
+    """The training rows. In online RL, they are prompts."""
     report: DataReport
     evaluation: "tuple[TokenTable, BatchOrder] | None" = None
+    """The evaluation rows and their order, in which each epoch is one of the evaluation sets."""
     windows: "WindowedData | None" = None
+    """With `data.window_tokens`, streams the training rows. `table` and `report` then describe only a sample."""
     prompts: "TokenTable | None" = None
+    """The prompts of the evaluation rows, if the run generates rollouts for them."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepEstimate:
+    """The length of a run, estimated from a sample of its data."""
+
+    steps_per_epoch: tuple[int, ...]
+    num_steps: int
+    tokens_per_step: int
 
 
 def prepare_data(resolved: ResolvedRun, folder: Path) -> PreparedData:
@@ -65,38 +73,42 @@ def prepare_data(resolved: ResolvedRun, folder: Path) -> PreparedData:
     Ray must be connected. Raises DataError.
     """
     config = resolved.config
-    section = config.data
-    if section.window_tokens:
+    data_config = config.data
+    if data_config.window_tokens:
         return _prepare_windows(resolved, folder)
-    store, report = _tokenize(resolved, "data.train", folder / "rejected.jsonl")
-    if section.eval_ratio:
-        chosen = select_eval_sequences(store, section.eval_ratio, seed=config.run.seed)
-        if chosen.all():
+    table, report = _tokenize(resolved, "data.train", folder / "rejected.jsonl")
+    if data_config.eval_ratio:
+        is_held_out = select_eval_sequences(table, data_config.eval_ratio, seed=config.run.seed)
+        if is_held_out.all():
             raise DataError("data.eval_ratio", "leaves no row to train on.", "Lower it, or add data.")
-        num_rows = len(np.unique(store.rows[chosen]))
+        num_rows = len(np.unique(table.rows[is_held_out]))
         logger.info("data.eval_ratio: %s for evaluation", format_count(num_rows, "row"))
         if config.objective.spec.row_kind == SUPERVISED:
-            write_held_out(store.take(chosen), folder)
-        sets = np.zeros(int(chosen.sum()), np.int32)
-        data = PreparedData(store.take(~chosen), replace(report, for_evaluation=num_rows))
-        return _with_evaluation(config, data, store.take(chosen), sets)
-    return _read_evaluation(resolved, folder, PreparedData(store, report))
+            write_held_out(table.take(is_held_out), folder)
+        sets = np.zeros(int(is_held_out.sum()), np.int32)
+        data = PreparedData(table.take(~is_held_out), replace(report, for_evaluation=num_rows))
+        return _add_evaluation(config, data, table.take(is_held_out), sets)
+    return _read_evaluation(resolved, folder, PreparedData(table, report))
 
 
 def _tokenize(resolved: ResolvedRun, where: str, rejected: Path) -> "tuple[TokenTable, DataReport]":
     """Tokenizes the datasets of a setting, and checks the result. rejected: file for the rejected rows."""
     config = resolved.config
-    section = config.data
-    sources = section.train if where == "data.train" else section.eval
-    files = resolved.train_files if where == "data.train" else resolved.eval_files
+    data_config = config.data
+    if where == "data.train":
+        sources = data_config.train
+        files = resolved.train_files
+    else:
+        sources = data_config.eval
+        files = resolved.eval_files
     if config.objective.is_online:
         table, report = _read_prompts(resolved, sources, files)
     else:
         from raylm.data.tokenization.pipeline import tokenize_files
 
-        table, report = tokenize_files(sources, section, resolved.tokenizer, seed=config.run.seed, files=files)
+        table, report = tokenize_files(sources, data_config, resolved.tokenizer, seed=config.run.seed, files=files)
     report.write_rejected(rejected)
-    report.check(where, on_bad_row=section.on_bad_row, max_bad_ratio=section.max_bad_ratio)
+    report.check(where, on_bad_row=data_config.on_bad_row, max_bad_ratio=data_config.max_bad_ratio)
     report.check_kind(where, config.objective)
     logger.info("%s: %s", where, report.describe())
     return table, report
@@ -132,29 +144,32 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
 
     config = resolved.config
     source = resolved.tokenizer
-    section = config.data
+    data_config = config.data
     training = config.training
     # Without the cache, because a resumed run needs the same estimate, and the cache can have changed.
-    without_cache = section.model_copy(update={"cache": False})
-    sample = estimate_dataset(section.train, without_cache, source, seed=config.run.seed, where="data.train")
+    without_cache = data_config.model_copy(update={"cache": False})
+    sample = estimate_dataset(data_config.train, without_cache, source, seed=config.run.seed, where="data.train")
     sample.report.check_kind("data.train", config.objective)
     assert training.max_steps is not None
-    steps_per_epoch, _, _ = estimate_steps(config, sample)
-    is_known = sample.source != "beginning"
-    about = f"about {format_count(steps_per_epoch[0], 'step')}" if is_known else "an unknown number of steps"
-    logger.info("data.train: an epoch has %s, the run has %s", about, f"{training.max_steps:,}")
+    steps_per_epoch = estimate_steps(config, sample).steps_per_epoch
+    if sample.source == "beginning":
+        epoch_length = "an unknown number of steps"
+        steps_per_epoch = (training.max_steps,)
+    else:
+        epoch_length = f"about {format_count(steps_per_epoch[0], 'step')}"
+    logger.info("data.train: an epoch has %s, the run has %s", epoch_length, f"{training.max_steps:,}")
     windows = WindowedData(
         files=list(resolved.train_files),
-        config=section,
+        config=data_config,
         objective=config.objective,
         source=source,
-        sizes=np.bincount(sample.table.weights.sources, minlength=len(section.train)).tolist(),
+        sizes=np.bincount(sample.table.weights.sources, minlength=len(data_config.train)).tolist(),
         folder=Path(config.run.dir),
         seed=config.run.seed,
         max_seq_len=config.packed_length,
         global_batch_size=training.global_batch_size,
         num_steps=training.max_steps,
-        steps_per_epoch=steps_per_epoch if is_known else (training.max_steps,),
+        steps_per_epoch=steps_per_epoch,
         node=ray.get_runtime_context().get_node_id(),
     )
     return _read_evaluation(resolved, folder, PreparedData(sample.table, sample.report, windows=windows))
@@ -163,27 +178,32 @@ def _prepare_windows(resolved: ResolvedRun, folder: Path) -> PreparedData:
 def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) -> PreparedData:
     """Adds the rows of `data.eval`. Warns of those that are also training rows."""
     config = resolved.config
-    training = data.store
+    train_table = data.table
     if not resolved.eval_files:
         return data
-    eval_store, eval_report = _tokenize(resolved, "data.eval", folder / "rejected-eval.jsonl")
+    eval_table, eval_report = _tokenize(resolved, "data.eval", folder / "rejected-eval.jsonl")
     write_atomically(folder / "data-eval.json", json.dumps(eval_report.summarize(), indent=1))
-    # A labeled answer is stored with the answer of another row, so its copies differ.
-    ours, known = (
-        t.digests if config.objective.spec.row_kind == SUPERVISED else t.prompts for t in (eval_store, training)
-    )
-    if copies := int(np.isin(ours, known).sum()):
-        found = f"{copies} of {len(ours)} {'sequences' if ours is eval_store.digests else 'prompts'}"
-        logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", found)
+    if config.objective.spec.row_kind == SUPERVISED:
+        _warn_about_overlap(eval_table.digests, train_table.digests, "sequences")
+    else:  # a labeled completion is stored with the completion of another row, so its copies differ
+        _warn_about_overlap(eval_table.prompts, train_table.prompts, "prompts")
     if config.rollout and not config.objective.is_online:
         prompts, report = _read_prompts(resolved, config.data.eval, resolved.eval_files)
         if not len(prompts.lengths):
-            raise DataError("data.eval", f"no row can be answered: {report.describe()}", "Remove the section rollout.")
+            raise DataError(
+                "data.eval", f"no row has a usable prompt: {report.describe()}", "Remove the section rollout."
+            )
         data = replace(data, prompts=prompts)
-    return _with_evaluation(config, data, eval_store, eval_store.weights.sources)
+    return _add_evaluation(config, data, eval_table, eval_table.weights.sources)
 
 
-def reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
+def _warn_about_overlap(eval_digests: np.ndarray, train_digests: np.ndarray, unit: str) -> None:
+    if num_copies := int(np.isin(eval_digests, train_digests).sum()):
+        overlap = f"{num_copies} of {len(eval_digests)} {unit}"
+        logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", overlap)
+
+
+def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
     """Returns the caches of reference log-probabilities: one in the run directory, and one for all runs of the same
     model if there is a data cache. Ray must be connected."""
     if not config.objective.spec.needs_reference:
@@ -199,11 +219,12 @@ def reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
     parts = [fingerprint_content(Model(model.path, model.revision, "sample")), *settings]
     key = "reference-" + hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:40]
     root = resolve_cache_root(config.data.cache, num_nodes=sum(node["Alive"] for node in ray.nodes()))
-    return Cache(str(run.reference), key), *([Cache(root, key)] if root else [])
+    run_cache = Cache(str(run.reference), key)
+    return (run_cache, Cache(root, key)) if root else (run_cache,)
 
 
-def _with_evaluation(config: TrainConfig, data: PreparedData, table: "TokenTable", sets: np.ndarray) -> PreparedData:
-    """Adds evaluation rows. sets: see evaluation_plan."""
+def _add_evaluation(config: TrainConfig, data: PreparedData, table: "TokenTable", sets: np.ndarray) -> PreparedData:
+    """Adds evaluation rows. sets: see `plan_evaluation`."""
     if config.objective.is_online:
         return replace(data, prompts=table)
     return replace(data, evaluation=(table, plan_evaluation(config, table.lengths, sets)))
@@ -215,29 +236,33 @@ def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
     lengths, sets: (n,) number of tokens and number of the set for each sequence. Raises DataError if a set has no
     usable rows.
     """
-    section = config.data
-    micro = config.training.micro_batch_size
+    data_config = config.data
+    micro_batch_size = config.training.micro_batch_size
     epochs = []
-    for number in range(len(section.eval) or 1):
-        sequences = np.flatnonzero(sets == number)
+    for set_index in range(len(data_config.eval) or 1):
+        sequences = np.flatnonzero(sets == set_index)
         if not len(sequences):
-            where = f"data.eval: {format_path(section.eval[number].path)}"
+            where = f"data.eval: {format_path(data_config.eval[set_index].path)}"
             raise DataError(where, "no row can be used.", "Remove it, or check data.max_rows.")
         epoch = plan_epoch(
             lengths[sequences],
             max_seq_len=config.packed_length,
-            packing=section.packing,
+            packing=data_config.packing,
             shuffle=False,
             seed=0,
             epoch=0,
         )
         epochs.append(EpochPlan(sequences[epoch.sequences], epoch.offsets))
-    return BatchOrder(tuple(epochs), micro, sum(-(-epoch.num_packed_sequences // micro) for epoch in epochs))
+    num_batches = sum(math.ceil(epoch.num_packed_sequences / micro_batch_size) for epoch in epochs)
+    return BatchOrder(tuple(epochs), micro_batch_size, num_batches)
 
 
 def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights) -> BatchOrder:
-    """Plans the order of the training sequences. lengths: number of tokens of each. weights: how often an epoch uses
-    each."""
+    """Plans the order of the training sequences.
+
+    lengths: number of tokens of each sequence.
+    weights: how often an epoch uses each sequence.
+    """
     return plan_run(
         lengths,
         max_seq_len=config.packed_length,
@@ -255,7 +280,8 @@ def describe_steps(plan: BatchOrder) -> str:
     """Returns the number of steps of an epoch and of the run, and of examples (sequences or pairs) in a step."""
     steps = plan.count_steps_in_epoch(0)
     examples = format_count(round(len(plan.epochs[0].sequences) / max(1, steps)), "example")
-    return f"an epoch has {format_count(steps, 'step')} of about {examples}, the run has {format_count(plan.num_steps, 'step')}"
+    run_length = format_count(plan.num_steps, "step")
+    return f"an epoch has {format_count(steps, 'step')} of about {examples}, the run has {run_length}"
 
 
 def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
@@ -289,8 +315,8 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
         )
 
 
-def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tuple[int, ...], int, int]:
-    """Returns the steps per epoch, the steps of the run, and the tokens per step."""
+def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstimate:
+    """Estimates the length of a run by packing a sample of its sequences."""
     lengths = sample.table.lengths
     weights = sample.table.weights
     training = config.training
@@ -299,7 +325,7 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tupl
         config = config.model_copy(update={"training": training})
     if sample.num_sequences <= SAMPLE_SEQUENCES or sample.exact:
         order = plan_order(config, lengths, weights)
-        return order.steps_per_epoch, order.num_steps, round(order.compute_tokens_per_step(lengths))
+        return StepEstimate(order.steps_per_epoch, order.num_steps, round(order.compute_tokens_per_step(lengths)))
     chosen = np.linspace(0, len(lengths) - 1, min(len(lengths), SAMPLE_SEQUENCES)).astype(np.int64)
     scale = sample.num_sequences / len(chosen)
     lengths = lengths[chosen]
@@ -313,6 +339,10 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> tuple[tupl
         epoch=0,
         weights=weights,
     )
-    in_epoch = -(-round(epoch.num_packed_sequences * scale) // training.global_batch_size)
-    steps = min(in_epoch * training.max_epochs, training.max_steps or in_epoch * training.max_epochs)
-    return (in_epoch,) * -(-steps // in_epoch), steps, round(lengths[epoch.sequences].sum() * scale / in_epoch)
+    epoch_steps = math.ceil(round(epoch.num_packed_sequences * scale) / training.global_batch_size)
+    num_steps = epoch_steps * training.max_epochs
+    if training.max_steps:
+        num_steps = min(num_steps, training.max_steps)
+    num_epochs = math.ceil(num_steps / epoch_steps)
+    tokens_per_step = round(lengths[epoch.sequences].sum() * scale / epoch_steps)
+    return StepEstimate((epoch_steps,) * num_epochs, num_steps, tokens_per_step)

@@ -1,15 +1,15 @@
-"""Finds end tokens that a model has not learned, so that its answers would not end.
+"""Finds end tokens that a model has not learned, so that its completions would not end.
 
-Base models have the control tokens of chat templates in their vocabulary, but have never seen them. The rows of all
-unseen tokens in the output layer are almost equal. Only a change of these rows can make one of the tokens more likely
-than the others, and LoRA does not change them. raylm warns instead of training the rows unasked, because vLLM cannot
-serve an adapter that contains rows.
+Base models have the control tokens of chat templates in their vocabulary, but have never seen them. The output
+embeddings of all unseen tokens are almost equal. Only a change of these embeddings can make one of the tokens more
+likely than the others, and LoRA does not change them. raylm warns instead of training them unasked, because vLLM cannot
+serve an adapter that contains token embeddings.
 """
 
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
@@ -27,22 +27,25 @@ from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.utils.filesystem import get_scheme
 
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig, PreTrainedTokenizerBase
+
 logger = logging.getLogger(__name__)
 
 _MAX_DISTANCE = 0.1
-"""Distance between two rows, as a fraction of the norm, up to which they count as copies (a cosine of 0.995). For
+"""Distance between two embeddings, as a fraction of the norm, up to which they count as copies (a cosine of 0.995). For
 `<|im_end|>`, it is 0.014 in SmolLM2-135M, and 0.136 in its Instruct model."""
-_MAX_ROWS = 512
-"""Number of rows that are compared with those of the end tokens."""
+_MAX_NEIGHBORS = 512
+"""Number of embeddings that are compared with those of the end tokens."""
 _MAX_FILES = 32
 """Maximum number of files whose first rows are read to find out whether they are plain text."""
 
 
-def read_declared_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
+def read_declared_end_ids(
+    model: ModelConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase"
+) -> set[int]:
     """Returns the end tokens that the configuration, the generation settings and the tokenizer of a model name."""
-    folder = fetch_model_files(
-        [GENERATION_FILE], resolve_model_folder(section.path, section.revision), section.revision
-    )
+    folder = fetch_model_files([GENERATION_FILE], resolve_model_folder(model.path, model.revision), model.revision)
     entries = (
         read_json(Path(folder) / GENERATION_FILE).get("eos_token_id"),
         getattr(model_config.get_text_config(), "eos_token_id", None),
@@ -50,57 +53,73 @@ def read_declared_end_ids(section: ModelConfig, model_config: Any, tokenizer: An
     )
     ids: set[int] = set()
     for entry in entries:
-        if entry is not None:
-            ids.update(entry if isinstance(entry, list) else [entry])
+        if isinstance(entry, list):
+            ids.update(entry)
+        elif entry is not None:
+            ids.add(entry)
     return ids
 
 
-def find_learned_end_ids(section: ModelConfig, model_config: Any, tokenizer: Any) -> set[int]:
-    """Returns the tokens with which a model ends its answers before training. tokenizer: with the model's own template.
+def find_learned_end_ids(
+    model: ModelConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase"
+) -> set[int]:
+    """Returns the tokens with which a model ends its completions before training. tokenizer: with the model's own
+    template.
 
     The end of the template counts only if the model declares it, because some base models (Qwen) have a chat template.
     """
-    declared = read_declared_end_ids(section, model_config, tokenizer)
-    in_template = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, section.path))
+    declared = read_declared_end_ids(model, model_config, tokenizer)
+    in_template = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, model.path))
     return declared.intersection(in_template) or declared
 
 
 def warn_about_untrained_end_tokens(
-    config: TrainConfig, model_config: Any, tokenizer: Any, files: Sequence[SourceFile]
+    config: TrainConfig,
+    model_config: "PretrainedConfig",
+    tokenizer: "PreTrainedTokenizerBase",
+    files: Sequence[SourceFile],
 ) -> None:
-    """Warns if the row of a token that ends answers has near copies in the output layer, and the run does not train it.
+    """Warns if the output embedding of an end token has near copies, and the run does not train it.
 
-    Reads only rows of tokens that are not text. Downloads weights only if the model does not declare an end token.
-    files: of `data.train`.
+    Reads only embeddings of tokens that are not text. Downloads weights only if the model does not declare an end
+    token.
+
+    files: the files of `data.train`.
     """
     if config.objective.spec.scores or not (config.method.merges or config.training.freeze):
         return
-    num_rows = model_config.get_text_config().vocab_size
-    end_ids = [token for token in collect_end_token_ids(tokenizer, config.model.path, config.data) if token < num_rows]
+    vocab_size = model_config.get_text_config().vocab_size
+    end_ids = [
+        token for token in collect_end_token_ids(tokenizer, config.model.path, config.data) if token < vocab_size
+    ]
     if end_ids and not config.rollout:
-        end_ids = _trained_ends(end_ids, tokenizer, files, config.data.role_map)
+        end_ids = _select_ends_in_data(end_ids, tokenizer, files, config.data.role_map)
     if not end_ids:
         return
-    unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), num_rows)}.difference(end_ids)
-    neighbors = sorted((token for token in unused if token < num_rows), key=lambda token: abs(token - end_ids[0]))
+    unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), vocab_size)}.difference(end_ids)
+    neighbors = sorted((token for token in unused if token < vocab_size), key=lambda token: abs(token - end_ids[0]))
     is_declared = read_declared_end_ids(config.model, model_config, tokenizer).issuperset(end_ids)
-    rows = read_output_embeddings(config.model, model_config, end_ids + neighbors[:_MAX_ROWS], download=not is_declared)
-    if rows is None:
+    embeddings = read_output_embeddings(
+        config.model, model_config, end_ids + neighbors[:_MAX_NEIGHBORS], download=not is_declared
+    )
+    if embeddings is None:
         return
-    untrained = [token for place, token in enumerate(end_ids) if _has_copy(rows, place)]
-    frozen = _frozen_rows(config, model_config, untrained) if untrained else []
+    untrained = [token for index, token in enumerate(end_ids) if _has_copy(embeddings, index)]
+    if not untrained:
+        return
+    frozen = _select_frozen_tokens(config, model_config, untrained)
     if frozen:
         logger.warning(
-            "%s has not learned %s, with which the template ends answers: its output layer has almost the same row for "
-            "other tokens. This run does not train that row, so many answers will not end. %s",
+            "%s has not learned %s, with which the template ends completions: other tokens have almost the same output "
+            "embedding. This run does not train that embedding, so many completions will not end. %s",
             config.model.path,
             " and ".join(tokenizer.convert_ids_to_tokens(frozen)),
-            _remedy(config, frozen, tokenizer.eos_token_id),
+            _describe_remedy(config, frozen, tokenizer.eos_token_id),
         )
 
 
-def _trained_ends(
-    end_ids: list[int], tokenizer: Any, files: Sequence[SourceFile], role_map: Mapping[str, str]
+def _select_ends_in_data(
+    end_ids: list[int], tokenizer: "PreTrainedTokenizerBase", files: Sequence[SourceFile], role_map: Mapping[str, str]
 ) -> list[int]:
     """Returns the end tokens of templates that the training rows can contain. Plain text ends with the tokenizer's own
     end token, unless it is a rendered conversation. Sessions, remote files and many files count as conversations."""
@@ -110,7 +129,7 @@ def _trained_ends(
     tokens = dict(zip(end_ids, tokenizer.convert_ids_to_tokens(end_ids), strict=True))
     for row in (file_row.row for file in files for file_row in read_first_rows(file, role_map) if file_row.row):
         if row.kind == "tokens":
-            used_ids.update(row.value[0])
+            used_ids.update(row.tokens[0])
         elif row.kind in ("text", "text2text"):
             used_ids.update(token_id for token_id, token in tokens.items() if token in str(row.value))
         else:
@@ -118,15 +137,15 @@ def _trained_ends(
     return [token_id for token_id in end_ids if token_id in used_ids]
 
 
-def _has_copy(rows: Tensor, place: int) -> bool:
-    """Returns whether another of the rows, (tokens, hidden_size), is almost equal to the one at `place`."""
-    distances = (rows - rows[place]).norm(dim=1)
-    limit = _MAX_DISTANCE * rows[place].norm() + 1e-6  # weight decay has made some unused rows zero
+def _has_copy(embeddings: Tensor, index: int) -> bool:
+    """Returns whether another of the embeddings, (tokens, hidden_size), is almost equal to the one at `index`."""
+    distances = (embeddings - embeddings[index]).norm(dim=1)
+    limit = _MAX_DISTANCE * embeddings[index].norm() + 1e-6  # weight decay has made some unused embeddings zero
     return int((distances <= limit).sum()) > 1
 
 
-def _frozen_rows(config: TrainConfig, model_config: Any, token_ids: list[int]) -> list[int]:
-    """Returns the tokens whose rows in the output layer the run does not train."""
+def _select_frozen_tokens(config: TrainConfig, model_config: "PretrainedConfig", token_ids: list[int]) -> list[int]:
+    """Returns the tokens whose output embeddings the run does not train."""
     head = unwrap_model(prepare_model(build_meta_model(config.model, model_config), config)).get_output_embeddings()
     layer = getattr(head, "token_adapter", head)
     if hasattr(layer, "token_indices"):  # PEFT's trainable tokens
@@ -134,7 +153,7 @@ def _frozen_rows(config: TrainConfig, model_config: Any, token_ids: list[int]) -
     return [] if head.weight.requires_grad else token_ids
 
 
-def _remedy(config: TrainConfig, token_ids: list[int], eos_token_id: int | None) -> str:
+def _describe_remedy(config: TrainConfig, token_ids: list[int], eos_token_id: int | None) -> str:
     remedy = "Train the output layer: set training.method=full, and do not list the layer in training.freeze."
     if config.method.adapter:
         lora = config.lora_or_default
@@ -143,4 +162,4 @@ def _remedy(config: TrainConfig, token_ids: list[int], eos_token_id: int | None)
         remedy = f"{verb} 'lora.trainable_token_indices=[{indices}]', and serve the exported model, not the adapter."
     if eos_token_id is None or eos_token_id in token_ids:
         return remedy
-    return f"{remedy} Or use a template that ends answers with the model's own end token: data.template=deepseek."
+    return f"{remedy} Or use a template that ends completions with the model's own end token: data.template=deepseek."

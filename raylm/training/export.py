@@ -1,14 +1,18 @@
-"""Exports the model of a run."""
+"""Exports the model of a run in the format of transformers, and its adapter in that of PEFT.
+
+`export_at_end` runs on rank 0 after the last step, and `export_run` is `raylm export`. Both end in `export`, which
+writes the files and reads them back to compare them with the trained weights (models/export/).
+"""
 
 import logging
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
@@ -45,53 +49,60 @@ from raylm.training.job import WorkerJob
 from raylm.training.strategies.base import Strategy
 from raylm.utils.files import write_atomically
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
 logger = logging.getLogger(__name__)
 
 
-def prepare_export_tokenizer(config: TrainConfig, tokenizer: Any = None) -> tuple[Any, list[str]]:
-    """Returns the tokenizer with the chat template of the training, and the control tokens that end answers.
+def prepare_export_tokenizer(
+    config: TrainConfig, tokenizer: "PreTrainedTokenizerBase | None" = None
+) -> "tuple[PreTrainedTokenizerBase, list[str]]":
+    """Returns the tokenizer with the chat template of the training, and the control tokens that end assistant turns.
 
     tokenizer: the tokenizer of the model, if it is already loaded. Its chat template is replaced.
     """
-    section = config.model
+    model_config = config.model
     tokenizer = tokenizer or load_tokenizer(
-        resolve_model_folder(section.path, section.revision),
-        revision=section.revision,
-        trust_remote_code=section.trust_remote_code,
+        resolve_model_folder(model_config.path, model_config.revision),
+        revision=model_config.revision,
+        trust_remote_code=model_config.trust_remote_code,
     )
     data = config.data
     if data.template != AUTO or data.chat_template_kwargs:
-        template = load_chat_template(data.template, tokenizer, section.path, data.chat_template_kwargs)
-        tokenizer.chat_template = template.jinja()
-    return tokenizer, find_end_tokens(tokenizer, section.path)
+        template = load_chat_template(data.template, tokenizer, model_config.path, data.chat_template_kwargs)
+        tokenizer.chat_template = template.to_jinja()
+    return tokenizer, find_end_tokens(tokenizer, model_config.path)
 
 
 @dataclass(frozen=True, slots=True)
 class ExportResult:
-    """Folders and step of an exported model. adapter_dir: None without LoRA. export_dir: None for a quantized base.
-
-    dtype: of the weights in `export_dir`: bf16, fp16 or fp32. kept_ratio: share of the training's change that the
-    written files keep, from 0 to 1; None if it cannot be measured.
-    """
+    """The result of `raylm.export`."""
 
     step: int
+    """Step of the exported checkpoint."""
     export_dir: str | None
+    """Folder of the model. None for a quantized base model."""
     adapter_dir: str | None
+    """Folder of the adapter. None without LoRA."""
     dtype: str | None
+    """Data type of the weights in `export_dir`: bf16, fp16 or fp32."""
     kept_ratio: float | None
+    """Fraction of the training's change that the written files keep, from 0 to 1. None if it cannot be measured."""
 
 
 def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
-    """Exports a checkpoint of a run. It replaces the exported model. See `raylm.export`."""
+    """Exports a checkpoint of a run. It replaces the exported model. Implements `raylm.export`."""
     config = load_config(TrainConfig, run_dir / CONFIG_FILE)
     run = RunDir(run_dir)
     if dtype is not None:
         config = config.model_copy(
             update={"export": load_config(ExportConfig, {**dict(config.export), "dtype": dtype})}
         )
-    checkpoint = find_checkpoint(run.checkpoints, "last" if step is None else step)
     if step is None:
-        checkpoint = _best_if_asked(config, run, checkpoint)
+        checkpoint = _select_checkpoint(config, run, find_checkpoint(run.checkpoints, "last"))
+    else:
+        checkpoint = find_checkpoint(run.checkpoints, step)
     check_checkpoint(checkpoint, config)
     return export_checkpoint(config, run, checkpoint)
 
@@ -101,14 +112,14 @@ def export_at_end(job: WorkerJob, strategy: Strategy) -> ExportResult:
     same and not sharded."""
     newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
     assert newest is not None, "a run ends with a checkpoint"
-    checkpoint = _best_if_asked(job.config, job.run, newest)
+    checkpoint = _select_checkpoint(job.config, job.run, newest)
     if checkpoint != newest or not strategy.has_full_weights or job.config.method.merges:
         return export_checkpoint(job.config, job.run, checkpoint)
     with use_averaged_weights(strategy, job.config):
         return export(job.config, job.run, strategy.module.model, read_meta(checkpoint))
 
 
-def _best_if_asked(config: TrainConfig, run: RunDir, last: Path) -> Path:
+def _select_checkpoint(config: TrainConfig, run: RunDir, last: Path) -> Path:
     """Returns the checkpoint that `export.which` selects, or the last one if no evaluation loss was finite."""
     if config.exports_best:
         try:
@@ -126,10 +137,10 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: Path) -> Exp
     """
     meta = read_meta(checkpoint)
     state = open_state(checkpoint, meta)
-    section = config.model.model_copy(update={"attention": "auto"})  # the setting of the run may need a GPU
+    model_config = config.model.model_copy(update={"attention": "auto"})  # the setting of the run may need a GPU
     needs_experts = config.method.merges or bool(config.training.freeze)  # else the checkpoint has all of them
     base = load_for_sharding(
-        section,
+        model_config,
         torch.device("cpu"),
         precision="fp32",
         scores=config.objective.spec.scores,
@@ -149,12 +160,15 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: Path) -> Exp
 
 
 def export(
-    config: TrainConfig, run: RunDir, model: Any, meta: CheckpointMeta, *, state: State | None = None
+    config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, *, state: State | None = None
 ) -> ExportResult:
-    """Writes a model, and its adapter if the method has one. meta: describes its weights. state: checkpoint with
-    weights that replace those of the model."""
+    """Writes a model, and its adapter if the method has one.
+
+    meta: describes the weights.
+    state: a checkpoint with weights that replace those of the model.
+    """
     is_quantized = bool(getattr(unwrap_model(model).config, "quantization_config", None))
-    tokenizer, find_end_tokens = prepare_export_tokenizer(config)
+    tokenizer, end_tokens = prepare_export_tokenizer(config)
     base = None
     with warn_if_unreadable("the exported model"):
         _check_disk_space(config, run, model)
@@ -162,13 +176,13 @@ def export(
     if is_quantized and base is not None:
         for loaded in (model, base):
             replace_with_nf4_linears(loaded, torch.device("cpu"), compute_dtype=torch.float32)
-    trained = _measure_trainer(config, model, base, state or {}, tokenizer)
+    trained = _measure_trained_model(config, model, base, state or {}, tokenizer)
     events = read_events(run.path)
     started = events[0]["time"] if events else 0.0
     probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step, is_quantized=is_quantized)
     if is_quantized:
-        share = _export_adapter(config, run, model, meta, tokenizer, probe, base)
-        return ExportResult(meta.step, None, str(run.adapter), None, share)
+        kept_fraction = _export_adapter(config, run, model, meta, tokenizer, probe, base)
+        return ExportResult(meta.step, None, str(run.adapter), None, kept_fraction)
     try:
         if config.method.adapter:
             _export_adapter(config, run, model, meta, tokenizer, probe, base)
@@ -180,7 +194,7 @@ def export(
             dtype=resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
             may_widen=config.export.dtype == "auto",
             setting="export.dtype=",
-            end_tokens=find_end_tokens,
+            end_tokens=end_tokens,
         )
         write_atomically(run.exported_step, str(meta.step))
     write_model_card(config, run, run.export, meta)
@@ -188,7 +202,7 @@ def export(
     return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_ratio)
 
 
-def _check_disk_space(config: TrainConfig, run: RunDir, model: Any) -> None:
+def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module) -> None:
     """Raises ModelError if the temporary files with the experts of the base would leave no room for the export."""
     num_in_experts = sum(weight.numel() for weight in model.parameters() if weight.ndim == 3)
     num_weights = sum(weight.numel() for weight in model.parameters())
@@ -199,32 +213,46 @@ def _check_disk_space(config: TrainConfig, run: RunDir, model: Any) -> None:
 
 
 def _export_adapter(
-    config: TrainConfig, run: RunDir, model: Any, meta: CheckpointMeta, tokenizer: Any, probe: Probe, base: Any
+    config: TrainConfig,
+    run: RunDir,
+    model: nn.Module,
+    meta: CheckpointMeta,
+    tokenizer: "PreTrainedTokenizerBase",
+    probe: Probe,
+    base: "PreTrainedModel | None",
 ) -> float | None:
-    """Writes the adapter, and returns the share of the training's change that it keeps."""
+    """Writes the adapter, and returns the fraction of the training's change that it keeps."""
     with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
         export_adapter(model, tokenizer, scratch)
-        share = read_back_adapter(probe, base, scratch, str(run.adapter))
+        kept_fraction = read_back_adapter(probe, base, scratch, str(run.adapter))
     write_model_card(config, run, run.adapter, meta)
-    return share
+    return kept_fraction
 
 
-def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, tokenizer: Any) -> TrainedModel:
+def _measure_trained_model(
+    config: TrainConfig,
+    model: nn.Module,
+    base: "PreTrainedModel | None",
+    state: State,
+    tokenizer: "PreTrainedTokenizerBase",
+) -> TrainedModel:
     """Computes the log-probabilities of the trained weights and of the base, without the code that merges and writes.
 
     Adapters run as in training. Other weights, from the checkpoint or from any device, run in the memory-mapped base.
     base: None if it cannot be loaded. Nothing is measured then.
     """
-    causal = unwrap_model(model)
-    in_memory = dict(iterate_unique_tensors(causal))
+    unwrapped = unwrap_model(model)
+    in_memory = dict(iterate_unique_tensors(unwrapped))
 
     def read_weight(name: str) -> Tensor:
-        return read_trained_weight(state, name, config) if f"model/{name}" in state else in_memory[name]
+        if f"model/{name}" in state:
+            return read_trained_weight(state, name, config)
+        return in_memory[name]
 
-    def weights() -> Iterator[tuple[str, Tensor]]:
-        return (
-            iterate_merged_tensors(model) if config.method.merges else ((name, read_weight(name)) for name in in_memory)
-        )
+    def iterate_weights() -> Iterator[tuple[str, Tensor]]:
+        if config.method.merges:
+            return iterate_merged_tensors(model)
+        return ((name, read_weight(name)) for name in in_memory)
 
     probe = Probe([], [], [])
     peaks = [0.0]
@@ -237,14 +265,12 @@ def _measure_trainer(config: TrainConfig, model: Any, base: Any, state: State, t
                 trained = compute_probe_log_probs(
                     base, prompts, replace_weights(base, read_weight), record_peaks(base, peaks)
                 )
-            continued = config.lora_or_default.adapter if config.method.adapter else None
-            start = (
-                compute_probe_log_probs(attach_adapter(base, Path(continued).expanduser()), prompts)
-                if continued
-                else []
-            )
+            initial_adapter = config.lora_or_default.adapter if config.method.adapter else None
+            start = []
+            if initial_adapter:
+                start = compute_probe_log_probs(attach_adapter(base, Path(initial_adapter).expanduser()), prompts)
             probe = Probe(prompts, trained, compute_probe_log_probs(base, prompts), start)
             render = build_prompt_renderer(tokenizer, config.data.chat_template_kwargs)
-            probe = add_tokenizer_encodings(probe, tokenizer, render, causal.config.get_text_config().vocab_size)
+            probe = add_tokenizer_encodings(probe, tokenizer, render, unwrapped.config.get_text_config().vocab_size)
     base_weights = {} if base is None else base.state_dict()
-    return TrainedModel(causal, weights, base_weights, probe, max(peaks), config.model.trust_remote_code)
+    return TrainedModel(unwrapped, iterate_weights, base_weights, probe, max(peaks), config.model.trust_remote_code)

@@ -106,14 +106,16 @@ def pin_dates(config: TrainConfig, fingerprint: Mapping[str, Any], *, now: datet
     until = datetime.fromisoformat(fingerprint[_UNTIL]) if _UNTIL in fingerprint else now
     changes: dict[str, tuple[SourceConfig, ...] | date] = {}
     for name in ("train", "eval"):
-        sources = getattr(config.data, name)
-        changes[name] = tuple(
-            source.model_copy(update={"until": until}) if not source.until and is_recorded(source) else source
-            for source in sources
-        )
+        changes[name] = tuple(_pin_until(source, until) for source in getattr(config.data, name))
     if _DATE in fingerprint and "date" not in config.data.model_fields_set:
         changes["date"] = date.fromisoformat(fingerprint[_DATE])
     return config.model_copy(update={"data": config.data.model_copy(update=changes)})
+
+
+def _pin_until(source: SourceConfig, until: datetime) -> SourceConfig:
+    if source.until or not is_recorded(source):
+        return source
+    return source.model_copy(update={"until": until})
 
 
 def check_checkpoint(checkpoint: Path, config: TrainConfig) -> None:

@@ -1,4 +1,4 @@
-"""Input and output of a training worker."""
+"""The input of a training worker (WorkerJob, WorkerData) and its output (WorkerResult)."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -16,27 +16,31 @@ if TYPE_CHECKING:
     from raylm.data.batching.batch import PackedBatch
     from raylm.data.tokenization.cache import Cache
     from raylm.rollouts.collector import RolloutCollector
+    from raylm.rollouts.engine import EnginePool
     from raylm.utils.imports import Pickled
 
 
 @dataclass(frozen=True, slots=True)
 class ReplaySpan:
-    """Steps that `raylm replay` repeats, without evaluations and export. saves: whether a checkpoint follows them."""
+    """Steps that `raylm replay` repeats, without evaluations and export."""
 
     last_step: int
     saves: bool
+    """Whether a checkpoint is written after the last step."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerJob:
-    """The same for all workers of a run. start_from: checkpoint to resume from."""
+    """Describes an attempt of a run. All workers get the same job."""
 
     config: TrainConfig
     run: RunDir
     num_steps: int
     steps_per_epoch: tuple[int, ...]
-    identity: dict[str, Any]
+    fingerprint: dict[str, Any]
+    """The settings and digests that determine the steps, as JSON (fingerprint.py). Checkpoints store it."""
     start_from: Path | None
+    """The checkpoint to resume from."""
     deadline: float | None = None
     """Unix time at which the run stops."""
     callbacks: "tuple[Pickled, ...]" = ()
@@ -61,35 +65,35 @@ class WorkerJob:
 
     def count_planned_steps(self, checkpoint: Path | None) -> int:
         """Returns the number of steps of the data that a checkpoint has taken."""
-        return read_meta(checkpoint).step - self.session_steps if checkpoint else 0
+        if checkpoint is None:
+            return 0
+        return read_meta(checkpoint).step - self.session_steps
 
 
 @dataclass(frozen=True, slots=True)
 class SessionCalls:
-    """Connection of a worker to `raylm.Session`.
-
-    receive: waits for the next call, and returns its name and arguments. Gets `Run.beat`. reply: sends the result of a
-    call. start_engines: starts the engines that answer; None except on rank 0.
-    """
+    """Connection of a worker to `raylm.Session`."""
 
     receive: Callable[[Callable[[str], None]], tuple[str, dict[str, Any]]]
-    reply: Callable[[Any], None]
-    start_engines: Callable[[], Any] | None
+    """Waits for the next call, and returns its name and keyword arguments. Its argument is `Run.heartbeat`."""
+    reply: Callable[[object], None]
+    """Sends the result of a call, or its error."""
+    start_engines: "Callable[[], EnginePool] | None"
+    """Starts the vLLM engines for `Session.sample`. None except on rank 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerData:
-    """Functions that return one worker's share of the data.
-
-    train: micro-batches from the start step on. evaluation: all evaluation batches; their `eval_set` is the number of
-    the evaluation set. reference: each row of both once, except those with the given digests.
-    """
+    """Functions that return one worker's part of the data."""
 
     train: Callable[[], Iterable["PackedBatch"]] = lambda: ()
+    """Returns the micro-batches from the start step on."""
     evaluation: Callable[[], Iterable["PackedBatch"]] | None = None
+    """Returns the batches of all evaluation sets."""
     reference: Callable[["np.ndarray"], Iterable["PackedBatch"]] = lambda known: ()
+    """Returns each training and evaluation row once, except those with the given digests."""
     rollouts: "Callable[[], RolloutCollector] | None" = None
-    """Starts the engines that answer during the training. None except on rank 0."""
+    """Starts the vLLM engines that generate rollouts. None except on rank 0."""
     send: Callable[[Path], None] | None = None
     """Moves a file to the run directory of rank 0. None if this rank sees that directory."""
     session: "SessionCalls | None" = None
@@ -98,9 +102,11 @@ class WorkerData:
 
 @dataclass(frozen=True, slots=True)
 class WorkerResult:
-    """Result of a run. steps: number of steps done. stopped: why the run ended before its last step, or None.
-    exported_step: step of the exported model."""
+    """The result of a worker."""
 
     steps: int
+    """Number of steps done."""
     stopped: str | None
+    """Why the run ended before its last step, or None."""
     exported_step: int | None
+    """Step of the exported model, or None."""

@@ -1,7 +1,11 @@
-"""Checks before a run whether the model and this machine support the training method."""
+"""Checks before a run that the model and this machine support the training method: full, LoRA, QLoRA or LISA.
+
+The checks build the model on the meta device, so they read no weights. model_checks.py calls `check_method`, and
+checks.py calls `check_compiler`.
+"""
 
 import logging
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
@@ -11,43 +15,31 @@ from raylm.models.nf4 import check_bitsandbytes, check_quantizable
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
 
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig
+
 logger = logging.getLogger(__name__)
 
 
-def check_quantized_base(config: TrainConfig, stored: dict[str, Any]) -> None:
-    """Raises ModelError if a run cannot use a model with quantized files. stored: its `quantization_config`."""
-    path = config.model.path
-    needs_merging = config.rollout or config.evaluation
-    if not stored.get("load_in_4bit") or not config.method.quantized or needs_merging:
-        remedy = "Use the original model. 4-bit weights of bitsandbytes need training.method=qlora, without tasks."
-        raise ModelError(
-            path, f"is quantized ({get_quantization_method(stored)}), which this run does not support.", remedy
-        )
-    merge = "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL --output FOLDER"
-    logger.warning("%s is quantized, so the run exports only an adapter. To get a merged model: %s", path, merge)
-
-
-def check_method(config: TrainConfig, model_config: Any) -> None:
-    """Raises RaylmError if a model does not support the method of a run, or names in its settings match no module or
-    parameter. Reads no weights."""
+def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
+    """Raises RaylmError if the model does not support the method, or a pattern matches no module or parameter."""
     from raylm.training.callbacks.lisa import check_lisa
 
-    section = config.model
     method = config.method
     training = config.training
     scores = config.objective.spec.scores
     if method.quantized:
         check_bitsandbytes()
-    if stored := getattr(model_config, "quantization_config", None):
-        check_quantized_base(config, stored)
+    if quantization_config := getattr(model_config, "quantization_config", None):
+        _check_quantized_base(config, quantization_config)
     if training.method == "lisa":
         check_lisa(config.lisa_or_default, model_config)
     if training.method == "trainable_tokens":
-        check_new_tokens(model_config, section.path)
+        check_new_tokens(model_config, config.model.path)
     has_patterns = training.freeze or config.optimizer.learning_rates
     if not (scores or method.adapter or has_patterns):
         return
-    model = build_meta_model(section, model_config, scores=scores)
+    model = build_meta_model(config.model, model_config, scores=scores)
     if method.adapter:
         check_lora(model, config.lora_or_default, vision_tower=training.vision_tower)
         if method.quantized:
@@ -55,7 +47,8 @@ def check_method(config: TrainConfig, model_config: Any) -> None:
     if has_patterns or (method.adapter and config.lora_or_default.adapter):
         model = prepare_model(model, config)
     if has_patterns:
-        build_optimizer([(name, p) for name, p in model.named_parameters() if p.requires_grad], config.optimizer)
+        trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
+        build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
 
 
 def check_compiler() -> None:
@@ -71,3 +64,18 @@ def check_compiler() -> None:
             "no C++ compiler was found on this machine.",
             "Install g++, or set training.compile=false.",
         ) from None
+
+
+def _check_quantized_base(config: TrainConfig, quantization_config: dict[str, Any]) -> None:
+    """Raises ModelError if a run cannot use a model with quantized files."""
+    path = config.model.path
+    needs_merging = config.rollout or config.evaluation
+    if not quantization_config.get("load_in_4bit") or not config.method.quantized or needs_merging:
+        remedy = "Use the original model. 4-bit weights of bitsandbytes need training.method=qlora, without tasks."
+        raise ModelError(
+            path,
+            f"is quantized ({get_quantization_method(quantization_config)}), which this run does not support.",
+            remedy,
+        )
+    merge = "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL --output FOLDER"
+    logger.warning("%s is quantized, so the run exports only an adapter. To get a merged model: %s", path, merge)

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
@@ -16,10 +16,13 @@ from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_
 from raylm.training.end_tokens import find_learned_end_ids, warn_about_untrained_end_tokens
 from raylm.training.method_checks import check_method
 
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig, PreTrainedTokenizerBase
+
 logger = logging.getLogger(__name__)
 
 
-def check_models(config: TrainConfig) -> Any:
+def check_models(config: TrainConfig) -> "PretrainedConfig":
     """Returns the transformers configuration of the policy. Raises RaylmError if the policy or a reward model does not
     fit the run. Reads neither weights nor tokenizers."""
     model_config = check_model_use(make_policy_use(config))
@@ -35,30 +38,44 @@ def check_models(config: TrainConfig) -> Any:
     return model_config
 
 
-def check_tokenizers(config: TrainConfig, model_config: Any, tokenizer: Any, files: Sequence[SourceFile]) -> None:
+def check_tokenizers(
+    config: TrainConfig,
+    model_config: "PretrainedConfig",
+    tokenizer: "PreTrainedTokenizerBase",
+    files: Sequence[SourceFile],
+) -> None:
     """Raises ModelError if the teacher does not fit the run. Warns about end tokens that will not be learned.
 
-    model_config, tokenizer: of the policy; the tokenizer has the model's own chat template. files: of `data.train`.
+    model_config, tokenizer: those of the policy. The tokenizer has the model's own chat template.
+    files: the files of `data.train`.
     """
     if config.objective.teacher:
         _check_teacher(config, model_config, tokenizer)
     warn_about_untrained_end_tokens(config, model_config, tokenizer, files)
 
 
-def check_embedding(config: TrainConfig, tokenizer: Any, model_config: Any, name: str) -> None:
-    """Raises ModelError if the data can contain a token without a row in the embedding of the model `name`. Control
-    tokens count only if the data can contain them: Gemma 3 1B has one for images, which it never uses."""
-    num_rows = model_config.get_text_config().vocab_size
+def check_embedding(
+    config: TrainConfig, tokenizer: "PreTrainedTokenizerBase", model_config: "PretrainedConfig", name: str
+) -> None:
+    """Raises ModelError if the data can contain a token that the embedding of the model `name` does not have.
+
+    Control tokens count only if the data can contain them: Gemma 3 1B has one for images, which it never uses.
+    """
+    vocab_size = model_config.get_text_config().vocab_size
     control = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}
-    unused = set() if config.data.allow_special_tokens else control - {tokenizer.bos_token, tokenizer.eos_token}
-    for number, token in sorted((number, token) for token, number in tokenizer.get_vocab().items()):
-        if number >= num_rows and (token not in unused or token in str(tokenizer.chat_template)):
-            problem = f"its tokenizer has the token {token!r} with id {number}, but its embedding only {num_rows} rows."
+    unused: set[str] = set()
+    if not config.data.allow_special_tokens:
+        unused = control - {tokenizer.bos_token, tokenizer.eos_token}
+    for token_id, token in sorted((token_id, token) for token, token_id in tokenizer.get_vocab().items()):
+        if token_id >= vocab_size and (token not in unused or token in str(tokenizer.chat_template)):
+            problem = (
+                f"its tokenizer has the token {token!r} with id {token_id}, but its embedding only {vocab_size} rows."
+            )
             remedy = "Use the tokenizer of the original model, and add tokens with `raylm vocab extend`."
             raise ModelError(name, problem, remedy)
 
 
-def _check_teacher(config: TrainConfig, model_config: Any, tokenizer: Any) -> None:
+def _check_teacher(config: TrainConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase") -> None:
     use = make_teacher_use(config)
     path = use.config.path
     teacher_config = check_model_use(use)
@@ -69,35 +86,35 @@ def _check_teacher(config: TrainConfig, model_config: Any, tokenizer: Any) -> No
         logger.warning("objective.teacher: %s has another chat template than the model, whose template is used", path)
     teacher_ends = find_learned_end_ids(use.config, teacher_config, teacher_tokenizer)
     template_ends = set(collect_end_token_ids(tokenizer, config.model.path, config.data))
-    model_ends = (
-        find_learned_end_ids(config.model, model_config, tokenizer) if config.objective.is_online else template_ends
-    )
+    model_ends = template_ends
+    if config.objective.is_online:
+        model_ends = find_learned_end_ids(config.model, model_config, tokenizer)
     if not teacher_ends or not model_ends or teacher_ends & model_ends:
         return
-    remedy = "Use a chat template that ends answers like the teacher, or another teacher."
+    remedy = "Use a chat template that ends completions like the teacher, or another teacher."
     if teacher_ends & template_ends:
         remedy = "First train the model with objective.name=sft or distill and this template, then use its export."
     logger.warning(
-        "objective.teacher: %s ends answers with %s, but the model with %s. The teacher makes the model's end token "
-        "less likely, so answers may not end. %s",
+        "objective.teacher: %s ends completions with %s, but the model with %s. The teacher makes the model's end "
+        "token less likely, so completions may not end. %s",
         path,
-        _token_names(teacher_tokenizer, teacher_ends),
-        _token_names(tokenizer, model_ends),
+        _format_tokens(teacher_tokenizer, teacher_ends),
+        _format_tokens(tokenizer, model_ends),
         remedy,
     )
 
 
 def _check_vocabulary(path: str, vocabulary: dict[str, int], teacher_vocabulary: dict[str, int]) -> None:
     """Raises ModelError unless each token of the model has the same id in the teacher."""
-    different = [token for token, number in vocabulary.items() if teacher_vocabulary.get(token) != number]
+    different = [token for token, token_id in vocabulary.items() if teacher_vocabulary.get(token) != token_id]
     if different:
         token = min(different, key=vocabulary.__getitem__)
         raise ModelError(
             path,
             f"has another vocabulary than the model, whose token {vocabulary[token]} is {token!r}, so their "
             "probabilities cannot be compared.",
-            f"Train on its answers instead: `raylm generate {path} data=PROMPTS output=answers.jsonl`, then "
-            "`raylm train` with data.train=answers.jsonl and without the section objective.",
+            f"Train on its completions instead: `raylm generate {path} data=PROMPTS output=completions.jsonl`, then "
+            "`raylm train` with data.train=completions.jsonl and without the section objective.",
         )
     additional = sorted(teacher_vocabulary.keys() - vocabulary.keys(), key=teacher_vocabulary.__getitem__)
     if additional:
@@ -105,5 +122,5 @@ def _check_vocabulary(path: str, vocabulary: dict[str, int], teacher_vocabulary:
         logger.warning(message, path, len(additional), additional[0])
 
 
-def _token_names(tokenizer: Any, token_ids: set[int]) -> str:
+def _format_tokens(tokenizer: "PreTrainedTokenizerBase", token_ids: set[int]) -> str:
     return " or ".join(map(str, tokenizer.convert_ids_to_tokens(sorted(token_ids))))

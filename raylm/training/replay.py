@@ -40,19 +40,19 @@ _COMPARED = ("train/loss", "train/grad_norm", "train/learning_rate", "train/toke
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """A repeated step.
-
-    start: step of the checkpoint from which the run was repeated, 0 for its beginning. before, now: metrics of the
-    step. difference: the largest relative difference between them. changes: what differs from the original run, such as
-    a setting, a version or a file.
-    """
+    """The result of `raylm.replay`: a repeated step."""
 
     step: int
     start: int
+    """Step of the checkpoint from which the run was repeated, or 0 for its beginning."""
     before: dict[str, float]
+    """Metrics of the step in the original run."""
     now: dict[str, float]
+    """Metrics of the repeated step."""
     difference: float
+    """The largest relative difference between `before` and `now`."""
     changes: list[str]
+    """Differences from the original run, such as a setting, a version or a file."""
 
     @property
     def is_same(self) -> bool:
@@ -63,8 +63,10 @@ class Replay:
 def replay(
     run_dir: Path, step: int, overrides: Mapping[str, Any] | Sequence[str] = (), *, may_use_driver: bool = False
 ) -> Replay:
-    """Repeats a step from the nearest checkpoint. See `raylm.replay`. may_use_driver: see `fit` in
-    training/launch/ray_train.py."""
+    """Repeats a step from the nearest checkpoint. Implements `raylm.replay`.
+
+    may_use_driver: see `fit` in training/launch/ray_train.py.
+    """
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
     run = RunDir(run_dir.resolve())
@@ -74,26 +76,26 @@ def replay(
     stages = _find_stages(run, start, step)
     resume = checkpoints.get(start, stages[0].attempt.origin)
     start = max(start, stages[0].first_step)
-    logger.info(
-        "repeating %s from %s", format_count(step - start, "step"), f"step {start}" if start else "the beginning"
-    )
+    origin = f"step {start}" if start else "the beginning"
+    logger.info("repeating %s from %s", format_count(step - start, "step"), origin)
     with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
         for stage in stages:
-            original = _redirect(stage.attempt.load_config(), run, Path(folder) / "run", resume)
+            original = _redirect_output(stage.attempt.load_config(), run, Path(folder) / "run", resume)
             resolved = check_run(load_config(TrainConfig, original, overrides))
-            span = (
-                ReplaySpan(step, saves=False)
-                if stage is stages[-1]
-                else ReplaySpan(stage.last_step or step, saves=True)
-            )
+            if stage is stages[-1]:
+                span = ReplaySpan(step, saves=False)
+            else:
+                span = ReplaySpan(stage.last_step or step, saves=True)
             with start_run(replace(resolved, eval_files=())) as started:
                 run_workers(replace(started, job=replace(started.job, replay=span)), may_use_driver=may_use_driver)
             resume = "auto"
         now = _read_step(Path(resolved.config.run.dir), step)
         repeated = read_attempts(Path(resolved.config.run.dir))[-1]
     gaps = [abs(now.get(key, math.inf) - value) / max(abs(value), _SMALL) for key, value in before.items()]
-    changes = _overridden(original, load_config(TrainConfig, original, overrides))
-    return Replay(step, start, before, now, max(gaps), changes + _changes(run, stages[-1].attempt, repeated))
+    changes = _describe_overrides(original, load_config(TrainConfig, original, overrides))
+    return Replay(
+        step, start, before, now, max(gaps), changes + _describe_environment_changes(run, stages[-1].attempt, repeated)
+    )
 
 
 def _read_step(run_dir: Path, step: int) -> dict[str, float]:
@@ -115,12 +117,12 @@ def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
         if stage.attempt.is_session:
             problem = f"step {step} cannot be repeated: a session has taken step {max(start, stage.first_step) + 1}."
             raise RunDirError(
-                str(run.path), problem, "Its rows and its loss come from your program, so run that again."
+                str(run.path), problem, "Its rows and its loss come from your training loop, so run that again."
             )
         if stages and stages[-1].attempt.takes_same_steps(stage.attempt):
-            former = stages.pop()
-            attempt = replace(stage.attempt, origin=former.attempt.origin)
-            stages.append(replace(stage, attempt=attempt, first_step=former.first_step))
+            previous = stages.pop()
+            attempt = replace(stage.attempt, origin=previous.attempt.origin)
+            stages.append(replace(stage, attempt=attempt, first_step=previous.first_step))
         else:
             stages.append(stage)
     if not stages or (stages[0].first_step > start and not stages[0].attempt.origin):
@@ -131,10 +133,10 @@ def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
     return stages
 
 
-def _redirect(config: TrainConfig, run: RunDir, folder: Path, resume: str | None) -> TrainConfig:
-    """Returns the settings of an attempt with other places for its output. No setting that affects a step changes.
+def _redirect_output(config: TrainConfig, run: RunDir, folder: Path, resume: str | None) -> TrainConfig:
+    """Returns the settings of an attempt with other locations for its output. No setting that affects a step changes.
 
-    resume: the checkpoint to start from. Online training reads the rounds of `run`.
+    resume: the checkpoint to start from. Online training reads the recorded rollouts of `run`.
     """
     changes: dict[str, Any] = {
         "run.dir": str(folder),
@@ -149,14 +151,14 @@ def _redirect(config: TrainConfig, run: RunDir, folder: Path, resume: str | None
     return load_config(TrainConfig, config, changes)
 
 
-def _overridden(before: TrainConfig, now: TrainConfig) -> list[str]:
+def _describe_overrides(before: TrainConfig, now: TrainConfig) -> list[str]:
     old = flatten_settings(before)
     new = flatten_settings(now)
     return [f"{key} was {old.get(key)} and is now {value}" for key, value in new.items() if old.get(key) != value]
 
 
-def _changes(run: RunDir, original: Attempt, repeated: Attempt) -> list[str]:
-    """Returns the processors, versions, files and code that have changed since an attempt."""
+def _describe_environment_changes(run: RunDir, original: Attempt, repeated: Attempt) -> list[str]:
+    """Returns the devices, versions, files and code that have changed since an attempt."""
     now = describe_host()
     changes = []
     for host in read_hosts(run.path)[:1]:

@@ -7,11 +7,13 @@ two stages of a start disagree. `resolve` also makes the checks that need no hea
 import os
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from pydantic import BaseModel
 
 from raylm.config.data import SourceConfig
 from raylm.config.deepspeed import read_deepspeed_json
@@ -61,7 +63,7 @@ class ResolvedRun:
 def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     """Resolves a configuration, and checks its settings, its files and their first rows. Raises RaylmError.
 
-    now: a new run uses the answers that a server has recorded until this time. Default: the current time.
+    now: a new run uses the chats that a server has recorded until this time. Default: the current time.
     """
     max_time_s = config.training.max_time_s
     deadline = None if max_time_s is None else time.time() + max_time_s
@@ -80,7 +82,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
     from raylm.data.tokenization.pipeline import TokenizerSource
 
-    config = _with_commits(config)
+    config = _pin_commits(config)
     model = config.model
     tokenizer = TokenizerSource(resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code)
     return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
@@ -89,8 +91,8 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration for workers on any node: `make_inputs_absolute`, and the locations of the run directory
     and of its checkpoints. Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
-    address = resolve_storage_uri(config)
-    mirror = join_url(address, "checkpoints") if address else _absolute_location(config.checkpoint.mirror)
+    storage_uri = resolve_storage_uri(config)
+    mirror = join_url(storage_uri, "checkpoints") if storage_uri else _make_location_absolute(config.checkpoint.mirror)
     sections = {
         "run": config.run.model_copy(update={"dir": str(locate_run_dir(config))}),
         "checkpoint": config.checkpoint.model_copy(update={"mirror": mirror}),
@@ -102,88 +104,108 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with absolute paths of the files that a run reads, the content of the DeepSpeed JSON
     file, and the LoRA settings of `lora.adapter`. For callers that do not use the run directory."""
     data = config.data
-    rows = config.objective.spec.row_kind
+    row_kind = config.objective.spec.row_kind
     resume = config.training.resume
-    sources = [
-        tuple(resolve_recorded_format(_at_absolute_path(one), rows) for one in some) for some in (data.train, data.eval)
-    ]
+    teacher = config.objective.teacher
+
+    def resolve_sources(sources: Sequence[SourceConfig]) -> tuple[SourceConfig, ...]:
+        return tuple(resolve_recorded_format(_make_source_absolute(source), row_kind) for source in sources)
+
     changes: dict[str, dict[str, Any]] = {
         "data": {
-            "train": sources[0],
-            "eval": sources[1],
-            "template": _absolute_yaml(data.template),
+            "train": resolve_sources(data.train),
+            "eval": resolve_sources(data.eval),
+            "template": _make_yaml_absolute(data.template),
         },
-        "model": {"path": _absolute(config.model.path)},
+        "model": {"path": _make_absolute(config.model.path)},
         "training": {
-            "callbacks": tuple(map(_absolute, config.training.callbacks)),
-            "resume": resume if resume == "auto" else _absolute_location(resume),
+            "callbacks": tuple(map(_make_absolute, config.training.callbacks)),
+            "resume": resume if resume == "auto" else _make_location_absolute(resume),
         },
         "objective": {
-            "function": _absolute(config.objective.function),
-            "teacher": (teacher := config.objective.teacher) and _absolute(find_exported_model(teacher)),
+            "function": _make_absolute(config.objective.function),
+            "teacher": teacher and _make_absolute(find_exported_model(teacher)),
         },
     }
-    if (zero := config.deepspeed) is not None and isinstance(zero.config, str):
-        changes["deepspeed"] = {"config": read_deepspeed_json(zero.config)}
+    if config.deepspeed is not None and isinstance(config.deepspeed.config, str):
+        changes["deepspeed"] = {"config": read_deepspeed_json(config.deepspeed.config)}
     if (rollout := config.rollout) is not None:
-        rewards = tuple(one.model_copy(update={"path": _absolute(one.path)}) for one in rollout.rewards)
-        given = rollout.environment
-        environment = tuple(map(_absolute, given)) if isinstance(given, tuple) else _absolute(given)
-        others = {key: _absolute(getattr(rollout, key)) for key in ("replay", "agent")}
-        changes["rollout"] = {"rewards": rewards, "environment": environment, **others}
+        rewards = tuple(reward.model_copy(update={"path": _make_absolute(reward.path)}) for reward in rollout.rewards)
+        changes["rollout"] = {
+            "rewards": rewards,
+            "replay": _make_absolute(rollout.replay),
+            "agent": _make_absolute(rollout.agent),
+        }
+        if isinstance(rollout.environment, tuple):
+            changes["rollout"]["environment"] = tuple(map(_make_absolute, rollout.environment))
+        else:
+            changes["rollout"]["environment"] = _make_absolute(rollout.environment)
     if (tasks := config.evaluation) is not None:
-        names = tuple(map(_absolute_yaml, tasks.tasks))
-        changes["evaluation"] = {"tasks": names, "task_data": _absolute(tasks.task_data)}
+        names = tuple(map(_make_yaml_absolute, tasks.tasks))
+        changes["evaluation"] = {"tasks": names, "task_data": _make_absolute(tasks.task_data)}
     sections = {name: getattr(config, name).model_copy(update=update) for name, update in changes.items()}
-    lora = adopt_adapter_settings(config.lora) if config.lora and config.lora.adapter else config.lora
+    lora = config.lora
+    if lora and lora.adapter:
+        lora = adopt_adapter_settings(lora)
     return config.model_copy(update={**sections, "lora": lora})
 
 
-def _absolute(path: str | None) -> str | None:
+def _make_absolute(path: str | None) -> str | None:
     """Makes the path of an existing file or folder absolute, also in `file.py:Name`."""
-    file, mark, name = (path or "").partition(".py:")
-    local = Path(f"{file}.py" if mark else file).expanduser()
-    return f"{local.resolve()}{mark[3:]}{name}" if path and local.exists() else path
+    if not path:
+        return path
+    file, separator, name = path.partition(".py:")
+    local = Path(f"{file}.py" if separator else file).expanduser()
+    if not local.exists():
+        return path
+    return f"{local.resolve()}:{name}" if separator else str(local.resolve())
 
 
-def _absolute_yaml(setting: str) -> str:
-    return str(Path(setting).expanduser().resolve()) if setting.endswith((".yaml", ".yml")) else setting
+def _make_yaml_absolute(setting: str) -> str:
+    """Makes a setting absolute if it is the path of a YAML file, and not a name."""
+    if not setting.endswith((".yaml", ".yml")):
+        return setting
+    return str(Path(setting).expanduser().resolve())
 
 
-def _at_absolute_path(source: SourceConfig) -> SourceConfig:
+def _make_source_absolute(source: SourceConfig) -> SourceConfig:
     """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
     path = source.path
     local = Path(source.path).expanduser()
     is_local = not get_scheme(path) and (local.exists() or any(sign in path for sign in "*?["))
-    template = source.template and _absolute_yaml(source.template)
-    return source.model_copy(update={"path": os.path.abspath(local) if is_local else path, "template": template})
+    if is_local:
+        path = os.path.abspath(local)
+    template = source.template and _make_yaml_absolute(source.template)
+    return source.model_copy(update={"path": path, "template": template})
 
 
-def _with_commits(config: TrainConfig) -> TrainConfig:
+def _pin_commits(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with the commits of all hub models: the policy, the teacher and reward models."""
     model = config.model
     objective = config.objective
-    sections: dict[str, Any] = {
+    sections: dict[str, BaseModel] = {
         "model": model.model_copy(update={"revision": resolve_commit(model.path, model.revision)})
     }
     if objective.teacher:
         commit = resolve_commit(objective.teacher, objective.teacher_revision)
         sections["objective"] = objective.model_copy(update={"teacher_revision": commit})
     if config.rollout:
-        rewards = tuple(map(_with_commit, config.rollout.rewards))
+        rewards = tuple(map(_pin_reward_commit, config.rollout.rewards))
         sections["rollout"] = config.rollout.model_copy(update={"rewards": rewards})
     return config.model_copy(update=sections)
 
 
-def _with_commit(source: RewardConfig) -> RewardConfig:
+def _pin_reward_commit(source: RewardConfig) -> RewardConfig:
     if source.is_function:
         return source
     return source.model_copy(update={"revision": resolve_commit(find_exported_model(source.path), source.revision)})
 
 
-def _absolute_location(location: str | None) -> str | None:
-    """Makes a path absolute, also one that does not exist. Does not change an address."""
-    return str(Path(location).expanduser().resolve()) if location and not get_scheme(location) else location
+def _make_location_absolute(location: str | None) -> str | None:
+    """Makes a path absolute, also one that does not exist. Does not change a URI."""
+    if not location or get_scheme(location):
+        return location
+    return str(Path(location).expanduser().resolve())
 
 
 def _check_settings(config: TrainConfig) -> None:
@@ -192,7 +214,8 @@ def _check_settings(config: TrainConfig) -> None:
     metric = config.checkpoint.metric
     known = list_run_metrics(config)
     is_default = metric == CheckpointConfig().metric
-    if not is_default and metric not in known and not (config.evaluation and re.fullmatch("eval/.+/accuracy", metric)):
+    is_task_metric = config.evaluation and re.fullmatch("eval/.+/accuracy", metric)  # TaskScores checks these
+    if not (is_default or is_task_metric or metric in known):
         raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", suggest_name(metric, known))
     for name in config.training.callbacks:
         load_callback(name).check(config)

@@ -63,7 +63,9 @@ def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
         newest = find_newest_checkpoint(run.checkpoints)
         if newest:
             return str(newest)
-    return find_newest_in_mirror(config.checkpoint.mirror) if config.checkpoint.mirror else None
+    if config.checkpoint.mirror:
+        return find_newest_in_mirror(config.checkpoint.mirror)
+    return None
 
 
 def find_origin(config: TrainConfig, run: RunDir) -> str | None:
@@ -148,7 +150,9 @@ def _find_unsaved(run: RunDir) -> Attempt | None:
     has_steps = any(line["step"] for line in read_metrics(run.path))
     has_rollouts = any(path.is_file() and path.stat().st_size for path in run.rollouts.glob("*"))
     attempts = read_attempts(run.path)
-    return attempts[-1] if attempts and (has_steps or has_rollouts) and not run.uri else None
+    if attempts and (has_steps or has_rollouts) and not run.uri:
+        return attempts[-1]
+    return None
 
 
 def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num_steps: int | None) -> str:
@@ -165,4 +169,4 @@ def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num
     line = f"step {step + 1} of {num_steps} steps, learning rate {format_rate(num_steps)}"
     if previous_num_steps is None or previous_num_steps == num_steps:
         return line
-    return f"{line} (with the former {previous_num_steps} steps: {format_rate(previous_num_steps)})"
+    return f"{line} (with the previous {previous_num_steps} steps: {format_rate(previous_num_steps)})"

@@ -25,31 +25,36 @@ from raylm.utils.filesystem import join_url
 if TYPE_CHECKING:
     from raylm.training.callbacks import Callback
 
-_CACHE_S = 90.0
+_SHARED_FOLDER_DELAY_S = 90.0
 """Maximum time until a file of another node appears: network file systems cache the content of folders."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainResult:
-    """Results of a run. metrics: the latest metrics, such as `train/loss` and `eval/loss`. data: numbers of rows read,
-    used and rejected. seconds: wall time of each phase in events.jsonl."""
+    """The result of `raylm.train`."""
 
     run_dir: str
+    """The run directory."""
     export_dir: str | None
+    """Folder or URI of the exported model, or None if no model was exported."""
     adapter_dir: str | None
+    """Folder or URI of the LoRA adapter, or None."""
     steps: int
     """Number of steps done. Fewer than planned if the run was stopped."""
     stopped: str | None
     """Why the run ended before its last step, or None."""
-    metrics: dict[str, Any]
+    metrics: dict[str, float]
+    """The latest value of each metric, such as `train/loss` and `eval/loss`."""
     data: dict[str, Any]
+    """Numbers of rows that were read, used and rejected, as in data.json."""
     seconds: dict[str, float] = field(default_factory=dict)
+    """Wall time of each phase in events.jsonl."""
     report: str = ""
     """Path of report.html."""
     exported_step: int | None = None
     """Step of the exported model: the last one, or the one with the lowest evaluation loss."""
     kept_ratio: float | None = None
-    """Share of the training's change that the exported model keeps, from 0 to 1. None if it is unknown."""
+    """Fraction of the training's change that the exported model keeps, from 0 to 1. None if it is unknown."""
 
 
 def run_training(
@@ -71,17 +76,21 @@ def run_training(
         events = EventsWriter(run.path)
         with stop_on_signals(run.path), send_metrics(resolved.config, run.path):
             job = replace(started.job, callbacks=pickled)
-            outcome = run_workers(replace(started, job=job), may_use_driver=may_use_driver)
+            result = run_workers(replace(started, job=job), may_use_driver=may_use_driver)
             events.write("sending metrics to trackers")
         prepared = started.data.prepared
-        summary = prepared.windows.summarize() if prepared.windows else prepared.report.summarize()
+        summary = (prepared.windows or prepared.report).summarize()
         started.data.write_summary(run, summary)
-        exported = outcome.exported_step is not None
-        export_dir = _place(run, run.export) if exported else None
+        exported = result.exported_step is not None
+        export_dir = _locate_folder(run, run.export) if exported else None
         has_adapter = config.method.adapter and (exported or run.adapter.is_dir())
-        adapter_dir = _place(run, run.adapter) if has_adapter else None
-        probe = read_probe(run.export if exported else run.adapter) if exported or has_adapter else None
-        write_end_event(run, outcome, model=export_dir or adapter_dir)
+        adapter_dir = _locate_folder(run, run.adapter) if has_adapter else None
+        probe = None
+        if exported:
+            probe = read_probe(run.export)
+        elif has_adapter:
+            probe = read_probe(run.adapter)
+        write_end_event(run, result, model=export_dir or adapter_dir)
         report = write_run_report(run.path)
         if run.uri:
             copy_results(run.path, run.uri, only_files=True)
@@ -89,20 +98,22 @@ def run_training(
             run_dir=str(run.path),
             export_dir=export_dir,
             adapter_dir=adapter_dir,
-            steps=outcome.steps,
-            stopped=outcome.stopped,
+            steps=result.steps,
+            stopped=result.stopped,
             metrics=read_latest_metrics(run.path),
             data=summary,
             seconds=sum_phase_seconds(read_events(run.path), read_metrics(run.path)),
             report=str(report),
-            exported_step=outcome.exported_step,
+            exported_step=result.exported_step,
             kept_ratio=probe.kept_ratio if probe else None,
         )
 
 
 def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> WorkerResult:
-    """Trains a run on its data, and waits until this machine sees the results. Raises the error that ended the
-    workers. may_use_driver: see `fit` in training/launch/ray_train.py."""
+    """Trains a run on its data, and waits until this machine sees the results. Raises the error that ended the workers.
+
+    may_use_driver: see `fit` in training/launch/ray_train.py.
+    """
     import ray
 
     from raylm.training.launch.ray_train import TrainData, fit
@@ -112,27 +123,30 @@ def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> WorkerR
     prepared = started.data.prepared
     evaluation = (None, None) if job.replay else (prepared.evaluation, prepared.prompts)
     EventsWriter(job.run.path).write("starting the workers")
-    data = TrainData(ray.put((prepared.store, started.data.order)), ray.put(evaluation))
-    outcome = fit(job, data, started.resources, may_use_driver=may_use_driver)
-    check_results(job, outcome)
-    return outcome
+    data = TrainData(ray.put((prepared.table, started.data.order)), ray.put(evaluation))
+    result = fit(job, data, started.resources, may_use_driver=may_use_driver)
+    check_results(job, result)
+    return result
 
 
-def write_end_event(run: RunDir, outcome: WorkerResult, *, model: str | None = None) -> None:
+def write_end_event(run: RunDir, result: WorkerResult, *, model: str | None = None) -> None:
     """Writes the last event of an attempt. model: where it has exported its model."""
-    reason = {"reason": outcome.stopped} if outcome.stopped else {}
-    EventsWriter(run.path).write("stopped" if outcome.stopped else "done", model=model, **reason)
+    events = EventsWriter(run.path)
+    if result.stopped:
+        events.write("stopped", model=model, reason=result.stopped)
+    else:
+        events.write("done", model=model)
 
 
-def _place(run: RunDir, folder: Path) -> str:
-    """Returns the path of an exported folder, or its address in object storage."""
+def _locate_folder(run: RunDir, folder: Path) -> str:
+    """Returns the path of an exported folder, or its URI in object storage."""
     return join_url(run.uri, folder.name) if run.uri else str(folder)
 
 
-def check_results(job: WorkerJob, outcome: WorkerResult) -> None:
+def check_results(job: WorkerJob, result: WorkerResult) -> None:
     """Raises ClusterError unless this machine sees the results of the workers in the run directory."""
-    deadline = time.monotonic() + _CACHE_S
-    while missing := _missing_result(job, outcome):
+    deadline = time.monotonic() + _SHARED_FOLDER_DELAY_S
+    while missing := _find_missing_result(job, result):
         if time.monotonic() > deadline:
             raise ClusterError(
                 str(job.run.path),
@@ -142,16 +156,17 @@ def check_results(job: WorkerJob, outcome: WorkerResult) -> None:
         time.sleep(0.5)
 
 
-def _missing_result(job: WorkerJob, outcome: WorkerResult) -> str | None:
+def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
     """Returns the first result that this machine does not see, or None. The storage of `run.uri` is checked by the
     workers, which raise an error if they cannot write there."""
     newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
     saves = job.replay is None or job.replay.saves
-    if saves and not job.run.uri and (newest is None or read_meta(newest).step < outcome.steps):
-        return f"the checkpoint of step {outcome.steps}"
-    has_new_steps = outcome.steps > (job.attempts[-1].first_step if job.attempts else 0)
-    if has_new_steps and not outcome.stopped and read_latest_metrics(job.run.path).get("step", 0) < outcome.steps:
+    if saves and not job.run.uri and (newest is None or read_meta(newest).step < result.steps):
+        return f"the checkpoint of step {result.steps}"
+    first_step = job.attempts[-1].first_step if job.attempts else 0
+    has_new_steps = result.steps > first_step
+    if has_new_steps and not result.stopped and read_latest_metrics(job.run.path).get("step", 0) < result.steps:
         return f"the last line of {METRICS_FILE}"
-    if outcome.exported_step is not None and not (job.run.uri or job.run.export.is_dir()):
+    if result.exported_step is not None and not (job.run.uri or job.run.export.is_dir()):
         return "the exported model"
     return None

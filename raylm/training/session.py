@@ -296,13 +296,13 @@ class Session:
         """Returns the result for the user, and the sums over all rows."""
         from raylm.training.worker.session import SessionBatch
 
-        rows = [row if isinstance(row, Mapping) else {"input_ids": list(row)} for row in rows]
-        table = self._tokenize(rows, trains=trains, has_custom_loss=loss is not None)
+        dict_rows = [row if isinstance(row, Mapping) else {"input_ids": list(row)} for row in rows]
+        table = self._tokenize(dict_rows, trains=trains, has_custom_loss=loss is not None)
         batch_sequences = self._pack(table, keeps_rows_together=loss is not None)
         batches = []
         for sequences in batch_sequences:
             row_indices, counts = np.unique(table.rows[sequences], return_counts=True)
-            batch_rows = [rows[row_index] for row_index in row_indices] if loss else []
+            batch_rows = [dict_rows[row_index] for row_index in row_indices] if loss else []
             batches.append(SessionBatch(BatchIndices(table, sequences), batch_rows, counts.tolist()))
         remedy = "Create such values within the function."
         function = pickle_for_workers(loss, "the loss function", remedy=remedy) if loss else None

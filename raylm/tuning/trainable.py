@@ -55,7 +55,7 @@ class RunningTrial:
         planned = self._started.data
         assert planned is not None
         assert isinstance(planned.order, BatchOrder), "trials are not read in windows"
-        self._tokens_per_step = planned.order.compute_tokens_per_step(planned.prepared.store.lengths)
+        self._tokens_per_step = planned.order.compute_tokens_per_step(planned.prepared.table.lengths)
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)
         self._thread.start()

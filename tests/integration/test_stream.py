@@ -12,7 +12,7 @@ from raylm.data.batching.reader import BatchIndices, iter_missing_batches, iter_
 from raylm.data.tokenization import pipeline as store_module
 from raylm.data.tokenization.table import gather_sequences
 from raylm.runs.run_dir import RunDir
-from raylm.training.datasets import PreparedData, plan_order, prepare_data, reference_caches
+from raylm.training.datasets import PreparedData, make_reference_caches, plan_order, prepare_data
 from raylm.training.job import WorkerJob
 from raylm.training.launch.ray_train import TrainData, _build_worker_data
 from raylm.training.resolve import resolve
@@ -43,17 +43,17 @@ def test_global_batches_do_not_depend_on_the_number_of_workers(
     data = prepare_data(resolve(config), tmp_path)
     assert data.report.rejected_by_reason == {"malformed": 1, "too_long": 1}
     assert (data.report.rows, data.report.used) == (42, 40)
-    plan = plan_order(config, data.store.lengths, data.store.weights)
-    expected = _rows(iter_planned_batches(data.store, plan, 2))
+    plan = plan_order(config, data.table.lengths, data.table.weights)
+    expected = _rows(iter_planned_batches(data.table, plan, 2))
     assert [step for step, _, _ in expected] == [step for step in range(plan.num_steps) for _ in range(4)]
-    assert _rows(iter_planned_batches(data.store, plan, 2, start_step=3)) == expected[12:]
-    stored = sorted(tuple(ids.tolist()) for ids in gather_sequences(data.store, np.arange(40)).input_ids)
+    assert _rows(iter_planned_batches(data.table, plan, 2, start_step=3)) == expected[12:]
+    stored = sorted(tuple(ids.tolist()) for ids in gather_sequences(data.table, np.arange(40)).input_ids)
     for epoch in range(2):
         found = [sequence for _, number, sequences in expected if number == epoch for sequence in sequences]
         assert sorted(found) == stored
 
     job = WorkerJob(config, RunDir(tmp_path), plan.num_steps, plan.steps_per_epoch, {}, None)
-    rows_of_all = TrainData(ray.put((data.store, plan)), ray.put((None, None)))
+    rows_of_all = TrainData(ray.put((data.table, plan)), ray.put((None, None)))
     for world_size in (1, 3):
         shares = [
             list(_build_worker_data(job, rows_of_all, None, rank=rank, world_size=world_size).train())
@@ -81,7 +81,7 @@ def test_evaluation_data_are_kept_by_set(
     config = make_config(tiny_model_dir, tmp_path, f"data.eval={json.dumps(sets)}", f"data.train={sets[0]}")
     data = prepare_data(resolve(config), tmp_path)
     rows = _evaluated(data)
-    trained = {tuple(ids.tolist()) for ids in gather_sequences(data.store, np.arange(9)).input_ids}
+    trained = {tuple(ids.tolist()) for ids in gather_sequences(data.table, np.arange(9)).input_ids}
     assert {sequence for _, epoch, sequences in rows if epoch == 0 for sequence in sequences} == trained
     assert sum(len(sequences) for _, epoch, sequences in rows if epoch == 1) == 3
     assert "9 of 12 sequences of data.eval are also in data.train" in caplog.text
@@ -108,7 +108,7 @@ def test_evaluation_data_from_the_training_files_are_not_trained_on(
     first, again = (prepare_data(resolve(config), tmp_path) for _ in range(2))
     evaluated, repeated = ([sequences for _, _, sequences in _evaluated(data)] for data in (first, again))
     trained = {
-        tuple(ids.tolist()) for ids in gather_sequences(first.store, np.arange(len(first.store.lengths))).input_ids
+        tuple(ids.tolist()) for ids in gather_sequences(first.table, np.arange(len(first.table.lengths))).input_ids
     }
     assert evaluated == repeated
     assert (len(trained), first.report.for_evaluation) == (6, 3)
@@ -127,7 +127,7 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     ]
     settings = [f"data.train=[{{path: {write_dataset(pairs)}, format: preference}}]", "objective.name=dpo"]
     config = make_config(tiny_model_dir, tmp_path, *settings, "training.max_steps=2")
-    store = prepare_data(resolve(config), tmp_path).store
+    store = prepare_data(resolve(config), tmp_path).table
     plan = plan_order(config, store.lengths, store.weights)
     found: dict[int, float] = {}
     for batch in iter_planned_batches(store, plan, 2):
@@ -145,7 +145,7 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     batches = iter_missing_batches(store, plan, known, row_tokens=config.packed_length)
     assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]
 
-    own, shared = reference_caches(config, RunDir(tmp_path))
+    own, shared = make_reference_caches(config, RunDir(tmp_path))
     assert own.key == shared.key
     other = build_tiny_model(tmp_path / "other", initializer_range=0.2)
-    assert reference_caches(make_config(other, tmp_path, *settings), RunDir(tmp_path))[0].key != own.key
+    assert make_reference_caches(make_config(other, tmp_path, *settings), RunDir(tmp_path))[0].key != own.key

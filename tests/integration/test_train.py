@@ -302,7 +302,9 @@ def test_resuming_extends_a_run_and_refuses_another(
     with caplog.at_level("INFO", "raylm"):
         again = in_driver.train(watched, {**resume, "training.max_steps": 14})
     assert again.steps == 14
-    assert re.search(r"step-00000012: step 13 of 14 steps, learning rate \S+ \(with the former 12 steps: ", caplog.text)
+    assert re.search(
+        r"step-00000012: step 13 of 14 steps, learning rate \S+ \(with the previous 12 steps: ", caplog.text
+    )
     older = {**resume, "training.resume": f"{one.run_dir}/checkpoints/step-00000012"}
     with pytest.raises(CheckpointError, match="contains its own checkpoints, the newest step-00000014"):
         in_driver.train(watched, older)

@@ -1,4 +1,4 @@
-"""Model families with tiny random models: packed rows train like one sequence at a time with eager attention.
+"""Model families with tiny random models: packed sequences train like single ones with eager attention.
 
 `pytest tests/models/test_families.py --write-docs` writes the table of docs/models.md.
 """

@@ -111,9 +111,9 @@ def test_ranks_agree_on_the_steps_they_pass_over(pool: Ranks, tiny_model_dir: Pa
 
 
 def _rank(rank: int, world_size: int, folder: str, name: str, more: int) -> list[tuple[float, int]]:
-    section = FsdpConfig() if name == "fsdp" else None
+    configs = [FsdpConfig()] if name == "fsdp" else []
     build = lambda named: build_optimizer(named, OPTIMIZER)  # noqa: E731
-    strategy = get_strategy_class(name)(_module(Path(folder)), build, CPU, section)
+    strategy = get_strategy_class(name)(_module(Path(folder)), build, CPU, *configs)
     scaler = LossScaler(initial=INITIAL / more, growth_interval=INTERVAL)
     return [(scale * more, overflows) for scale, overflows in _run(strategy, scaler, range(STEPS))]
 

@@ -163,14 +163,14 @@ def read_checkpoint(path: Path) -> dict[str, torch.Tensor]:
 
 def num_elements(optimizer: Any) -> int:
     """Returns the number of elements of the state that a RangeOptimizer has on this rank."""
-    return sum(piece.values.numel() for piece in optimizer.pieces().values() if piece.shape)
+    return sum(piece.values.numel() for piece in optimizer.collect_pieces().values() if piece.shape)
 
 
 def whole_state(strategy: Any) -> dict[str, torch.Tensor]:
     """Returns copies of all full tensors on each rank, joined from the pieces of all ranks."""
     own = {
         name: Piece(piece.values.detach().cpu().flatten().clone(), piece.start, piece.shape)
-        for name, piece in strategy.pieces().items()
+        for name, piece in strategy.collect_pieces().items()
     }
     found = [own]
     if strategy.world_size > 1:

@@ -69,7 +69,7 @@ def test_packed_rows_equal_rows_alone(vision_model_dir: Path, rows: PictureRows,
         assert (module.compute_hidden_states(module.model, black) - packed).abs().max() > 0.1
 
 
-def test_answers_to_the_same_images(vision_model_dir: Path, rows: PictureRows) -> None:
+def test_completions_for_the_same_images(vision_model_dir: Path, rows: PictureRows) -> None:
     """The common prompt of a preference pair is computed only once, but not if it has images."""
     module = LossModule(load_model(ModelConfig(path=str(vision_model_dir)), CPU)).eval()
     pair = replace(rows.batch([0, 0]), group_sizes=(2,))

@@ -145,14 +145,14 @@ def test_different_end_tokens_of_model_and_teacher_are_reported(
     base = build_base_model(tmp_path / "base", template=template)
     teacher = f"objective.teacher={tiny_model_dir}"
     warnings = check(base, *ONLINE, teacher, "data.template=chatml")
-    assert "ends answers with <|im_end|>, but the model with <|endoftext|>" in warnings
+    assert "ends completions with <|im_end|>, but the model with <|endoftext|>" in warnings
     assert "First train the model with objective.name=sft or distill" in warnings
-    assert "ends answers" not in check(base, "objective.name=distill", teacher, "data.template=chatml")
+    assert "ends completions" not in check(base, "objective.name=distill", teacher, "data.template=chatml")
     assert "Use a chat template" in check(base, "objective.name=distill", teacher, "data.template=deepseek")
-    assert "ends answers" not in check(base, *ONLINE, f"objective.teacher={base}", "data.template=deepseek")
+    assert "ends completions" not in check(base, *ONLINE, f"objective.teacher={base}", "data.template=deepseek")
     first = ["data.template=chatml", "export.enabled=true", "training.max_steps=1"]
     run_in_process(make_config(base, tmp_path / "sft", *first), Rows())
-    assert "ends answers" not in check(tmp_path / "sft/export", *ONLINE, teacher)
+    assert "ends completions" not in check(tmp_path / "sft/export", *ONLINE, teacher)
 
 
 def test_engines_stop_at_the_end_of_the_template_also_without_datasets() -> None:

@@ -30,7 +30,7 @@ ROWS = Rows()
 CPU = torch.device("cpu")
 
 
-def test_the_run_is_that_of_lora_over_dequantised_weights(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_the_run_is_that_of_lora_over_dequantized_weights(tiny_model_dir: Path, tmp_path: Path) -> None:
     section = ModelConfig(path=str(tiny_model_dir))
     plain = load_model(section, CPU)
     quantized = load_model(section, CPU)
@@ -42,11 +42,11 @@ def test_the_run_is_that_of_lora_over_dequantised_weights(tiny_model_dir: Path, 
         ):
             if isinstance(own, torch.nn.Linear):
                 own.weight.copy_(other(torch.eye(own.in_features)).t())
-    plain.save_pretrained(tmp_path / "dequantised")
-    load_tokenizer(str(tiny_model_dir)).save_pretrained(tmp_path / "dequantised")
+    plain.save_pretrained(tmp_path / "dequantized")
+    load_tokenizer(str(tiny_model_dir)).save_pretrained(tmp_path / "dequantized")
     curves = []
     for number, (model, method) in enumerate(
-        [(tiny_model_dir, "qlora"), (tmp_path / "dequantised", "lora"), (tiny_model_dir, "lora")]
+        [(tiny_model_dir, "qlora"), (tmp_path / "dequantized", "lora"), (tiny_model_dir, "lora")]
     ):
         config = make_config(model, tmp_path / str(number), f"training.method={method}", "lora.rank=4")
         curves.append([(line["train/loss"], line["train/grad_norm"]) for line in run_in_process(config, ROWS)])

@@ -17,7 +17,7 @@ from raylm.training.fingerprint import compute_run_fingerprint
 from raylm.training.resume import describe_resume
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
-OTHER = "learning rate {} (with the former 20 steps: {})"
+OTHER = "learning rate {} (with the previous 20 steps: {})"
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_another_template_in_the_same_file_is_refused(tiny_model_dir: Path, tmp_
         check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, f"data.template={file}"))
 
 
-def test_other_answers_of_the_same_length_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_other_assistant_turns_of_the_same_length_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
     before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path))
     with pytest.raises(CheckpointError, match="was made with data"):
         check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, digests=(2, 1)))

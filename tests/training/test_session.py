@@ -78,7 +78,7 @@ def test_an_own_function_gives_the_loss_of_the_objective(session: Session) -> No
     torch.testing.assert_close(order[::-1], session.forward(ROWS).log_probs)
 
 
-def test_a_pair_has_two_answers(session: Session) -> None:
+def test_a_pair_has_two_completions(session: Session) -> None:
     def margin(log_probs: list[Tensor], row: Mapping[str, Any]) -> Tensor:
         chosen, rejected = (one.sum() for one in log_probs)
         return (rejected - chosen) * (row["rejected"] == "no")
@@ -174,7 +174,7 @@ def test_a_failed_step_changes_neither_weights_nor_learning_rate(session: Sessio
 
 
 def test_the_sampler_has_the_weights_of_the_trainer(session: Session) -> None:
-    """Also after a step. The first answers start the engine."""
+    """Also after a step. The first call starts the engine."""
     for _ in range(2):
         session.forward_backward(ROWS)
         session.optimizer_step(learning_rate=1e-2)

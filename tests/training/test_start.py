@@ -62,7 +62,7 @@ def take_step(job: WorkerJob) -> None:
 
 def save(job: WorkerJob, step: int) -> Path:
     writer = CheckpointWriter(job.run.checkpoints, asynchronous=False, step_file=job.run.saved_step)
-    meta = CheckpointMeta(step, job.identity, attempts=job.attempts)
+    meta = CheckpointMeta(step, job.fingerprint, attempts=job.attempts)
     writer.save({"weight": Piece(torch.zeros(1), 0, (1,))}, meta)
     return job.run.checkpoints / f"step-{step:08d}"
 
@@ -97,7 +97,7 @@ def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
     assert read_files(job.run.path) == before
 
 
-def test_rounds_can_be_replayed_with_another_objective(start: Start) -> None:
+def test_rollouts_can_be_replayed_with_another_objective(start: Start) -> None:
     job = start(GRPO)
     job.run.rollouts.mkdir()
     (job.run.rollouts / "batch-000000.feather").write_text("a round")
@@ -113,7 +113,7 @@ def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) ->
         start(RESUME)
 
 
-def test_each_start_is_recorded_and_its_changes_are_logged(
+def test_each_attempt_is_recorded_and_its_changes_are_logged(
     start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     save(start(GRPO, {"data.date": "2026-01-02", "training.max_steps": 5}), 3)

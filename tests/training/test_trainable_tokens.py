@@ -175,7 +175,7 @@ def test_frozen_new_rows_are_warned_of(tmp_path: Path, caplog: pytest.LogCapture
     assert not any("token" in name for name, p in adapted.named_parameters() if p.requires_grad)
 
 
-def test_a_model_without_new_rows_is_refused_before_anything_starts(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_a_model_without_new_tokens_is_refused_before_anything_starts(tiny_model_dir: Path, tmp_path: Path) -> None:
     data = tmp_path / "data.json"
     data.write_text('{"type": "text_only", "instances": [{"text": "hello"}]}')
     config = _config(tiny_model_dir, tmp_path / "run", "trainable_tokens", f"data.train={data}")

@@ -1,8 +1,12 @@
-"""The base class of callbacks, and the objects that its methods receive."""
+"""The interface of callbacks: the base class `Callback`, and the `Run` and `StepResult` that its methods receive.
+
+The training loop (worker/loop.py) only takes steps. Checkpoints, evaluation, logging, LISA and rollouts are callbacks,
+with the same interface as those of users.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.runs.metrics import EventsWriter, MetricsWriter
@@ -16,24 +20,54 @@ if TYPE_CHECKING:
     from raylm.training.strategies.base import Strategy
 
 
-@dataclass(frozen=True, slots=True)
-class StepResult:
-    """Measurements of one optimizer step over all ranks. `step` counts from 1.
+class Callback:
+    """Base class of callbacks. Override the methods that you need. Each rank has its own object.
 
-    loss: mean loss in nats per label, or per pair. grad_norm: before clipping; infinite for a skipped fp16 step.
-    tokens, loss_tokens: numbers of tokens and of labels. seconds: wall time of the step, including the wait for data.
-    data_seconds: wait for data. metrics: those of the objective, such as `accuracy`.
+    `run.strategy.sum_over_ranks` and forward passes with sharded weights are collectives, so all ranks must call them.
+    An exception ends the run.
     """
 
+    def check(self, config: TrainConfig) -> None:
+        """Called before the run starts, for callbacks of `training.callbacks`. Can raise a RaylmError."""
+
+    def start(self, run: "Run") -> None:
+        """Called once before the first step. A resumed run has already loaded the weights of its checkpoint."""
+
+    def before_step(self, run: "Run") -> None:
+        """Called before each step."""
+
+    def after_step(self, run: "Run", result: "StepResult") -> None:
+        """Called after each step. If an evaluation follows the step, `run.metrics` has its results (`eval/loss`)."""
+
+    def save(self, run: "Run") -> None:
+        """Called when a checkpoint is written: at intervals, after the last step, and when a callback asks for one."""
+
+    def close(self, run: "Run") -> None:
+        """Called at the end, also after an error."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepResult:
+    """Measurements of one optimizer step over all ranks."""
+
     step: int
+    """Number of the step, from 1."""
     loss: float
+    """Mean loss in nats per label, or per preference pair."""
     grad_norm: float
+    """Gradient norm before clipping. Infinite for a skipped fp16 step."""
     learning_rate: float
+    """Learning rate of the first parameter group."""
     tokens: int
+    """Number of tokens in the global batch."""
     loss_tokens: int
+    """Number of labels in the global batch."""
     seconds: float
+    """Wall time of the step, including the wait for data."""
     data_seconds: float
+    """Time spent waiting for data."""
     metrics: Mapping[str, float] = field(default_factory=dict)
+    """Metrics of the objective, such as `accuracy`."""
 
 
 @dataclass(slots=True)
@@ -57,17 +91,22 @@ class Run:
     stopped: str | None = None
     """Why the run ends after this step, or None. Either None or set on all ranks, but the text can differ."""
     save_requested: bool = False
+    """True if `save` was called on this rank in the current step."""
     requested_stop: str = ""
+    """The reason of the first call of `stop` on this rank."""
     is_urgent: bool = False
     """True if the checkpoint after this step must be written before an evaluation. Set on rank 0."""
-    beat: Callable[[str], None] = lambda doing: None
+    heartbeat: Callable[[str], None] = lambda activity: None
     """Callbacks call it before each long operation with a description, such as `computes micro-batch 3`. If a rank does
     not call it for `cluster.stuck_timeout_s`, the workers restart."""
-    record: "Callable[[int, np.ndarray, Sequence[float]], None]" = lambda step, rows, losses: None
-    """See `train_step`."""
+    record_losses: "Callable[[int, np.ndarray, Sequence[float]], None]" = lambda step, rows, losses: None
+    """Records the loss of each row of a step, for `raylm explain`. The callback RowLog sets it."""
     metrics_file: MetricsWriter | None = None
+    """The file to which `log` writes. None except on rank 0."""
     events_file: EventsWriter | None = None
+    """The file to which `show` writes. None except on rank 0."""
     phase: str = ""
+    """The phase of the last call of `show`."""
 
     @property
     def config(self) -> TrainConfig:
@@ -106,37 +145,11 @@ class Run:
         """
         self.requested_stop = self.requested_stop or reason
 
-    def show(self, phase: str, **details: Any) -> None:
+    def show(self, phase: str, **details: str | float) -> None:
         """Sets the phase in the progress line, such as `evaluating`."""
         if self.events_file and phase != self.phase:
             self.events_file.write(phase, step=self.step, num_steps=self.job.num_steps, **details)
         self.phase = phase
-
-
-class Callback:
-    """Base class of callbacks. Override the methods that you need. Each rank has its own object.
-
-    `run.strategy.sum_over_ranks` and forward passes with sharded weights are collectives, so all ranks must call them.
-    An exception ends the run.
-    """
-
-    def check(self, config: TrainConfig) -> None:
-        """Called before the run starts, for callbacks of `training.callbacks`. Can raise a RaylmError."""
-
-    def start(self, run: Run) -> None:
-        """Called once before the first step. A resumed run has already loaded the weights of its checkpoint."""
-
-    def before_step(self, run: Run) -> None:
-        """Called before each step."""
-
-    def after_step(self, run: Run, result: StepResult) -> None:
-        """Called after each step. If an evaluation follows the step, `run.metrics` has its results (`eval/loss`)."""
-
-    def save(self, run: Run) -> None:
-        """Called when a checkpoint is written: at intervals, after the last step, and when a callback asks for one."""
-
-    def close(self, run: Run) -> None:
-        """Called at the end, also after an error."""
 
 
 def get_step_seed(run: Run) -> int:

@@ -67,7 +67,7 @@ class Checkpoints(Callback):
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Requests a checkpoint at the end of an interval."""
-        if self._interval.ends_with(run, result):
+        if self._interval.is_due(run, result):
             run.save()
 
     def save(self, run: Run) -> None:

@@ -32,22 +32,22 @@ class MovingAverage(Callback):
 
     @torch.no_grad()
     def start(self, run: Run) -> None:
-        """See Callback."""
+        """Copies the initial weights."""
         # Not stored in the optimizer state yet, because optimizers initialize their state only if it is empty.
-        self._first = {
+        self._initial_weights = {
             parameter: parameter.detach().clone() for _, parameter in run.strategy.module.named_trainable_parameters()
         }
 
     @torch.no_grad()
     def after_step(self, run: Run, result: StepResult) -> None:
-        """See Callback."""
+        """Updates the averages."""
         if result.grad_norm == float("inf"):  # a skipped step
             return
         decay = min(self._decay, (1 + result.step) / (10 + result.step))
         for _, parameter in run.strategy.module.named_trainable_parameters():
             slots = run.strategy.optimizer.state[parameter]
-            slots.setdefault(EMA, self._first.get(parameter)).lerp_(parameter.detach(), 1.0 - decay)
-        self._first = {}
+            slots.setdefault(EMA, self._initial_weights.get(parameter)).lerp_(parameter.detach(), 1.0 - decay)
+        self._initial_weights = {}
 
 
 @contextmanager
@@ -58,17 +58,17 @@ def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[No
     computed, and the weights are stored in host memory, because computing them back would round them.
     """
     swapped = []
-    kept = []
+    backups = []
     beta = get_averaging_beta(config.optimizer)
     with torch.no_grad():
         for _, parameter in strategy.module.named_trainable_parameters():
             slots = strategy.optimizer.state.get(parameter, {})
-            average = _average_of(parameter, slots, beta)
+            average = _compute_average(parameter, slots, beta)
             if EMA in slots:
                 swapped.append((parameter, slots[EMA]))
                 _swap(parameter, slots[EMA])
             elif average is not None:
-                kept.append((parameter, parameter.detach().to("cpu", copy=True)))
+                backups.append((parameter, parameter.detach().to("cpu", copy=True)))
                 parameter.copy_(average)
     try:
         yield
@@ -76,7 +76,7 @@ def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[No
         with torch.no_grad():
             for parameter, weights in swapped:
                 _swap(parameter, weights)
-            for parameter, weights in kept:
+            for parameter, weights in backups:
                 parameter.copy_(weights)
 
 
@@ -91,20 +91,24 @@ def read_trained_weight(state: State, name: str, config: TrainConfig) -> Tensor:
     """Reads a weight from a checkpoint, or its average if the run averages weights."""
     weights = state[f"model/{name}"]
     beta = get_averaging_beta(config.optimizer)
-    slots = {slot: state[key] for slot in (EMA, ITERATE) if (key := f"optimizer/{name}/{slot}") in state}
-    average = _average_of(weights, slots, beta)
+    keys = {slot: f"optimizer/{name}/{slot}" for slot in (EMA, ITERATE)}
+    slots = {slot: state[key] for slot, key in keys.items() if key in state}
+    average = _compute_average(weights, slots, beta)
     return weights if average is None else average
 
 
-def _swap(one: Tensor, other: Tensor) -> None:
-    values = one.detach().clone()
-    one.copy_(other)
-    other.copy_(values)
+def _swap(first: Tensor, second: Tensor) -> None:
+    values = first.detach().clone()
+    first.copy_(second)
+    second.copy_(values)
 
 
-def _average_of(weights: Tensor, slots: Mapping[str, Tensor], beta: float | None) -> Tensor | None:
-    """Returns the average of a parameter, or None. beta: setting of a schedule-free optimizer (arXiv:2405.15682), which
-    trains y = beta x + (1 - beta) z and stores z. The average is x."""
+def _compute_average(weights: Tensor, slots: Mapping[str, Tensor], beta: float | None) -> Tensor | None:
+    """Returns the average of a parameter, or None.
+
+    beta: hyperparameter of a schedule-free optimizer (arXiv:2405.15682), which trains y = beta x + (1 - beta) z and
+    stores z. The average is x.
+    """
     if beta is not None and ITERATE in slots:
         return weights.detach().lerp(slots[ITERATE], 1.0 - 1.0 / beta)
     return slots.get(EMA)

@@ -14,6 +14,9 @@ from raylm.training.callbacks.ema import use_averaged_weights
 from raylm.training.callbacks.interval import Interval
 from raylm.utils.device import autocast
 
+_MAX_EXPONENT = 700
+"""Limit of the loss for the perplexity: `math.exp` overflows a little above it."""
+
 
 class Evaluation(Callback):
     """Logs `eval/loss` at intervals, after the last step, and before the first one with `eval_on_start`."""
@@ -24,15 +27,15 @@ class Evaluation(Callback):
         self._is_delayed = False
 
     def start(self, run: Run) -> None:
-        """See Callback. If all steps are done but the last evaluation has failed, repeats it."""
-        section = run.config.training
+        """Evaluates the base model if `eval_on_start` is set. Repeats the last evaluation if only that has failed."""
+        config = run.config.training
         self._interval = Interval(
             run,
-            steps=section.eval_interval_steps,
-            per_epoch=section.evals_per_epoch,
-            minutes=section.eval_interval_minutes,
+            steps=config.eval_interval_steps,
+            per_epoch=config.evals_per_epoch,
+            minutes=config.eval_interval_minutes,
         )
-        if section.eval_on_start and run.planned_step == 0:
+        if config.eval_on_start and run.planned_step == 0:
             self._evaluate(run)
         elif run.is_over and run.strategy.broadcast(not _has_evaluated(run)):
             self._evaluate(run)
@@ -40,8 +43,8 @@ class Evaluation(Callback):
                 run.save()  # with its score, so that it can be the best checkpoint
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """See Callback."""
-        if self._interval.ends(run, result) or run.step == run.job.num_steps:
+        """Evaluates at the end of an interval and after the last step. An urgent checkpoint is written first."""
+        if self._interval.is_due(run, result) or run.step == run.job.num_steps:
             urgent = torch.tensor(int(run.is_urgent), device=run.strategy.device)
             self._is_delayed = bool(run.strategy.sum_over_ranks(urgent))
             if not self._is_delayed:
@@ -83,28 +86,30 @@ def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = 
     *sums, units, labels = totals.sum(0).tolist()
     loss, *metrics = (value / units for value in sums)
     by_name = zip(names, (totals[:, 0] / totals[:, -2]).tolist(), strict=False)
-    return {
-        "eval/loss": loss,
-        **({} if metrics else {"eval/perplexity": math.exp(loss) if loss < 700 else math.inf}),
-        **{f"eval/{name}": value for name, value in zip(objective.metrics, metrics, strict=True)},
-        "eval/loss_tokens": int(labels),
-        **{f"eval/{name}/loss": value for name, value in by_name},
-    }
+    results = {"eval/loss": loss}
+    if not metrics:
+        results["eval/perplexity"] = math.exp(loss) if loss < _MAX_EXPONENT else math.inf
+    results |= {f"eval/{name}": value for name, value in zip(objective.metrics, metrics, strict=True)}
+    results["eval/loss_tokens"] = int(labels)
+    results |= {f"eval/{name}/loss": value for name, value in by_name}
+    return results
 
 
 @torch.no_grad()
-def forward_all(run: Run, batches: Iterable[PackedBatch], doing: str) -> Iterator[tuple[PackedBatch, Tensor]]:
+def forward_all(run: Run, batches: Iterable[PackedBatch], activity: str) -> Iterator[tuple[PackedBatch, Tensor]]:
     """Yields each batch with the output of a forward pass in evaluation mode.
 
-    All ranks must call it. They may have different numbers of batches. doing: description for `Run.beat`.
+    All ranks must call it. They may have different numbers of batches. activity: description for `Run.heartbeat`.
     """
     strategy = run.strategy
     strategy.module.eval()
     # With full weights, ranks need no collectives. DDP's wrapper has some, so the module is called without it.
-    alone = strategy.has_full_weights
-    forward = strategy.module if alone else strategy.loss
-    for batch in batches if alone else _equalize(run, batches):
-        run.beat(doing)
+    forward: Callable[[PackedBatch], Tensor] = strategy.module
+    if not strategy.has_full_weights:
+        forward = strategy.compute_loss
+        batches = _equalize(run, batches)
+    for batch in batches:
+        run.heartbeat(activity)
         with autocast(run.precision, strategy.device):
             output = forward(batch.to(strategy.device))
         yield batch, output
@@ -116,6 +121,7 @@ def _equalize(run: Run, batches: Iterable[PackedBatch]) -> Iterator[PackedBatch]
     iterator = iter(batches)
     while True:
         batch = next(iterator, None)
-        if not int(run.strategy.sum_over_ranks(torch.tensor(int(batch is not None), device=run.strategy.device))):
+        has_batch = torch.tensor(int(batch is not None), device=run.strategy.device)
+        if not int(run.strategy.sum_over_ranks(has_batch)):
             return
         yield batch or make_empty_batch()

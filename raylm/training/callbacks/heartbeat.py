@@ -33,44 +33,46 @@ GROUP_FILE = "group"
 
 @dataclass(frozen=True, slots=True)
 class RankStatus:
-    """Content of a rank's file. progress: number of operations so far. doing: current operation. renewed_s: Unix time
-    of the last write."""
+    """Content of a rank's file."""
 
     rank: int
     progress: int
+    """Number of heartbeats so far."""
     doing: str
+    """Description of the current operation."""
     renewed_s: float
+    """Unix time of the last write."""
     host: str
     pid: int
 
 
 class Heartbeat(Callback):
-    """Provides `run.beat`, which only sets variables. A thread writes them to the file."""
+    """Provides `run.heartbeat`, which only sets variables. A thread writes them to the file."""
 
     def start(self, run: Run) -> None:
-        """See Callback."""
+        """Registers this group of workers, and starts the watchdog thread."""
         self._progress = 0
-        self._doing = "starts"
-        self._moved_at = time.monotonic()
+        self._activity = "starts"
+        self._last_heartbeat_s = time.monotonic()
         run.job.run.ranks.mkdir(parents=True, exist_ok=True)
         group = run.strategy.broadcast(read_newest_group(run.job.run.ranks) + 1)
         write_atomically(run.job.run.ranks / GROUP_FILE, str(group))  # by all ranks, because nodes may share no folder
         self._group = group
-        self._write(run)
-        run.beat = self._beat
+        self._write_status(run)
+        run.heartbeat = self._record_heartbeat
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, args=(run,), name="raylm-heartbeat", daemon=True)
         self._thread.start()
 
     def close(self, run: Run) -> None:
-        """See Callback."""
+        """Stops the thread."""
         self._stop.set()
         self._thread.join()
 
-    def _beat(self, doing: str) -> None:
-        self._progress = self._progress + 1
-        self._doing = doing
-        self._moved_at = time.monotonic()
+    def _record_heartbeat(self, activity: str) -> None:
+        self._progress += 1
+        self._activity = activity
+        self._last_heartbeat_s = time.monotonic()
 
     def _watch(self, run: Run) -> None:
         timeout_s = run.config.cluster.stuck_timeout_s
@@ -78,11 +80,10 @@ class Heartbeat(Callback):
             if read_newest_group(run.job.run.ranks) > self._group:
                 self.end_process(run, "")
                 return
-            self._write(run)
-            if time.monotonic() - self._moved_at > timeout_s:
-                self.end_process(
-                    run, describe_stuck_ranks(read_statuses(run.job.run.ranks, run.strategy.world_size), timeout_s)
-                )
+            self._write_status(run)
+            if time.monotonic() - self._last_heartbeat_s > timeout_s:
+                statuses = read_statuses(run.job.run.ranks, run.strategy.world_size)
+                self.end_process(run, describe_stuck_ranks(statuses, timeout_s))
                 return
 
     def end_process(self, run: Run, problem: str) -> None:
@@ -93,9 +94,9 @@ class Heartbeat(Callback):
                 run.job.run.stuck.write_text(problem)
         os._exit(EXIT_CODE)
 
-    def _write(self, run: Run) -> None:
+    def _write_status(self, run: Run) -> None:
         rank = run.strategy.rank
-        status = RankStatus(rank, self._progress, self._doing, time.time(), socket.gethostname(), os.getpid())
+        status = RankStatus(rank, self._progress, self._activity, time.time(), socket.gethostname(), os.getpid())
         with contextlib.suppress(OSError):  # a full disk is reported when a checkpoint is written
             write_atomically(run.job.run.ranks / f"{rank:05d}.json", json.dumps(asdict(status)))
 
@@ -129,8 +130,12 @@ def describe_stuck_ranks(statuses: list[RankStatus | None], timeout_s: float) ->
     behind = silent or [status for status in known if status.progress == minimum]
     lines = [f"rank {rank} has written no status" for rank, status in enumerate(statuses) if status is None]
     for status in behind:
-        state = f"; its process has not run for {now - status.renewed_s:.0f} s" if status in silent else ""
-        lines.append(f"rank {status.rank} (process {status.pid} on {status.host}) is stuck: it {status.doing}{state}")
+        line = f"rank {status.rank} (process {status.pid} on {status.host}) is stuck: it {status.doing}"
+        if status in silent:
+            line += f"; its process has not run for {now - status.renewed_s:.0f} s"
+        lines.append(line)
+    description = f"no progress for {timeout_s:.0f} s; {', '.join(lines)}"
     others = sorted({status.doing for status in known if status not in behind})
-    waiting = f". Each of the others {' or '.join(others)}" if others else ""
-    return f"no progress for {timeout_s:.0f} s; {', '.join(lines)}{waiting}"
+    if others:
+        description += f". Each of the others {' or '.join(others)}"
+    return description

@@ -7,7 +7,7 @@ estimate is the squared gradient of the mean loss, multiplied by the number of l
 import hashlib
 import math
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -18,12 +18,15 @@ from raylm.objectives.cross_entropy import compute_logits, find_labeled_position
 from raylm.training.callbacks.base import Callback, Run, get_step_seed
 from raylm.training.step import accumulate_gradients
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 
 class HessianEstimate(Callback):
     """Updates the estimate every `hessian_interval_steps` steps, with the micro-batches of the next step."""
 
     def before_step(self, run: Run) -> None:
-        """See Callback."""
+        """Updates the estimate at the start of an interval."""
         if run.step % run.strategy.optimizer.defaults["hessian_interval_steps"] == 0:
             torch.manual_seed(get_step_seed(run) + run.strategy.rank)
             estimate_hessian(run, seed=get_step_seed(run) % 2**63)
@@ -37,10 +40,16 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
     """
     strategy = run.strategy
     num_labels = int(strategy.sum_numbers([sum(batch.loss_tokens for batch in run.micro_batches)]))
-    options: Any = {"precision": run.precision, "beat": run.beat, "scaler": run.scaler}
-    with strategy.module.override_objective(partial(_loss_of_samples, seed)):
-        accumulate_gradients(strategy, run.micro_batches, units=num_labels, **options)
-    if not math.isfinite(float(strategy.grad_norm())):  # DeepSpeed skips such a step itself
+    with strategy.module.override_objective(partial(_compute_loss_on_sampled_labels, seed)):
+        accumulate_gradients(
+            strategy,
+            run.micro_batches,
+            units=num_labels,
+            precision=run.precision,
+            heartbeat=run.heartbeat,
+            scaler=run.scaler,
+        )
+    if not math.isfinite(float(strategy.compute_grad_norm())):  # DeepSpeed skips such a step itself
         strategy.optimizer.zero_grad()
     for group in strategy.optimizer.param_groups:
         group["num_sampled_labels"] = num_labels
@@ -49,9 +58,9 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
         group["num_sampled_labels"] = 0
 
 
-def _loss_of_samples(seed: int, causal: Any, hidden: Tensor, batch: PackedBatch) -> Tensor:
+def _compute_loss_on_sampled_labels(seed: int, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the next-token loss for labels that are sampled from the model."""
-    head = get_output_layer(causal)
+    head = get_output_layer(model)
     return torch.stack(
         [next_token_loss(hidden, head, draw_labels(hidden, head, batch.labels, _draw_uniforms(batch, seed)))]
     )
@@ -63,15 +72,16 @@ def draw_labels(
 ) -> Tensor:
     """Replaces labels by samples from the model's distribution. Positions without a label do not change.
 
-    uniforms: (tokens,) fp32, a random number between 0 and 1 for each position. See next_token_loss.
+    uniforms: (tokens,) fp32, a random number between 0 and 1 for each position. For the other arguments, see
+    next_token_loss.
     """
     drawn = labels.clone()
     dtype = get_matmul_dtype(hidden)
     head = head._replace(weight=head.weight.to(dtype))
     for positions in find_labeled_positions(labels).split(chunk_tokens):
-        cumulated = compute_logits(hidden[positions].to(dtype), head).softmax(-1).cumsum(-1)
-        tokens = torch.searchsorted(cumulated, uniforms[positions, None] * cumulated[:, -1:], right=True)
-        drawn[positions] = tokens.squeeze(1).clamp_(max=cumulated.shape[1] - 1)
+        cumulative = compute_logits(hidden[positions].to(dtype), head).softmax(-1).cumsum(-1)
+        tokens = torch.searchsorted(cumulative, uniforms[positions, None] * cumulative[:, -1:], right=True)
+        drawn[positions] = tokens.squeeze(1).clamp_(max=cumulative.shape[1] - 1)
     return drawn
 
 

@@ -1,6 +1,7 @@
 """Intervals between evaluations, and between checkpoints."""
 
-from itertools import accumulate
+import math
+from collections.abc import Sequence
 
 import torch
 
@@ -15,15 +16,9 @@ class Interval:
         self._steps = steps
         self._minutes = minutes
         self._trained_s = 0.0
-        epochs = run.job.steps_per_epoch
-        parts = per_epoch or 0
-        self._ends = {
-            end - size + -(-size * part // parts)
-            for size, end in zip(epochs, accumulate(epochs), strict=True)
-            for part in range(1, parts + 1)
-        }
+        self._last_steps = _divide_epochs(run.job.steps_per_epoch, per_epoch or 0)
 
-    def ends(self, run: Run, result: StepResult) -> bool:
+    def is_due(self, run: Run, result: StepResult) -> bool:
         """Returns whether an interval ends with this step. All ranks must call it after each step."""
         if self._minutes:
             self._trained_s += result.seconds
@@ -32,6 +27,17 @@ class Interval:
                 return False
             self._trained_s = 0.0
             return True
-        if self._ends:
-            return run.planned_step in self._ends
+        if self._last_steps:
+            return run.planned_step in self._last_steps
         return bool(self._steps and run.step % self._steps == 0)
+
+
+def _divide_epochs(steps_per_epoch: Sequence[int], num_parts: int) -> set[int]:
+    """Returns the last step of each part, if each epoch is divided into `num_parts` parts."""
+    last_steps = set()
+    epoch_start = 0
+    for num_steps in steps_per_epoch:
+        for part in range(1, num_parts + 1):
+            last_steps.add(epoch_start + math.ceil(num_steps * part / num_parts))
+        epoch_start += num_steps
+    return last_steps

@@ -6,7 +6,7 @@ and the number of the interval. So all ranks select the same blocks, and a run c
 
 import logging
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from torch import nn
@@ -17,6 +17,9 @@ from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks.base import Callback, Run
 from raylm.utils.formatting import format_count
 
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig
+
 logger = logging.getLogger(__name__)
 
 _STREAM = 2403  # separates these random numbers from others with the same seed
@@ -26,43 +29,48 @@ class Lisa(Callback):
     """Selects the decoder blocks to train at the start of each interval."""
 
     def __init__(
-        self, section: LisaConfig, model: Any, named: Sequence[tuple[str, nn.Parameter]], *, seed: int
+        self, config: LisaConfig, model: nn.Module, trainable: Sequence[tuple[str, nn.Parameter]], *, seed: int
     ) -> None:
-        """model: a transformers model. named: parameters that may be trained. Raises ModelError."""
-        self._section = section
+        """Finds the decoder block of each trainable parameter of a transformers model. Raises ModelError."""
+        self._config = config
         self._seed = seed
         self._interval = -1
         blocks = get_decoder_blocks(model)
         prefix = next(name for name, module in model.named_modules() if module is blocks) + "."
         self._num_layers = len(blocks)
-        self._blocks = {
-            name: int(name.removeprefix(prefix).split(".")[0]) if name.startswith(prefix) else None for name, _ in named
-        }
-        """Name of a parameter -> number of its decoder block, or None."""
+        self._blocks: dict[str, int | None] = {}
+        """Name of a parameter -> index of its decoder block, or None if it is outside of the blocks."""
+        for name, _ in trainable:
+            if name.startswith(prefix):
+                self._blocks[name] = int(name.removeprefix(prefix).split(".")[0])
+            else:
+                self._blocks[name] = None
 
     def before_step(self, run: Run) -> None:
-        """See Callback."""
-        interval = run.step // self._section.interval_steps
+        """Selects other blocks if a new interval starts."""
+        interval = run.step // self._config.interval_steps
         if interval != self._interval:
             self._interval = interval
-            run.strategy.train_only(self.names(interval))
-            logger.info("step %d: LISA trains blocks %s", run.step + 1, ", ".join(map(str, self.layers(interval))))
+            run.strategy.train_only(self.select_parameters(interval))
+            logger.info(
+                "step %d: LISA trains blocks %s", run.step + 1, ", ".join(map(str, self.sample_layers(interval)))
+            )
 
-    def layers(self, interval: int) -> tuple[int, ...]:
-        """Returns the numbers of the blocks that are trained in an interval, in ascending order."""
+    def sample_layers(self, interval: int) -> tuple[int, ...]:
+        """Returns the indices of the blocks that are trained in an interval, in ascending order."""
         rng = np.random.default_rng([self._seed, _STREAM, interval])
-        drawn = rng.choice(self._num_layers, self._section.num_active_layers, replace=False)
+        drawn = rng.choice(self._num_layers, self._config.num_active_layers, replace=False)
         return tuple(sorted(drawn.tolist()))
 
-    def names(self, interval: int) -> frozenset[str]:
-        """Returns the names of the parameters that are trained in an interval: also all outside of the blocks."""
-        active = {None, *self.layers(interval)}
+    def select_parameters(self, interval: int) -> frozenset[str]:
+        """Returns the names of the parameters to train in an interval: its blocks, and all outside of the blocks."""
+        active = {None, *self.sample_layers(interval)}
         return frozenset(name for name, block in self._blocks.items() if block in active)
 
 
-def check_lisa(section: LisaConfig, model_config: Any) -> None:
+def check_lisa(config: LisaConfig, model_config: "PretrainedConfig") -> None:
     """Raises ConfigError if the model has too few layers."""
-    number = model_config.get_text_config().num_hidden_layers
-    if section.num_active_layers > number:
-        problem = f"{section.num_active_layers} is more than the model's {format_count(number, 'layer')}."
+    num_layers = model_config.get_text_config().num_hidden_layers
+    if config.num_active_layers > num_layers:
+        problem = f"{config.num_active_layers} is more than the model's {format_count(num_layers, 'layer')}."
         raise ConfigError("lisa.num_active_layers", problem)

@@ -20,7 +20,7 @@ def load_callback(name: str) -> Callback:
         ) from error
 
 
-def pickle_callbacks(callbacks: Sequence[object]) -> tuple[Pickled, ...]:
+def pickle_callbacks(callbacks: Sequence[Callback]) -> tuple[Pickled, ...]:
     """Returns copies of callbacks for the workers. Raises ConfigError if an object is not a callback or cannot be
     pickled."""
     copies = []

@@ -14,7 +14,7 @@ class Metrics(Callback):
     """Opens the files for `run.log` and `run.show`, and logs every `metrics.log_interval_steps` steps."""
 
     def start(self, run: Run) -> None:
-        """See Callback."""
+        """Opens the files on rank 0, and measures the peak FLOPS of the devices for the MFU."""
         strategy = run.strategy
         if strategy.rank == 0:
             run.metrics_file = MetricsWriter(run.job.run.path, start_step=run.step)
@@ -25,11 +25,11 @@ class Metrics(Callback):
         run.show("training", precision=run.precision, workers=strategy.world_size)
 
     def before_step(self, run: Run) -> None:
-        """See Callback."""
+        """Resets the phase in the progress line."""
         run.show("training")
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """See Callback."""
+        """Logs the metrics of the step, at intervals and after the last step."""
         if run.step % run.config.metrics.log_interval_steps and run.step != run.job.num_steps:
             return
         flops = run.strategy.module.count_flops(tokens=result.tokens, loss_tokens=result.loss_tokens)
@@ -47,13 +47,14 @@ class Metrics(Callback):
             "train/step_s": result.seconds,
             "train/data_wait_s": result.data_seconds,
             **{f"memory/{name}": value for name, value in measure_memory(run.strategy.device).items()},
-            **(run.scaler.metrics() if run.scaler else {}),
         }
+        if run.scaler:
+            metrics |= run.scaler.metrics()
         if math.isinf(result.grad_norm):  # a skipped step
             del metrics["train/grad_norm"]
         run.log(metrics)
 
     def close(self, run: Run) -> None:
-        """See Callback."""
+        """Closes metrics.jsonl."""
         if run.metrics_file:
             run.metrics_file.close()

@@ -109,7 +109,8 @@ def _store_new_rows(cache: Cache, table: pa.Table, stored: pa.Table) -> None:
         return
     try:
         cache.create()
-        cache.commit([*((cache.list_shards() or ()) if stored.num_rows else ()), cache.write(new)])
+        shards = cache.list_shards() if stored.num_rows else None  # a damaged cache is replaced
+        cache.commit([*(shards or ()), cache.write(new)])
     except OSError as error:
         logger.warning("%s: cannot be written: %s", cache.where, last_line(error))
 

@@ -75,7 +75,9 @@ class EngineCallback(Callback, Generic[EnginesT]):
             num_bytes = sum(parameter.numel() for _, parameter in trainable) * self._dtype.itemsize
             parent = choose_weights_folder(run.job.run.rollouts, num_bytes * (self._num_kept + 1))
             folder = self._folders.enter_context(work_folder(parent))
-        self._folder = run.strategy.broadcast(folder)
+        folder = run.strategy.broadcast(folder)
+        assert folder is not None
+        self._folder = folder
         self._writer = CheckpointWriter(
             self._folder,
             rank=run.strategy.rank,

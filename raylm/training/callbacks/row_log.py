@@ -12,14 +12,15 @@ from raylm.training.callbacks.base import Callback, Run
 
 
 class RowLog(Callback):
-    """Provides `run.record`. Each rank appends to its own file, which needs no collective and survives SIGKILL."""
+    """Provides `run.record_losses`. Each rank appends to its own file, which needs no collective and survives
+    SIGKILL."""
 
     def start(self, run: Run) -> None:
-        """See Callback."""
+        """Opens this rank's file."""
         folder = run.job.run.rows / run.strategy.broadcast(f"{time.time_ns()}-{run.step}-{run.job.attempt_number}")
         folder.mkdir(parents=True, exist_ok=True)
         self._file: IO[bytes] = (folder / f"{run.strategy.rank:05d}").open("ab", buffering=0)
-        run.record = self._record
+        run.record_losses = self._record
 
     def _record(self, step: int, rows: np.ndarray, losses: Sequence[float]) -> None:
         records = np.empty(len(rows), TRAINED)
@@ -29,5 +30,5 @@ class RowLog(Callback):
         self._file.write(records.tobytes())
 
     def close(self, run: Run) -> None:
-        """See Callback."""
+        """Closes the file."""
         self._file.close()

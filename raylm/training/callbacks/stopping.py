@@ -47,8 +47,11 @@ class EarlyStopping(Callback):
 
     def record(self, score: float) -> int:
         """Records the score of an evaluation. Returns the number of evaluations since the best one."""
-        self._num_since_best = 0 if score < self._best_score else self._num_since_best + 1
-        self._best_score = min(self._best_score, score)
+        if score < self._best_score:
+            self._best_score = score
+            self._num_since_best = 0
+        else:
+            self._num_since_best += 1
         return self._num_since_best
 
 

@@ -21,19 +21,19 @@ class TaskScores(Evaluation):
         super().__init__(self._score)
 
     def check(self, config: TrainConfig) -> None:
-        """Raises RaylmError for unknown tasks, missing files, and tasks in which the model writes an answer."""
+        """Raises RaylmError for unknown tasks, missing files, and generative tasks."""
         tasks = _read_tasks(config)
         metric = config.checkpoint.metric
         for name, (task, _) in tasks.items():
             if task.choices is None:
-                problem = f"the model has to write answers for {name}, which is not possible during training."
+                problem = f"{name} is a generative task, which cannot be evaluated during training."
                 raise ConfigError("evaluation.tasks", problem, "Use `raylm evaluate` after the training.")
         known = [f"eval/{name}/accuracy" for name in tasks]
         if re.fullmatch("eval/.+/accuracy", metric) and metric not in known:
             raise ConfigError("checkpoint.metric", f"{metric} is not measured.", suggest_name(metric, known))
 
     def start(self, run: Run) -> None:
-        """Loads the questions. Each rank answers a part of them if it has all weights, otherwise all of them."""
+        """Loads the questions. Each rank scores a part of them if it has all weights, otherwise all of them."""
         self._tasks = _read_tasks(run.config)
         strategy = run.strategy
         data = run.config.data
@@ -46,18 +46,20 @@ class TaskScores(Evaluation):
         self._scorer = LoglikelihoodScorer(settings, [])
         needs_chat = any(task.chat for task, _ in self._tasks.values())
         self._scorer.load_tokenizer(run.config.model, needs_chat)
-        forward = strategy.module if strategy.has_full_weights else strategy.loss
-        self._scorer.use(strategy.module, forward, run.precision, strategy.device)
+        forward = strategy.module if strategy.has_full_weights else strategy.compute_loss
+        self._scorer.use_module(strategy.module, forward, run.precision, strategy.device)
         super().start(run)
 
     def _score(self, run: Run) -> dict[str, float]:
         strategy = run.strategy
-        parts = slice(strategy.rank, None, strategy.world_size) if strategy.has_full_weights else slice(None)
+        assigned = slice(None)
+        if strategy.has_full_weights:
+            assigned = slice(strategy.rank, None, strategy.world_size)
         strategy.module.eval()
         accuracies = {}
         for name, (task, questions) in self._tasks.items():
-            run.beat(f"answers the questions of {name}")
-            lines = [line for line in self._scorer.score_questions(task, questions[parts]) if "error" not in line]
+            run.heartbeat(f"evaluates the task {name}")
+            lines = [line for line in self._scorer.score_questions(task, questions[assigned]) if "error" not in line]
             counts = torch.tensor([sum(line["correct"] for line in lines), len(lines)], device=strategy.device)
             correct, total = strategy.sum_over_ranks(counts).tolist()
             accuracies[f"eval/{name}/accuracy"] = correct / max(1, total)
@@ -66,8 +68,8 @@ class TaskScores(Evaluation):
 
 
 def _read_tasks(config: TrainConfig) -> dict[str, tuple[TaskConfig, list[Question]]]:
-    section = config.evaluation
-    assert section is not None
-    tasks = load_tasks(section.tasks, folder=section.task_data).items()
-    found = {name: read_task(name, task, section.task_data, section.limit) for name, task in tasks}
-    return {name: (task, questions) for name, (task, _, questions) in found.items()}
+    evaluation = config.evaluation
+    assert evaluation is not None
+    tasks = load_tasks(evaluation.tasks, folder=evaluation.task_data).items()
+    loaded = {name: read_task(name, task, evaluation.task_data, evaluation.limit) for name, task in tasks}
+    return {name: (task, questions) for name, (task, _, questions) in loaded.items()}

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -14,8 +14,13 @@ from raylm.objectives.load import FrozenModel, freeze_model
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import Piece, collect_state, restore_state, select_rank_pieces
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 BuildOptimizer = Callable[[Sequence[tuple[str, nn.Parameter]]], torch.optim.Optimizer]
 """Function that creates an optimizer for named parameters. It is called after the strategy has sharded them."""
+
+T = TypeVar("T")
 
 
 class Strategy:
@@ -28,48 +33,51 @@ class Strategy:
     """True if each rank has the full model in `module` and can run it alone."""
     averages_gradients = False
     """True if a backward pass averages gradients over ranks instead of summing them."""
-    backward: Any = staticmethod(Tensor.backward)
-    """Adds the gradients of a loss to the gradients of the step."""
-    sequence_group: Any = None
-    """Process group of the ranks that split the tokens of their rows (sequence_parallel.py), or None."""
+    sequence_group: dist.ProcessGroup | None = None
+    """Process group of the ranks that split each packed sequence (sequence_parallel.py), or None."""
 
-    def __init__(
-        self, module: LossModule, build_optimizer: BuildOptimizer, device: torch.device, section: Any = None
-    ) -> None:
-        """section: settings of the strategy."""
+    def __init__(self, module: LossModule, build_optimizer: BuildOptimizer, device: torch.device) -> None:
         self.module = module
         self.device = device
-        self.optimizer: Any = build_optimizer(module.named_trainable_parameters())
+        self.optimizer: torch.optim.Optimizer = build_optimizer(module.named_trainable_parameters())
         self.rank: int = dist.get_rank() if dist.is_initialized() else 0
         self.world_size: int = dist.get_world_size() if dist.is_initialized() else 1
 
-    def place_frozen(self, model: Any, precision: str) -> FrozenModel:
-        """Places a second model that is not trained: `place` of `load_checked`. All ranks must call it."""
+    def place_frozen(self, model: "PreTrainedModel", precision: str) -> FrozenModel:
+        """Places a frozen second model, such as a teacher, on the devices. All ranks must call it."""
         return freeze_model(model, precision)
 
-    def loss(self, batch: PackedBatch) -> Tensor:
+    def compute_loss(self, batch: PackedBatch) -> Tensor:
         """Returns the summed loss of a micro-batch."""
         loss: Tensor = self.module(batch)
         return loss
+
+    def backward(self, loss: Tensor) -> None:
+        """Adds the gradients of a loss to the gradients of the step."""
+        loss.backward()
 
     def call(self, function: Callable[[], None]) -> None:
         """Calls a function that runs the model without gradients. All ranks must call it."""
         function()
 
     def accumulate(self, *, last: bool) -> AbstractContextManager[None]:
-        """Returns the context for a forward and backward pass. last: whether it is the last micro-batch of the step."""
+        """Returns the context of gradient accumulation for one forward and backward pass.
+
+        last: whether this is the last micro-batch of the step.
+        """
         return nullcontext()
 
-    def grad_norm(self) -> Tensor:
+    def compute_grad_norm(self) -> Tensor:
         """Returns the global norm of the gradients, 0-d."""
-        norm = torch.nn.utils.get_total_norm([p.grad for p in self._parameters() if p.grad is not None])
+        gradients = [parameter.grad for parameter in self._list_parameters() if parameter.grad is not None]
+        norm = torch.nn.utils.get_total_norm(gradients)
         return norm.full_tensor() if isinstance(norm, DTensor) else norm
 
     def clip_gradients(self, max_norm: float, norm: Tensor) -> None:
         """Scales the gradients, whose global norm is `norm`, to max_norm."""
-        torch.nn.utils.clip_grads_with_norm_(self._parameters(), max_norm, norm)
+        torch.nn.utils.clip_grads_with_norm_(self._list_parameters(), max_norm, norm)
 
-    def _parameters(self) -> list[nn.Parameter]:
+    def _list_parameters(self) -> list[nn.Parameter]:
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
 
     def optimizer_step(self) -> None:
@@ -87,21 +95,24 @@ class Strategy:
 
     def sum_numbers(self, values: Sequence[int]) -> Tensor:
         """Returns the sums of some numbers over all ranks, int64. For a single rank they stay on the CPU."""
-        return self.sum_over_ranks(torch.tensor(values, device=self.device if self.world_size > 1 else None))
+        device = self.device if self.world_size > 1 else None
+        return self.sum_over_ranks(torch.tensor(values, device=device))
 
-    def broadcast(self, value: Any) -> Any:
-        """Returns rank 0's value, which must be picklable. Called by all ranks."""
+    def broadcast(self, value: T) -> T:
+        """Returns rank 0's value, which must be picklable. All ranks must call it."""
         values = [value]
         if self.world_size > 1:
             dist.broadcast_object_list(values, src=0, device=self.device)
         return values[0]
 
     def train_only(self, names: frozenset[str]) -> None:
-        """Selects the parameters to train from now on (LISA). Freezes the others, and deletes their optimizer state.
-        All ranks must call it."""
+        """Selects the parameters to train from now on (LISA). All ranks must call it.
+
+        Freezes the other parameters, and deletes their optimizer state.
+        """
         select_trained(self.optimizer, self.module.named_trainable_parameters(), names)
 
-    def pieces(self) -> dict[str, Piece]:
+    def collect_pieces(self) -> dict[str, Piece]:
         """Returns this rank's pieces of the trainable weights and the optimizer state (runs/checkpoints/state.py).
 
         If several ranks have the same tensor, only one returns it. The pieces are not copies, so the next step changes
@@ -111,19 +122,21 @@ class Strategy:
         return select_rank_pieces(state, rank=self.rank, world_size=self.world_size)
 
     def get_local_weights(self) -> list[Tensor]:
-        """Returns this rank's part of each trainable weight. After writing to them, call `refresh_gathered_weights`."""
-        parameters = [parameter.detach() for _, parameter in self.module.named_trainable_parameters()]
-        return [one.to_local() if isinstance(one, DTensor) else one for one in parameters]
+        """Returns this rank's shard of each trainable weight. After a write, call `refresh_gathered_weights`."""
+        weights = [parameter.detach() for _, parameter in self.module.named_trainable_parameters()]
+        return [weight.to_local() if isinstance(weight, DTensor) else weight for weight in weights]
 
     def refresh_gathered_weights(self) -> None:
-        """Must be called by all ranks after values in `get_local_weights` have changed."""
+        """Updates gathered copies of the weights after the shards were overwritten. All ranks must call it."""
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores the weights and the optimizer state. state: full tensors by name, which may be read on access."""
         restore_state(self.module.named_trainable_parameters(), self.optimizer, state)
 
 
-def select_trained(optimizer: Any, trainable: Iterable[tuple[str, nn.Parameter]], names: frozenset[str]) -> None:
+def select_trained(
+    optimizer: torch.optim.Optimizer, trainable: Iterable[tuple[str, nn.Parameter]], names: frozenset[str]
+) -> None:
     """Freezes all parameters except `names`, and deletes their optimizer state."""
     for name, parameter in trainable:
         parameter.requires_grad_(name in names)

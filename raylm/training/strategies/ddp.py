@@ -1,7 +1,6 @@
 """Data parallelism with PyTorch's DDP: each rank has the full model, and gradients are summed over ranks."""
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
 
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
@@ -11,39 +10,40 @@ from raylm.training.strategies.base import Strategy
 
 
 class DdpStrategy(Strategy):
-    """Needs an initialized process group (gloo on CPUs, nccl on GPUs)."""
+    """DistributedDataParallel. Needs an initialized process group (gloo on CPUs, nccl on GPUs)."""
 
     averages_gradients = True
-    _wrapped: Any = None
-    _weights_agree = False
+    _wrapper: DistributedDataParallel | None = None
+    _has_synced_weights = False
 
-    def _ddp(self) -> Any:
+    def _get_wrapper(self) -> DistributedDataParallel:
         """Returns the module wrapped in DDP, which creates buckets for the parameters that currently require gradients.
 
         Gradients are views of the buckets. The first call copies the weights of rank 0 to all ranks.
         """
-        if self._wrapped is None:
-            self._wrapped = DistributedDataParallel(
+        if self._wrapper is None:
+            self._wrapper = DistributedDataParallel(
                 self.module,
                 device_ids=[self.device.index] if self.device.type == "cuda" else None,
-                init_sync=not self._weights_agree,
+                init_sync=not self._has_synced_weights,
                 forward_sync_buffers=False,
                 gradient_as_bucket_view=True,
             )
-            self._weights_agree = True
-        return self._wrapped
+            self._has_synced_weights = True
+        return self._wrapper
 
     def train_only(self, names: frozenset[str]) -> None:
-        """See Strategy. DDP expects a gradient for each parameter that it was created with, so it is created again."""
-        self._wrapped = None
+        """Selects the parameters to train, and drops the wrapper: DDP expects a gradient for each parameter it
+        wraps."""
+        self._wrapper = None
         super().train_only(names)
 
-    def loss(self, batch: PackedBatch) -> Tensor:
-        """See Strategy."""
-        loss: Tensor = self._ddp()(batch)
+    def compute_loss(self, batch: PackedBatch) -> Tensor:
+        """Returns the summed loss of a micro-batch, through DDP's wrapper."""
+        loss: Tensor = self._get_wrapper()(batch)
         return loss
 
     def accumulate(self, *, last: bool) -> AbstractContextManager[None]:
-        """See Strategy."""
-        without: AbstractContextManager[None] = self._ddp().no_sync()
-        return nullcontext() if last else without
+        """Returns a context that synchronizes the gradients only for the last micro-batch of a step."""
+        no_sync: AbstractContextManager[None] = self._get_wrapper().no_sync()
+        return nullcontext() if last else no_sync

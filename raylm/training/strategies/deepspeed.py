@@ -18,8 +18,10 @@ import os
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -35,9 +37,28 @@ from raylm.training.strategies.base import BuildOptimizer, Strategy
 from raylm.training.strategies.sharded_optimizer import ParameterShard, RangeOptimizer, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
+if TYPE_CHECKING:
+    from deepspeed import DeepSpeedEngine
+
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class _ShardLocation:
+    """Where this rank's shard of a parameter is stored."""
+
+    flat: Tensor
+    """DeepSpeed's flat fp32 tensor that contains the shard."""
+    span: slice
+    """Position of the shard in `flat`."""
+    start: int
+    """Index of the shard's first element in the parameter."""
+    length: int
+
 
 class DeepspeedStrategy(Strategy):
-    """Needs an initialized process group (gloo on CPUs, nccl on GPUs)."""
+    """DeepSpeed ZeRO. Needs an initialized process group (gloo on CPUs, nccl on GPUs)."""
 
     averages_gradients = True
 
@@ -46,35 +67,41 @@ class DeepspeedStrategy(Strategy):
         module: LossModule,
         build_optimizer: BuildOptimizer,
         device: torch.device,
-        section: Mapping[str, Any],
+        config: Mapping[str, Any],
         precision: str = "fp32",
         blank_image: Callable[[], PackedBatch] | None = None,
     ) -> None:
-        """section: DeepSpeed's configuration (config/deepspeed.py). precision: precision of a step. blank_image:
-        returns a sequence with an image, for a vision-language model."""
+        """In stage 3, shards the module in place and starts the engine.
+
+        config: DeepSpeed's JSON configuration (config/deepspeed.py).
+        blank_image: returns a sequence with an image, for a vision-language model.
+        """
         # This optimizer never updates weights. The loop sets the learning rates of its groups.
         super().__init__(module, build_optimizer, device)
-        self._config = section
-        self._stage = section["zero_optimization"]["stage"]
+        self._config = config
+        self._stage = config["zero_optimization"]["stage"]
         self.has_full_weights = self._stage < 3
-        state_device = torch.device("cpu") if "offload_optimizer" in section["zero_optimization"] else device
-        kind = ShardedOptimizer if self.optimizer.needs_full_weights else RangeOptimizer
+        offloads_optimizer = "offload_optimizer" in config["zero_optimization"]
+        state_device = torch.device("cpu") if offloads_optimizer else device
+        optimizer_class = ShardedOptimizer if self.optimizer.needs_full_weights else RangeOptimizer
         shapes = {name: parameter.shape for name, parameter in module.named_trainable_parameters()}
-        self._sharded = kind(shapes, build_optimizer, state_device=state_device, device=device)
-        self._running: Any = None
+        self._sharded_optimizer = optimizer_class(shapes, build_optimizer, state_device=state_device, device=device)
+        self._engine: DeepSpeedEngine | None = None
         self._ranges: dict[str, tuple[int, int]] = {}
-        self._parts: dict[Tensor, list[tuple[str, slice]]] = {}
-        vision = [
+        self._spans_by_flat: dict[Tensor, list[tuple[str, slice]]] = {}
+        vision_weights = [
             parameter for part in get_vision_modules(unwrap_model(module.model)) for parameter in part.parameters()
         ]
-        self._joins_images = bool(vision) and (self._stage == 3 or any(one.requires_grad for one in vision))
+        self._all_ranks_need_images = bool(vision_weights) and (
+            self._stage == 3 or any(weight.requires_grad for weight in vision_weights)
+        )
         self._load_blank = blank_image
         if self._stage == 3:
             self._shard(precision)
             self._start_engine()
 
     def _shard(self, precision: str) -> None:
-        """Replaces all weights by the parts of this rank, one after the other."""
+        """Replaces all weights by the shards of this rank, one after the other."""
         as_stored = select_weights_kept_as_stored(self.module.model, precision)
         for block in get_decoder_blocks(self.module.model):
             matrices = [parameter for parameter in block.parameters() if parameter.ndim > 1]
@@ -92,14 +119,14 @@ class DeepspeedStrategy(Strategy):
         for buffer in self.module.buffers():
             buffer.data = buffer.data.to(self.device)
 
-    def loss(self, batch: PackedBatch) -> Tensor:
-        """See Strategy."""
-        if self._running is None and not torch.is_grad_enabled():  # an evaluation before the first step
-            return super().loss(batch)
-        joins = self._joins_images and (self._stage == 3 or torch.is_grad_enabled())
-        if joins and self._any_has_images(batch) and not batch.images:
+    def compute_loss(self, batch: PackedBatch) -> Tensor:
+        """Returns the summed loss of a micro-batch, computed through the engine."""
+        if self._engine is None and not torch.is_grad_enabled():  # an evaluation before the first step
+            return super().compute_loss(batch)
+        needs_image = self._all_ranks_need_images and (self._stage == 3 or torch.is_grad_enabled())
+        if needs_image and self._any_has_images(batch) and not batch.images:
             batch = append_sequences(batch, self._blank_image)
-        loss: Tensor = self._run(lambda: self.module(batch))
+        loss: Tensor = self._run_in_engine(lambda: self.module(batch))
         return loss
 
     def _any_has_images(self, batch: PackedBatch) -> bool:
@@ -116,160 +143,173 @@ class DeepspeedStrategy(Strategy):
         return self._load_blank().to(self.device)
 
     def call(self, function: Callable[[], None]) -> None:
-        """See Strategy. In stage 3, DeepSpeed gathers the weights that the function uses."""
+        """Calls a function that runs the model. In stage 3, DeepSpeed gathers the weights that it uses."""
         if self._stage < 3:
             function()
         else:
-            self._run(function)
+            self._run_in_engine(function)
 
-    def _run(self, function: Callable[[], Any]) -> Any:
-        kind = self.device.type
-        dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
-        with torch.autocast(kind, enabled=False):  # DeepSpeed would disable it, and log a warning
-            return self._engine()(function, dtype)
+    def _run_in_engine(self, function: Callable[[], T]) -> T:
+        """Calls a function as the forward pass of the engine."""
+        device_type = self.device.type
+        dtype = torch.get_autocast_dtype(device_type) if torch.is_autocast_enabled(device_type) else None
+        with torch.autocast(device_type, enabled=False):  # DeepSpeed would disable it, and log a warning
+            return self._get_engine()(function, dtype)
 
     def accumulate(self, *, last: bool) -> AbstractContextManager[None]:
-        """See Strategy."""
-        self._engine().set_gradient_accumulation_boundary(last)
+        """Tells DeepSpeed whether this micro-batch is the last one of the step."""
+        self._get_engine().set_gradient_accumulation_boundary(last)
         return nullcontext()
 
     def backward(self, loss: Tensor) -> None:
-        """See Strategy."""
-        self._running.backward(loss, scale_wrt_gas=False)
+        """Adds the gradients of a loss to those of the step. The caller has already scaled the loss."""
+        self._get_engine().backward(loss, scale_wrt_gas=False)
 
-    def grad_norm(self) -> Tensor:
-        """See Strategy. Returns infinity for a norm that is not finite."""
+    def compute_grad_norm(self) -> Tensor:
+        """Returns the global norm of the gradients, or infinity if it is not finite."""
         from deepspeed.runtime.utils import combine_grad_norm_groups
 
-        zero = self._running.optimizer
+        zero = self._get_engine().optimizer
         zero.clip_grad = 0.0
-        return combine_grad_norm_groups(zero._get_norm_groups()) if self._stage == 3 else zero.scaled_global_norm()
+        if self._stage == 3:
+            return combine_grad_norm_groups(zero._get_norm_groups())
+        return zero.scaled_global_norm()
 
     def clip_gradients(self, max_norm: float, norm: Tensor) -> None:
-        """See Strategy. DeepSpeed scales the gradients later, in its step."""
-        self._running.optimizer.clip_grad = max_norm
+        """Sets the maximum norm. DeepSpeed clips the gradients later, in its step."""
+        self._get_engine().optimizer.clip_grad = max_norm
 
     def optimizer_step(self) -> None:
-        """See Strategy. DeepSpeed calls `_update_flat` for its flat tensors."""
-        self._running.step()
+        """Takes DeepSpeed's step, which calls `_update_flat` for its flat tensors."""
+        self._get_engine().step()
         if self._stage == 3:  # otherwise, parameters without a new gradient would use the old one
-            self._running.optimizer.grad_partitions_flat_buffer.zero_()
+            self._get_engine().optimizer.grad_partitions_flat_buffer.zero_()
 
     def _update_flat(self, flats: list[Tensor]) -> None:
-        """Updates the parameters in flat tensors. On all ranks, these contain parts of the same parameters."""
-        found = [(flat, name, within) for flat in flats for name, within in self._parts[flat]]
-        parts = {name: ParameterShard(flat.detach()[within], flat.grad[within]) for flat, name, within in found}
-        self._sharded.step(parts, self.optimizer.param_groups)
+        """Updates the parameters in flat tensors. On all ranks, these contain shards of the same parameters."""
+        shards = {
+            name: ParameterShard(flat.detach()[span], flat.grad[span])
+            for flat in flats
+            for name, span in self._spans_by_flat[flat]
+        }
+        self._sharded_optimizer.step(shards, self.optimizer.param_groups)
 
     def train_only(self, names: frozenset[str]) -> None:
-        """See Strategy."""
+        """Selects the parameters to train, also in the sharded optimizer."""
         super().train_only(names)
-        self._sharded.train_only(names)
+        self._sharded_optimizer.train_only(names)
 
-    def pieces(self) -> dict[str, Piece]:
-        """See Strategy."""
-        self._engine()
-        trainable: list[tuple[str, Any]] = self.module.named_trainable_parameters()
+    def collect_pieces(self) -> dict[str, Piece]:
+        """Returns this rank's pieces of the trainable weights and the optimizer state."""
+        self._get_engine()  # determines the ranges of this rank
+        trainable = self.module.named_trainable_parameters()
         if self._stage < 3:
             weights = {f"model/{name}": parameter.detach() for name, parameter in trainable}
-            return self._sharded.pieces() | select_rank_pieces(weights, rank=self.rank, world_size=self.world_size)
-        return self._sharded.pieces() | {
-            f"model/{name}": Piece(parameter.ds_tensor.detach().flatten()[:length], start, tuple(parameter.ds_shape))
-            for name, parameter in trainable
-            for start, length in [self._ranges[name]]
-            if length
-        }
+            return self._sharded_optimizer.collect_pieces() | select_rank_pieces(
+                weights, rank=self.rank, world_size=self.world_size
+            )
+        pieces = self._sharded_optimizer.collect_pieces()
+        for name, parameter in trainable:
+            start, length = self._ranges[name]
+            if length:
+                values = parameter.ds_tensor.detach().flatten()[:length]
+                pieces[f"model/{name}"] = Piece(values, start, tuple(parameter.ds_shape))
+        return pieces
 
     def get_local_weights(self) -> list[Tensor]:
-        """See Strategy."""
+        """Returns this rank's shard of each trainable weight."""
         if self._stage < 3:
             return super().get_local_weights()
-        trainable: list[tuple[str, Any]] = self.module.named_trainable_parameters()
+        trainable = self.module.named_trainable_parameters()
         return [parameter.ds_tensor.detach() for _, parameter in trainable]
 
     def refresh_gathered_weights(self) -> None:
-        """See Strategy. In stage 3, DeepSpeed keeps small weights gathered, and others if it needs them soon."""
+        """Updates the weights that stage 3 keeps gathered: small ones, and those that it needs soon."""
         if self._stage < 3:
             return
-        zero = self._running.optimizer
+        zero = self._get_engine().optimizer
         zero.empty_partition_cache()
         if zero.persistent_parameters:
             zero.persistent_parameters[0].all_gather(zero.persistent_parameters)
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
-        """See Strategy. Must be called before the first step."""
-        trainable: list[tuple[str, Any]] = self.module.named_trainable_parameters()
+        """Restores the weights and the optimizer state. Must be called before the first step."""
+        trainable = self.module.named_trainable_parameters()
         if self._stage == 3:
             check_weight_shapes({name: parameter.ds_shape for name, parameter in trainable}, state)
             for name, parameter in trainable:
-                flat, within, (start, length) = self._locate(parameter)
-                values = read_range(state, f"model/{name}", start, length)
-                flat.detach()[within].copy_(values)
-                parameter.ds_tensor.detach()[:length].copy_(values)  # the same memory without offloading
+                shard = self._locate(parameter)
+                values = read_range(state, f"model/{name}", shard.start, shard.length)
+                shard.flat.detach()[shard.span].copy_(values)
+                parameter.ds_tensor.detach()[: shard.length].copy_(values)  # the same memory without offloading
         else:
-            assert self._running is None, "the engine has already copied the weights"
+            assert self._engine is None, "the engine has already copied the weights"
             restore_weights(trainable, state)
-        self._engine()  # determines the ranges of this rank
-        self._sharded.load(state)
+        self._get_engine()  # determines the ranges of this rank
+        self._sharded_optimizer.load(state)
 
-    def _engine(self) -> Any:
-        if self._running is None:
+    def _get_engine(self) -> "DeepSpeedEngine":
+        """Returns DeepSpeed's engine. The first call starts it."""
+        if self._engine is None:
             self._start_engine()
-        return self._running
+        return self._engine
 
     def _start_engine(self) -> None:
         deepspeed = init_deepspeed(self.device)
         trainable = self.module.named_trainable_parameters()
         frozen = [parameter.requires_grad_() for _, parameter in trainable if not parameter.requires_grad]
         zero_config = {**self._config["zero_optimization"]}
-        for part in ("offload_optimizer", "offload_param"):
-            if part in zero_config:  # copies from pageable memory are slow
-                zero_config[part] = {"pin_memory": self.device.type == "cuda", **zero_config[part]}
-        self._running, *_ = deepspeed.initialize(
-            model=_Wrapped(self.module),
+        for key in ("offload_optimizer", "offload_param"):
+            if key in zero_config:  # copies from pageable memory are slow
+                zero_config[key] = {"pin_memory": self.device.type == "cuda", **zero_config[key]}
+        self._engine, *_ = deepspeed.initialize(
+            model=_EngineModule(self.module),
             optimizer=_UpdateHook([parameter for _, parameter in trainable], self._update_flat),
             config={**self._config, "zero_optimization": zero_config},
         )
         for parameter in frozen:
             parameter.requires_grad_(False)
-        zero = self._running.optimizer
+        zero = self._get_engine().optimizer
         if self._stage == 3 and not zero.offload_optimizer:
             # DeepSpeed 0.19.8 makes a second fp32 copy, because it compares a device with the name of a device.
             for copy, flat in zip(zero.fp32_partitioned_groups_flat, zero.fp16_partitioned_groups_flat, strict=True):
                 copy.data = flat.data
         for name, parameter in trainable:
-            flat, within, self._ranges[name] = self._locate(parameter)
-            self._parts.setdefault(flat, []).append((name, within))
-        self._sharded.set_ranges(self._ranges)
+            shard = self._locate(parameter)
+            self._ranges[name] = (shard.start, shard.length)
+            self._spans_by_flat.setdefault(shard.flat, []).append((name, shard.span))
+        self._sharded_optimizer.set_ranges(self._ranges)
 
-    def _locate(self, parameter: Any) -> tuple[Tensor, slice, tuple[int, int]]:
-        """Returns this rank's part of a parameter: the flat tensor, the slice of it, and the index of the first element
-        in the parameter with the number of elements."""
-        zero = self._running.optimizer
-        if self._stage == 3:  # equal parts, with zeros after the end
+    def _locate(self, parameter: nn.Parameter) -> _ShardLocation:
+        """Finds this rank's shard of a parameter in DeepSpeed's flat tensors."""
+        zero = self._get_engine().optimizer
+        if self._stage == 3:  # equal shards, with zeros after the end
             group, offset, length = zero.grad_position[zero.get_param_id(parameter)]
             start = min(self.rank * length, parameter.ds_numel)
             length = min(length, parameter.ds_numel - start)
-            return zero.fp32_partitioned_groups_flat[group], slice(offset, offset + length), (start, length)
+            flat = zero.fp32_partitioned_groups_flat[group]
+            return _ShardLocation(flat, slice(offset, offset + length), start, length)
         (flat,) = zero.single_partition_of_fp32_groups
         mapping = parameter._hp_mapping
         if mapping is None:
-            return flat, slice(0), (0, 0)
+            return _ShardLocation(flat, slice(0), 0, 0)
         offset = mapping.hp_fragment_address.start
-        part = mapping.lp_fragment_address
-        return flat, slice(offset, offset + part.numel), (part.start, part.numel)
+        fragment = mapping.lp_fragment_address
+        return _ShardLocation(flat, slice(offset, offset + fragment.numel), fragment.start, fragment.numel)
 
 
-class _Wrapped(nn.Module):
+class _EngineModule(nn.Module):
     """The module that DeepSpeed wraps. Its forward pass calls a function, with the autocast settings of the caller."""
 
     def __init__(self, module: LossModule) -> None:
         super().__init__()
         self.loss = module
 
-    def forward(self, function: Callable[[], Any], dtype: torch.dtype | None) -> Any:
+    def forward(self, function: Callable[[], T], dtype: torch.dtype | None) -> T:
         device = next(self.parameters()).device
-        with torch.autocast(device.type, dtype, cache_enabled=False) if dtype else nullcontext():
+        if dtype is None:
+            return function()
+        with torch.autocast(device.type, dtype, cache_enabled=False):
             return function()
 
 
@@ -287,7 +327,7 @@ class _UpdateHook(torch.optim.Optimizer):
         self._update([flat for group in self.param_groups for flat in group["params"] if flat.grad is not None])
 
 
-def init_deepspeed(device: torch.device) -> Any:
+def init_deepspeed(device: torch.device) -> ModuleType:
     """Imports deepspeed, and initializes it with the existing process group."""
     os.environ["LOCAL_RANK"] = str(device.index or 0)  # DeepSpeed sets this device as the current one
     if device.type == "cpu":

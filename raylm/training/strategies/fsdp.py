@@ -13,7 +13,7 @@ but memory for full gradients on each rank.
 import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -43,9 +43,12 @@ from raylm.training.strategies.base import BuildOptimizer, Strategy
 from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 
 class FsdpStrategy(Strategy):
-    """Needs an initialized process group (gloo on CPUs, nccl on GPUs)."""
+    """FSDP2. Needs an initialized process group (gloo on CPUs, nccl on GPUs)."""
 
     has_full_weights = False
 
@@ -54,40 +57,44 @@ class FsdpStrategy(Strategy):
         module: LossModule,
         build_optimizer: BuildOptimizer,
         device: torch.device,
-        section: FsdpConfig,
+        config: FsdpConfig,
         precision: str = "fp32",
     ) -> None:
-        """Shards the module in place. precision: precision of a step. Raises ConfigError for CPU offloading without a
-        GPU."""
-        if section.cpu_offload and device.type == "cpu":
+        """Shards the module in place. Raises ConfigError for CPU offloading without a GPU."""
+        if config.cpu_offload and device.type == "cpu":
             raise ConfigError("fsdp.cpu_offload", "the weights are already on the CPU.", "Remove the setting.")
-        ranks = dist.get_world_size()
-        self._shards = section.shard_size or ranks  # these many ranks share one copy of the model
-        shape = (ranks,) if self._shards == ranks else (ranks // self._shards, self._shards)
-        self._mesh = init_device_mesh(device.type, shape, mesh_dim_names=("copy", "shard")[-len(shape) :])
-        self._offload = CPUOffloadPolicy() if section.cpu_offload else OffloadPolicy()
-        self._section = section
+        world_size = dist.get_world_size()
+        self._num_shards = config.shard_size or world_size  # this many ranks share one copy of the model
+        if self._num_shards == world_size:
+            self._mesh = init_device_mesh(device.type, (world_size,), mesh_dim_names=("shard",))
+        else:  # hybrid sharding (HSDP)
+            mesh_shape = (world_size // self._num_shards, self._num_shards)
+            self._mesh = init_device_mesh(device.type, mesh_shape, mesh_dim_names=("copy", "shard"))
+        self._offload = CPUOffloadPolicy() if config.cpu_offload else OffloadPolicy()
+        self._config = config
         self._kept_gathered = self._shard(module, device, precision)
         super().__init__(module, build_optimizer, device)
-        self._owned: ShardedOptimizer | None = None
+        self._sharded_optimizer: ShardedOptimizer | None = None
         if self.optimizer.needs_full_weights:  # `optimizer` then has only learning rates and averages
-            shapes = {name: parameter.shape for name, parameter in module.named_trainable_parameters()}
-            state_device = torch.device("cpu") if section.cpu_offload else device
-            self._owned = ShardedOptimizer(shapes, build_optimizer, state_device=state_device, device=device)
-            self._owned.set_ranges(
-                {name: (self._start(p), p.to_local().numel()) for name, p in module.named_trainable_parameters()}
+            trainable = module.named_trainable_parameters()
+            shapes = {name: weight.shape for name, weight in trainable}
+            ranges = {name: (self._find_shard_start(weight), weight.to_local().numel()) for name, weight in trainable}
+            state_device = torch.device("cpu") if config.cpu_offload else device
+            self._sharded_optimizer = ShardedOptimizer(
+                shapes, build_optimizer, state_device=state_device, device=device
             )
+            self._sharded_optimizer.set_ranges(ranges)
 
-    def _shard(self, module: LossModule, device: torch.device, precision: str) -> list[Any]:
-        """Shards a module in place. Returns the parts that stay gathered after a forward pass."""
+    def _shard(self, module: LossModule, device: torch.device, precision: str) -> list[FSDPModule]:
+        """Shards a module in place. Returns the submodules that stay gathered after a forward pass."""
         blocks = get_decoder_blocks(module.model)
-        (embedding, head) = get_untied_embeddings(module.model)
+        embedding, head = get_untied_embeddings(module.model)
         # No variable refers to the matrices: each block is released when it is sharded.
         fully_shard(
             module,
             mesh=self._mesh,
             offload_policy=self._offload,
-            ignored_params=_parameters_of(blocks, vectors=False) | {part.weight for part in (embedding, head) if part},
+            ignored_params=_list_matrices(blocks) | {layer.weight for layer in (embedding, head) if layer},
         )
         if embedding:
             fully_shard(embedding, mesh=self._mesh, offload_policy=self._offload)
@@ -108,123 +115,136 @@ class FsdpStrategy(Strategy):
             module.compute_output = head.compute
         for block in blocks:
             # Adapters are gathered in fp32, because PEFT uses them without autocast, for example for the norms of DoRA.
-            trains = all(parameter.requires_grad for parameter in block.parameters() if parameter.ndim > 1)
-            gathered = DTYPES[precision] if trains else None
+            is_fully_trained = all(parameter.requires_grad for parameter in block.parameters() if parameter.ndim > 1)
+            gather_dtype = DTYPES[precision] if is_fully_trained else None
             quantize_weights(block, device)
             store_scales_as_parameters(block)
             fully_shard(
                 block,
                 mesh=self._mesh,
-                mp_policy=MixedPrecisionPolicy(gathered, torch.float32, cast_forward_inputs=False),
+                mp_policy=MixedPrecisionPolicy(gather_dtype, torch.float32, cast_forward_inputs=False),
                 offload_policy=self._offload,
-                reshard_after_forward=self._section.reshard_after_forward,
-                ignored_params=_parameters_of(block, vectors=True),
+                reshard_after_forward=self._config.reshard_after_forward,
+                ignored_params=_list_vectors(block),
             )
-        convert_weights(module.model, precision)  # each rank converts its own part
+        convert_weights(module.model, precision)  # each rank converts its own shard
         register_fsdp_forward_method(module, "call")
-        for part in module.modules():
-            if isinstance(part, FSDPModule):  # sum gradients instead of averaging them; gloo cannot average
-                part.set_force_sum_reduction_for_comms(True)
-                part.set_gradient_divide_factor(1.0)
-        return [part for part in (module, head) if part]
+        for submodule in module.modules():
+            if isinstance(submodule, FSDPModule):  # sum gradients instead of averaging them; gloo cannot average
+                submodule.set_force_sum_reduction_for_comms(True)
+                submodule.set_gradient_divide_factor(1.0)
+        return [submodule for submodule in (module, head) if submodule]
 
-    def place_frozen(self, model: Any, precision: str) -> FrozenModel:
-        """See Strategy. The model is sharded like the trained one."""
+    def place_frozen(self, model: "PreTrainedModel", precision: str) -> FrozenModel:
+        """Shards a frozen second model like the trained one."""
         module = LossModule(model.requires_grad_(False)).eval()
-        kept = self._shard(module, self.device, precision)
-        return FrozenModel(module, lambda: _reshard(kept))
+        kept_gathered = self._shard(module, self.device, precision)
+        return FrozenModel(module, lambda: _reshard(kept_gathered))
 
-    def loss(self, batch: PackedBatch) -> Tensor:
-        """See Strategy."""
+    def compute_loss(self, batch: PackedBatch) -> Tensor:
+        """Returns the summed loss of a micro-batch. Reshards the weights if no backward pass follows."""
         loss: Tensor = self.module(batch)
         if not torch.is_grad_enabled():
             _reshard(self._kept_gathered)
         return loss
 
     def call(self, function: Callable[[], None]) -> None:
-        """See Strategy. `LossModule.call` is registered with FSDP, which gathers weights for it."""
+        """Calls a function through `LossModule.call`, for which FSDP gathers weights as for a forward pass."""
         self.module.call(function)
         _reshard(self._kept_gathered)
 
     def optimizer_step(self) -> None:
-        """See Strategy."""
-        if self._owned is None:
+        """Updates the weights and deletes the gradients."""
+        if self._sharded_optimizer is None:
             super().optimizer_step()
             return
-        parts = {
+        shards = {
             name: ParameterShard(parameter.detach().to_local().view(-1), parameter.grad.to_local().reshape(-1))
             for name, parameter in self.module.named_trainable_parameters()
             if parameter.grad is not None
         }
-        self._owned.step(parts, self.optimizer.param_groups)
+        self._sharded_optimizer.step(shards, self.optimizer.param_groups)
         self.optimizer.zero_grad(set_to_none=True)
 
     def accumulate(self, *, last: bool) -> AbstractContextManager[None]:
-        """See Strategy. With several copies of the model, gradients are summed over the copies once per step."""
+        """With several copies of the model, sums the gradients over the copies only after the last micro-batch."""
         self.module.set_requires_all_reduce(last)
         return nullcontext()
 
     def train_only(self, names: frozenset[str]) -> None:
-        """See Strategy. FSDP has a gathered and a sharded parameter of each name, and both are changed."""
-        for part in self.module.modules():  # one at a time, because together they need the memory of the full model
-            if isinstance(part, FSDPModule):
-                part.unshard()
+        """Selects the parameters to train. FSDP has a gathered and a sharded parameter of each name; both change."""
+        for submodule in self.module.modules():  # one at a time, to avoid gathering the full model
+            if isinstance(submodule, FSDPModule):
+                submodule.unshard()
                 for name, parameter in self.module.named_trainable_parameters():
                     parameter.requires_grad_(name in names)
-                part.reshard()
+                submodule.reshard()
         super().train_only(names)
-        if self._owned:
-            self._owned.train_only(names)
+        if self._sharded_optimizer:
+            self._sharded_optimizer.train_only(names)
 
-    def pieces(self) -> dict[str, Piece]:
-        """See Strategy. Parameters are sharded by rows. Tensors that are not sharded are returned by rank 0."""
-        found: dict[str, Piece] = self._owned.pieces() if self._owned else {}
+    def collect_pieces(self) -> dict[str, Piece]:
+        """Returns this rank's rows of the weights and the optimizer state. Rank 0 returns unsharded tensors."""
+        pieces: dict[str, Piece] = {}
+        if self._sharded_optimizer:
+            pieces = self._sharded_optimizer.collect_pieces()
         for name, tensor in collect_state(self.module.named_trainable_parameters(), self.optimizer).items():
             shape = tuple(tensor.shape)
             start = 0
             if isinstance(tensor, DTensor) and tensor.placements[-1] == Shard(0):
-                if self.rank >= self._shards:
+                if self.rank >= self._num_shards:
                     continue
-                tensor, start = tensor.to_local(), self._start(tensor)
+                start = self._find_shard_start(tensor)
+                tensor = tensor.to_local()
             else:
-                tensor = tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
+                if isinstance(tensor, DTensor):
+                    tensor = tensor.full_tensor()  # a collective, so all ranks call it
                 if self.rank:
                     continue
             if tensor.numel():
-                found[name] = Piece(tensor, start, shape)
-        return found
+                pieces[name] = Piece(tensor, start, shape)
+        return pieces
 
-    def _start(self, tensor: Any) -> int:
+    def _find_shard_start(self, tensor: DTensor) -> int:
         """Returns the index of the first element that this rank has of a tensor that is sharded by rows."""
-        _, (first, *_) = compute_local_shape_and_global_offset(tensor.shape, self._mesh, tensor.placements)
-        return min(first * math.prod(tensor.shape[1:]), tensor.numel())
+        _, (first_row, *_) = compute_local_shape_and_global_offset(tensor.shape, self._mesh, tensor.placements)
+        return min(first_row * math.prod(tensor.shape[1:]), tensor.numel())
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
-        """See Strategy."""
-        only = EMA if self._owned else None
-        restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=self._read, only=only)
-        if self._owned:
-            self._owned.load(state)
+        """Restores this rank's shards of the weights and the optimizer state."""
+        only = EMA if self._sharded_optimizer else None
+        restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=self._read_shard, only=only)
+        if self._sharded_optimizer:
+            self._sharded_optimizer.load(state)
 
-    def _read(self, state: State, name: str, parameter: Any) -> Tensor:
+    def _read_shard(self, state: State, name: str, parameter: DTensor) -> Tensor:
         """Reads this rank's rows of a tensor, or the full tensor if its shape is not that of the parameter."""
         if get_shape(state, name) != tuple(parameter.shape) or parameter.placements[-1] != Shard(0):
             # distribute_tensor moves the tensor to the GPU. With offloading, the parameter is in host memory.
             replicated = [Replicate()] * self._mesh.ndim
             return distribute_tensor(state[name], self._mesh, replicated, src_data_rank=None).to(parameter.device)
         local = parameter.to_local()
-        rows = read_range(state, name, self._start(parameter), local.numel()).view(local.shape).to(local.device)
+        rows = (
+            read_range(state, name, self._find_shard_start(parameter), local.numel()).view(local.shape).to(local.device)
+        )
         return DTensor.from_local(
             rows, self._mesh, parameter.placements, run_check=False, shape=parameter.shape, stride=parameter.stride()
         )
 
 
-def _reshard(parts: list[Any]) -> None:
-    """Without a backward pass, FSDP does not release the final norm and the output layer. The optimizer knows only
-    their sharded parameters."""
-    for part in parts:
-        part.reshard()
+def _reshard(modules: list[FSDPModule]) -> None:
+    """Releases the gathered weights of modules.
+
+    Without a backward pass, FSDP keeps the final norm and the output layer gathered. But the optimizer has only their
+    sharded parameters.
+    """
+    for module in modules:
+        module.reshard()
 
 
-def _parameters_of(blocks: nn.Module, *, vectors: bool) -> set[nn.Parameter]:
-    return {parameter for parameter in blocks.parameters() if (parameter.ndim < 2) == vectors}
+def _list_matrices(module: nn.Module) -> set[nn.Parameter]:
+    return {parameter for parameter in module.parameters() if parameter.ndim >= 2}
+
+
+def _list_vectors(module: nn.Module) -> set[nn.Parameter]:
+    return {parameter for parameter in module.parameters() if parameter.ndim < 2}

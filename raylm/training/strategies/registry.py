@@ -1,9 +1,17 @@
-"""The table of strategies."""
+"""The table of strategies, and the function that builds the strategy of a run."""
 
 import importlib
-from typing import Any
+from collections.abc import Callable
 
-STRATEGIES = {
+import torch
+
+from raylm.config.deepspeed import build_deepspeed_config
+from raylm.config.train import TrainConfig
+from raylm.data.batching.prefetch import BatchReader
+from raylm.objectives.module import LossModule
+from raylm.training.strategies.base import BuildOptimizer, Strategy
+
+STRATEGY_CLASSES = {
     "single": "raylm.training.strategies.single:SingleStrategy",
     "ddp": "raylm.training.strategies.ddp:DdpStrategy",
     "fsdp": "raylm.training.strategies.fsdp:FsdpStrategy",
@@ -11,7 +19,28 @@ STRATEGIES = {
 }
 
 
-def get_strategy_class(name: str) -> Any:
+def build_strategy(
+    config: TrainConfig,
+    module: LossModule,
+    build_optimizer: BuildOptimizer,
+    device: torch.device,
+    *,
+    precision: str,
+    world_size: int,
+) -> Strategy:
+    """Builds the strategy that `config` selects. FSDP2 and ZeRO-3 shard the module in place. All ranks must call it."""
+    constructor = get_strategy_class(config.strategy)
+    if config.strategy == "deepspeed":
+        hidden_size = module.model.config.get_text_config().hidden_size
+        engine_config = build_deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
+        blank_image = BatchReader(config.model).make_blank_image_batch
+        return constructor(module, build_optimizer, device, engine_config, precision, blank_image)
+    if config.strategy == "fsdp":
+        return constructor(module, build_optimizer, device, config.fsdp_or_default, precision)
+    return constructor(module, build_optimizer, device)
+
+
+def get_strategy_class(name: str) -> Callable[..., Strategy]:
     """Imports and returns the class of a strategy."""
-    module, _, attribute = STRATEGIES[name].partition(":")
+    module, _, attribute = STRATEGY_CLASSES[name].partition(":")
     return getattr(importlib.import_module(module), attribute)

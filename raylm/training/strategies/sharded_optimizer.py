@@ -35,7 +35,7 @@ class ParameterShard:
 class RangeOptimizer:
     """An elementwise optimizer for the ranges of this rank.
 
-    All ranks must call its methods with the same names of parameters, except `pieces` and `load`.
+    All ranks must call its methods with the same names of parameters, except `collect_pieces` and `load`.
     """
 
     def __init__(
@@ -46,8 +46,12 @@ class RangeOptimizer:
         state_device: torch.device,
         device: torch.device,
     ) -> None:
-        """shapes: shapes of the full parameters, in the order of the model. state_device: device of the optimizer state
-        and the updates. device: device for collectives."""
+        """Builds the optimizer, without allocating weights.
+
+        shapes: shapes of the full parameters, in the order of the model.
+        state_device: device of the optimizer state and the updates.
+        device: device for collectives.
+        """
         self._rank = dist.get_rank()
         self._world_size = dist.get_world_size()
         self._shapes = shapes
@@ -56,31 +60,35 @@ class RangeOptimizer:
         # These parameters have the names and shapes of the full weights, which determine their groups, but no memory.
         self._empty = torch.zeros(1, device=state_device)
         self._parameters = {name: nn.Parameter(self._empty.expand(shape)) for name, shape in shapes.items()}
-        self._optimizer: Any = build_optimizer(list(self._parameters.items()))
+        self._optimizer = build_optimizer(list(self._parameters.items()))
         self._ranges: Mapping[str, tuple[int, int]] = {}
 
     def set_ranges(self, ranges: Mapping[str, tuple[int, int]]) -> None:
-        """Sets the ranges of this rank. ranges: name of each parameter -> index of the first element, and number of
-        elements, which can be 0."""
+        """Sets the ranges of this rank.
+
+        ranges: name of each parameter -> index of the first element, and number of elements, which can be 0.
+        """
         self._ranges = ranges
 
-    def step(self, parts: Mapping[str, ParameterShard], groups: Sequence[Mapping[str, Any]]) -> None:
-        """Updates the weights of these parts, except frozen ones. groups: parameter groups with the options of this
-        step."""
-        for own, group in zip(self._optimizer.param_groups, groups, strict=True):
-            own |= {option: group[option] for option in STEP_OPTIONS if option in group}
-        self._run({name: part for name, part in parts.items() if self._parameters[name].requires_grad})
+    def step(self, shards: Mapping[str, ParameterShard], groups: Sequence[Mapping[str, Any]]) -> None:
+        """Updates the weights of these shards, except frozen ones.
+
+        groups: the strategy's parameter groups, with the options of this step.
+        """
+        for shard_group, group in zip(self._optimizer.param_groups, groups, strict=True):
+            shard_group |= {option: group[option] for option in STEP_OPTIONS if option in group}
+        self._update({name: shard for name, shard in shards.items() if self._parameters[name].requires_grad})
 
     def train_only(self, names: frozenset[str]) -> None:
-        """See Strategy.train_only."""
+        """Freezes all parameters except `names`, and deletes their optimizer state."""
         select_trained(self._optimizer, self._parameters.items(), names)
 
-    def pieces(self) -> dict[str, Piece]:
+    def collect_pieces(self) -> dict[str, Piece]:
         """Returns the pieces of optimizer state on this rank (runs/checkpoints/state.py)."""
         pieces = {}
         for name, parameter in self._parameters.items():
             for key, value in self._optimizer.state.get(parameter, {}).items():
-                piece = self._piece(name, value if isinstance(value, Tensor) else torch.tensor(value))
+                piece = self._make_piece(name, value if isinstance(value, Tensor) else torch.tensor(value))
                 if piece:
                     pieces[f"optimizer/{name}/{key}"] = piece
         return pieces
@@ -99,21 +107,25 @@ class RangeOptimizer:
         return self._ranges[name][1] > 0
 
     def _read(self, state: State, name: str, key: str) -> Tensor:
-        return read_range(state, key, *self._ranges[name]) if get_shape(state, key) else state[key]
+        if not get_shape(state, key):  # a scalar, such as a step count
+            return state[key]
+        return read_range(state, key, *self._ranges[name])
 
-    def _piece(self, name: str, value: Tensor) -> Piece | None:
+    def _make_piece(self, name: str, value: Tensor) -> Piece | None:
         start, _ = self._ranges[name]
         if value.ndim:
             return Piece(value, start, tuple(self._shapes[name]))
-        return Piece(value, 0, ()) if start == 0 else None  # a step count, which is the same on all ranks
+        if start == 0:  # a step count is the same on all ranks, so only one returns it
+            return Piece(value, 0, ())
+        return None
 
-    def _run(self, parts: Mapping[str, ParameterShard]) -> None:
-        own = {name: part for name, part in parts.items() if part.weights.numel()}
-        for name, part in own.items():
-            self._parameters[name].data = part.weights
-            self._parameters[name].grad = part.gradients
+    def _update(self, shards: Mapping[str, ParameterShard]) -> None:
+        nonempty = {name: shard for name, shard in shards.items() if shard.weights.numel()}
+        for name, shard in nonempty.items():
+            self._parameters[name].data = shard.weights
+            self._parameters[name].grad = shard.gradients
         self._optimizer.step()
-        self._release(own)
+        self._release(nonempty)
 
     def _release(self, names: Iterable[str]) -> None:
         for name in names:
@@ -125,18 +137,25 @@ class RangeOptimizer:
 class ShardedOptimizer(RangeOptimizer):
     """An optimizer that needs full weights. It updates the parameters that this rank owns."""
 
-    def __init__(self, shapes: Mapping[str, torch.Size], build_optimizer: BuildOptimizer, **devices: Any) -> None:
-        """See RangeOptimizer."""
-        super().__init__(shapes, build_optimizer, **devices)
+    def __init__(
+        self,
+        shapes: Mapping[str, torch.Size],
+        build_optimizer: BuildOptimizer,
+        *,
+        state_device: torch.device,
+        device: torch.device,
+    ) -> None:
+        """Builds the optimizer, and assigns each parameter to a rank."""
+        super().__init__(shapes, build_optimizer, state_device=state_device, device=device)
         self._owners = assign_owners({name: shape.numel() for name, shape in shapes.items()}, self._world_size)
-        self._all_ranges: list[Any] = []
+        self._all_ranges: list[dict[str, tuple[int, int]]] = []
 
     def set_ranges(self, ranges: Mapping[str, tuple[int, int]]) -> None:
-        """See RangeOptimizer. All ranks must call it."""
-        self._all_ranges = [None] * self._world_size
+        """Exchanges the ranges of all ranks. All ranks must call it."""
+        self._all_ranges = [{} for _ in range(self._world_size)]
         dist.all_gather_object(self._all_ranges, dict(ranges))
         for name in ranges:
-            total = sum(part[name][1] for part in self._all_ranges)
+            total = sum(rank_ranges[name][1] for rank_ranges in self._all_ranges)
             assert total == self._shapes[name].numel(), f"{name}: the ranks have {total} elements"
 
     def _has_state(self, name: str) -> bool:
@@ -145,19 +164,19 @@ class ShardedOptimizer(RangeOptimizer):
     def _read(self, state: State, name: str, key: str) -> Tensor:
         return state[key]
 
-    def _piece(self, name: str, value: Tensor) -> Piece | None:
+    def _make_piece(self, name: str, value: Tensor) -> Piece | None:
         return Piece(value, 0, tuple(value.shape))
 
-    def _run(self, parts: Mapping[str, ParameterShard]) -> None:
-        for bucket in self._buckets(parts):
-            self._gather(bucket, parts)
+    def _update(self, shards: Mapping[str, ParameterShard]) -> None:
+        for bucket in self._split_into_buckets(shards):
+            self._gather(bucket, shards)
             self._optimizer.step()
-            self._scatter(bucket, parts)
+            self._scatter(bucket, shards)
 
-    def _buckets(self, parts: Mapping[str, ParameterShard]) -> list[list[str]]:
+    def _split_into_buckets(self, shards: Mapping[str, ParameterShard]) -> list[list[str]]:
         buckets: list[list[str]] = [[]]
         loads = [0] * self._world_size
-        for name in (name for name in self._shapes if name in parts):
+        for name in (name for name in self._shapes if name in shards):
             owner = self._owners[name]
             size = self._shapes[name].numel()
             if loads[owner] and loads[owner] + size > BUCKET_ELEMENTS:
@@ -167,39 +186,48 @@ class ShardedOptimizer(RangeOptimizer):
             loads[owner] += size
         return buckets if buckets[0] else []
 
-    def _owned_by(self, rank: int, bucket: Sequence[str]) -> list[str]:
+    def _select_owned(self, rank: int, bucket: Sequence[str]) -> list[str]:
         return [name for name in bucket if self._owners[name] == rank]
 
-    def _gather(self, bucket: Sequence[str], parts: Mapping[str, ParameterShard]) -> None:
+    def _gather(self, bucket: Sequence[str], shards: Mapping[str, ParameterShard]) -> None:
         """Gathers the full weights and gradients of the parameters in a bucket that this rank owns."""
-        mine = self._owned_by(self._rank, bucket)
+        owned = self._select_owned(self._rank, bucket)
         # Two tensors, so that both are aligned. Products of unaligned tensors are rounded differently.
         full = {
             name: [torch.empty(self._shapes[name].numel(), device=self._state_device) for _ in range(2)]
-            for name in mine
+            for name in owned
         }
         sent = [
-            [flat for name in self._owned_by(rank, bucket) for flat in (parts[name].weights, parts[name].gradients)]
+            [
+                flat
+                for name in self._select_owned(rank, bucket)
+                for flat in (shards[name].weights, shards[name].gradients)
+            ]
             for rank in range(self._world_size)
         ]
-        received = [[flat.narrow(0, *part[name]) for name in mine for flat in full[name]] for part in self._all_ranges]
+        received = [
+            [flat.narrow(0, *ranges[name]) for name in owned for flat in full[name]] for ranges in self._all_ranges
+        ]
         self._exchange(sent, received)
         for name, (weights, gradients) in full.items():
             self._parameters[name].data = weights.view(self._shapes[name])
             self._parameters[name].grad = gradients.view(self._shapes[name])
 
-    def _scatter(self, bucket: Sequence[str], parts: Mapping[str, ParameterShard]) -> None:
-        """Sends the new weights to the ranks that have the parts."""
-        mine = self._owned_by(self._rank, bucket)
-        new = {name: self._parameters[name].detach().view(-1) for name in mine}
-        sent = [[new[name].narrow(0, *ranges[name]) for name in mine] for ranges in self._all_ranges]
-        received = [[parts[name].weights for name in self._owned_by(rank, bucket)] for rank in range(self._world_size)]
+    def _scatter(self, bucket: Sequence[str], shards: Mapping[str, ParameterShard]) -> None:
+        """Sends the new weights to the ranks that have the shards."""
+        owned = self._select_owned(self._rank, bucket)
+        updated = {name: self._parameters[name].detach().view(-1) for name in owned}
+        sent = [[updated[name].narrow(0, *ranges[name]) for name in owned] for ranges in self._all_ranges]
+        received = [
+            [shards[name].weights for name in self._select_owned(rank, bucket)] for rank in range(self._world_size)
+        ]
         self._exchange(sent, received)
-        self._release(mine)
+        self._release(owned)
 
     def _exchange(self, sent: Sequence[Sequence[Tensor]], received: Sequence[Sequence[Tensor]]) -> None:
         """Sends a list of tensors to each rank, and fills a list of tensors with those from each rank."""
-        outgoing, incoming = ([sum(flat.numel() for flat in flats) for flats in side] for side in (sent, received))
+        outgoing = [sum(flat.numel() for flat in flats) for flats in sent]
+        incoming = [sum(flat.numel() for flat in flats) for flats in received]
         buffer = torch.empty(sum(incoming), device=self._device)
         joined = torch.cat([buffer[:0], *(flat.to(self._device) for flats in sent for flat in flats)])
         dist.all_to_all_single(buffer, joined, incoming, outgoing)

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
 
 import torch
 
@@ -11,20 +10,23 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.errors import UnscoredError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.training.callbacks.base import Callback, Run, StepResult, get_step_seed
-from raylm.training.step import LOWER_LEARNING_RATE, train_step
+from raylm.training.step import LOWER_LEARNING_RATE, StepOutput, train_step
 
 
 def run_loop(
     run: Run,
     steps: Iterable[Sequence[PackedBatch]],
     callbacks: Sequence[Callback],
-    take_step: Callable[..., tuple[list[float], float, int, int]] | None = None,
+    take_step: Callable[..., StepOutput] | None = None,
 ) -> None:
     """Trains from `run.step` to the last step, or until a callback stops the run.
 
-    steps: this rank's micro-batches of each global batch, in order. take_step: by default `train_step`. Raises
-    TrainingError if the loss or the gradient is not finite; the weights are then not updated.
+    steps: this rank's micro-batches of each global batch, in order.
+    take_step: replaces `train_step`, in a session.
+
+    Raises TrainingError if the loss or the gradient is not finite; the weights are then not updated.
     """
+    take_step = take_step or train_step
     strategy = run.strategy
     config = run.config
     iterator: Iterator[Sequence[PackedBatch]] = iter(steps)
@@ -33,18 +35,17 @@ def run_loop(
             _call(callback.start, run)
             started_callbacks.callback(_call, callback.close, run)
         if run.is_over and run.strategy.sum_numbers([run.save_requested]).item():  # a repeated last evaluation
-            for callback in callbacks:
-                _call(callback.save, run)
+            _save(run, callbacks)
         base_rates = [group["lr"] for group in strategy.optimizer.param_groups]
         strategy.module.train()
         first_step = run.step
         saved_step = run.step
         while not run.is_over:
             started = time.perf_counter()
-            run.beat(f"waits for the data of step {run.step + 1}")
+            run.heartbeat(f"waits for the data of step {run.step + 1}")
             run.micro_batches = next(iterator)
             data_seconds = time.perf_counter() - started
-            with _saving_if_rewards_fail(run, callbacks, saved_step):
+            with _save_if_rewards_fail(run, callbacks, saved_step):
                 for callback in callbacks:
                     _call(callback.before_step, run)
             factor = compute_learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
@@ -52,49 +53,65 @@ def run_loop(
                 group["lr"] = rate * factor
             # Dropout depends only on (seed, step, rank), so checkpoints need no generator state.
             torch.manual_seed(get_step_seed(run) + strategy.rank)
-            means, grad_norm, tokens, loss_tokens = (take_step or train_step)(
+            output = take_step(
                 strategy,
                 run.micro_batches,
                 max_grad_norm=config.optimizer.max_grad_norm,
                 precision=run.precision,
                 step=run.step + 1,
-                beat=run.beat,
+                heartbeat=run.heartbeat,
                 scaler=run.scaler,
-                record=run.record,
+                record_losses=run.record_losses,
                 remedy=_describe_remedy(run) if run.step == first_step else LOWER_LEARNING_RATE,
             )
-            run.step = run.step + 1
+            run.step += 1
             run.metrics = {}
             seconds = time.perf_counter() - started
-            rate = strategy.optimizer.param_groups[0]["lr"]
-            metrics = dict(zip(strategy.module.objective.metrics, means[1:], strict=False))  # own losses have none
-            result = StepResult(
-                run.step, means[0], grad_norm, rate, tokens, loss_tokens, seconds, data_seconds, metrics=metrics
-            )
-            with _saving_if_rewards_fail(run, callbacks, saved_step):
+            result = _build_step_result(run, output, seconds=seconds, data_seconds=data_seconds)
+            with _save_if_rewards_fail(run, callbacks, saved_step):
                 for callback in callbacks:
                     _call(callback.after_step, run, result)
             if _agree_to_save(run):
                 saved_step = run.step
-                for callback in callbacks:
-                    _call(callback.save, run)
+                _save(run, callbacks)
+
+
+def _build_step_result(run: Run, output: StepOutput, *, seconds: float, data_seconds: float) -> StepResult:
+    metric_names = run.strategy.module.objective.metrics
+    return StepResult(
+        step=run.step,
+        loss=output.loss,
+        grad_norm=output.grad_norm,
+        learning_rate=run.strategy.optimizer.param_groups[0]["lr"],
+        tokens=output.tokens,
+        loss_tokens=output.loss_tokens,
+        seconds=seconds,
+        data_seconds=data_seconds,
+        metrics=dict(zip(metric_names, output.metrics, strict=False)),  # a custom loss has no metrics
+    )
+
+
+def _save(run: Run, callbacks: Sequence[Callback]) -> None:
+    for callback in callbacks:
+        _call(callback.save, run)
 
 
 @contextmanager
-def _saving_if_rewards_fail(run: Run, callbacks: Sequence[Callback], saved_step: int) -> Iterator[None]:
-    """Saves the steps after `saved_step` if too many answers of a round or an evaluation have no reward. Without the
-    checkpoint, the repaired code would make all their rounds again."""
+def _save_if_rewards_fail(run: Run, callbacks: Sequence[Callback], saved_step: int) -> Iterator[None]:
+    """Saves the steps after `saved_step` if too many rollouts of a generation batch or an evaluation have no reward.
+
+    Without this checkpoint, a run with the fixed reward function would repeat all these steps.
+    """
     try:
         yield
     except UnscoredError:
         if run.step > saved_step:
-            for callback in callbacks:
-                _call(callback.save, run)
+            _save(run, callbacks)
         raise
 
 
 def _describe_remedy(run: Run) -> str:
-    """Returns what to do if the first step of a start is not finite. No learning rate has had an effect on it."""
+    """Returns what to do if the first step of an attempt is not finite. The learning rate has had no effect yet."""
     if run.job.start_from is None:
         return "The base model gives these values: try training.precision=fp32, with training.resume=auto."
     problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
@@ -106,7 +123,7 @@ def _describe_remedy(run: Run) -> str:
     )
 
 
-def _call(method: Callable[..., None], *arguments: Any) -> None:
+def _call(method: Callable[..., None], *arguments: Run | StepResult) -> None:
     """Calls a method of a callback. If it raises an error, adds the name of the method to the error."""
     try:
         method(*arguments)
@@ -116,7 +133,7 @@ def _call(method: Callable[..., None], *arguments: Any) -> None:
 
 
 def _agree_to_save(run: Run) -> bool:
-    """Shares requests to save or stop among all ranks. Returns whether to write a checkpoint."""
+    """Combines the requests of all ranks to save or stop. Returns whether to write a checkpoint."""
     save, stop = run.strategy.sum_numbers([run.save_requested, bool(run.requested_stop)]).tolist()
     run.save_requested = False
     if stop and run.step < run.job.num_steps:

@@ -3,16 +3,14 @@ calls it."""
 
 import itertools
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
-from raylm.config.deepspeed import build_deepspeed_config
-from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, make_empty_batch
-from raylm.data.batching.prefetch import BatchReader
 from raylm.errors import UnscoredError
 from raylm.models.load import get_head_dim
 from raylm.objectives.build import make_module
@@ -38,11 +36,14 @@ from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.job import WorkerData, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
-from raylm.training.strategies.registry import get_strategy_class
+from raylm.training.strategies.registry import build_strategy
 from raylm.training.worker.loop import run_loop
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import join_url
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 logger = logging.getLogger(__name__)
 
@@ -52,15 +53,21 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
     config = run.config
     training = run.config.training
     module = run.strategy.module
-    read = data.evaluation
-    names = config.data.eval_names
-    measures: list[Callable[[Run], dict[str, float]]] = [lambda run: evaluate(run, read(), names)] if read else []
+    read_eval_batches = data.evaluation
+    measures: list[Callable[[Run], dict[str, float]]] = []
+    if read_eval_batches:
+        measures.append(lambda run: evaluate(run, read_eval_batches(), config.data.eval_names))
     if config.rollout:  # first, so that a step whose rewards fail has changed nothing
         from raylm.training.callbacks.rollouts import RolloutEvaluation, Rollouts
 
-        is_online = config.objective.is_online
-        yield (answers := Rollouts(config.rollout, data.rollouts) if is_online else RolloutEvaluation(data.rollouts))
-        measures += [answers.evaluate] if config.data.has_evaluation and not run.job.replay else []
+        rollouts: RolloutEvaluation
+        if config.objective.is_online:
+            rollouts = Rollouts(config.rollout, data.rollouts)
+        else:
+            rollouts = RolloutEvaluation(data.rollouts)
+        yield rollouts
+        if config.data.has_evaluation and not run.job.replay:
+            measures.append(rollouts.evaluate)
     if training.method == "lisa":
         from raylm.training.callbacks.lisa import Lisa
 
@@ -94,11 +101,11 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
     yield Metrics()
     if measures:
         yield Evaluation(*measures)
-    can_answer = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile
-    if read and run.strategy.rank == 0 and can_answer:
+    can_generate = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile
+    if read_eval_batches and run.strategy.rank == 0 and can_generate:
         from raylm.training.callbacks.completions import SampleCompletions
 
-        yield SampleCompletions(read)
+        yield SampleCompletions(read_eval_batches)
     yield from map(load_callback, training.callbacks)
     if config.evaluation and not run.job.replay:
         from raylm.training.callbacks.tasks import TaskScores
@@ -120,8 +127,7 @@ def run_worker(
 ) -> WorkerResult:
     """Trains on this rank. Rank 0 also exports the model.
 
-    is_node_preempted: returns whether a node of this run will be preempted, so that a checkpoint is needed. Called on
-    rank 0.
+    is_node_preempted: returns whether a node of this run will be preempted soon. Called on rank 0.
     """
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
@@ -132,22 +138,26 @@ def run_worker(
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
 
-    def place(model: Any) -> Strategy:
+    def place_model(model: "PreTrainedModel") -> Strategy:
         module = make_module(model, config, device, precision)
         if events:
             _report_parameters(module, events)
-        return get_strategy_class(config.strategy)(
+        return build_strategy(
+            config,
             module,
             lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=get_head_dim(module.model.config)),
             device,
-            *strategy_settings(config, module.model, precision, world_size),
+            precision=precision,
+            world_size=world_size,
         )
 
-    strategy = load_checked(make_policy_use(config), device, precision, place)
-    if (ranks := config.training.sequence_parallel_size) > 1:
-        strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=ranks)
+    strategy = load_checked(make_policy_use(config), device, precision, place_model)
+    group_size = config.training.sequence_parallel_size
+    if group_size > 1:
+        strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=group_size)
     start_step = read_meta(job.start_from).step if job.start_from else 0
-    run = Run(job, strategy, precision, LossScaler() if precision == "fp16" else None, start_step)
+    scaler = LossScaler() if precision == "fp16" else None
+    run = Run(job, strategy, precision, scaler, start_step)
     run.events_file = events
     steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
     if not config.objective.is_online:
@@ -201,21 +211,14 @@ def group_into_steps(
     step, it also runs one without labels, because all ranks must make the same number of forward and backward passes.
     """
     iterator = iter(stream)
-    passes = -(-micro_batches_per_step // world_size)
+    num_passes = math.ceil(micro_batches_per_step / world_size)
     for step in itertools.count(start_step):
-        first = (step - start_step) * micro_batches_per_step
-        own = len(range(first + (rank - first) % world_size, first + micro_batches_per_step, world_size))
-        found = list(itertools.islice(iterator, own))
-        if not found and own:
+        first_of_step = (step - start_step) * micro_batches_per_step
+        first_of_rank = first_of_step + (rank - first_of_step) % world_size
+        num_batches = len(range(first_of_rank, first_of_step + micro_batches_per_step, world_size))
+        batches = list(itertools.islice(iterator, num_batches))
+        if not batches and num_batches:
             return
-        assert [batch.step for batch in found] == [step] * own, f"step {step}: {[batch.step for batch in found]}"
-        yield [*found, *(make_empty_batch() for _ in range(passes - own))]
-
-
-def strategy_settings(config: TrainConfig, model: Any, precision: str, world_size: int) -> tuple[Any, ...]:
-    """Returns the arguments that only some strategies have: their settings, and the precision of a step."""
-    if config.strategy == "deepspeed":
-        hidden_size = model.config.get_text_config().hidden_size
-        settings = build_deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
-        return settings, precision, BatchReader(config.model).make_blank_image_batch
-    return (config.fsdp_or_default, precision) if config.strategy == "fsdp" else ()
+        batch_steps = [batch.step for batch in batches]
+        assert batch_steps == [step] * num_batches, f"step {step}: {batch_steps}"
+        yield [*batches, *(make_empty_batch() for _ in range(num_passes - num_batches))]

@@ -216,7 +216,9 @@ class SessionSteps:
         objective = self._run.strategy.module.objective
         sums = objective(model, hidden, batch)
         is_plain = type(objective) is SftObjective and not self._run.config.loss.label_smoothing
-        log_probs = (-objective.losses).split(_count_labels_per_sequence(batch)) if is_plain else ()
+        log_probs: Sequence[Tensor] = ()
+        if is_plain:
+            log_probs = (-objective.losses).split(_count_labels_per_sequence(batch))
         return _BatchLoss(sums, objective.count(batch), log_probs)
 
     def _optimizer_step(self, max_grad_norm: float, *, results: BatchResult, learning_rate: float | None) -> StepOutput:
@@ -233,9 +235,10 @@ class SessionSteps:
             raise TrainingError(f"step {self._run.step + 1}", problem, "Lower the learning rate, or check the loss.")
         if norm > max_grad_norm:
             strategy.clip_gradients(max_grad_norm, norm)
-        factor = 1.0 if learning_rate is None else learning_rate / self._run.config.optimizer.learning_rate
-        for group in groups:
-            group["lr"] *= factor
+        if learning_rate is not None:  # a factor, because groups can have different learning rates
+            factor = learning_rate / self._run.config.optimizer.learning_rate
+            for group in groups:
+                group["lr"] *= factor
         strategy.optimizer_step()
         loss, *metrics = (value / max(1, results.units) for value in results.sums)
         return StepOutput(loss, metrics, float(norm), results.tokens, results.loss_tokens)

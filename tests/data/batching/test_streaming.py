@@ -109,7 +109,7 @@ def without_actors(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("ray_cluster", "without_actors")
-def test_windows_go_on_from_any_step(data: WindowedData, tokenizer: Any) -> None:
+def test_windows_resume_from_any_step(data: WindowedData, tokenizer: Any) -> None:
     whole = _steps(data)
     assert [row["step"] for row in whole] == [step for step in range(30) for _ in range(2)]
     notes = (data.folder / streaming.WINDOWS_FILE).read_text()
@@ -163,7 +163,7 @@ def test_a_run_takes_the_steps_of_its_windows(data: WindowedData, tiny_model_dir
 
 
 @pytest.mark.usefixtures("ray_cluster", "without_actors")
-def test_reading_goes_on_after_an_error(data: WindowedData, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_continues_after_an_error(data: WindowedData, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such as a lost connection, after which Ray Train restarts the workers."""
     plan = streaming._plan_window
     whole = _steps(data)
@@ -276,7 +276,7 @@ def test_the_cache_does_not_change_the_data_of_a_resumed_run(
     assert again.windows is not None
     assert again.windows.sizes == first.windows.sizes
     identities = [
-        compute_run_fingerprint(config, data.store, loss_tokens=data.report.loss_tokens) for data in (first, again)
+        compute_run_fingerprint(config, data.table, loss_tokens=data.report.loss_tokens) for data in (first, again)
     ]
     assert identities[0] == identities[1]
 

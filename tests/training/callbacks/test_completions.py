@@ -1,4 +1,4 @@
-"""Answers of the model during a training that is not online: samples for the report, and rewards."""
+"""Completions of the model during a training that is not online: samples for the report, and rewards."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ from tests.training.support import PairRows, Rows, make_config, run_in_process
 
 
 @pytest.mark.parametrize("objective", ["sft", "dpo"])
-def test_the_report_has_answers_before_and_after_the_training(
+def test_the_report_has_completions_before_and_after_the_training(
     tiny_model_dir: Path, tmp_path: Path, objective: str
 ) -> None:
     kind = Rows if objective == "sft" else PairRows
@@ -53,7 +53,7 @@ class Rater:
         """Nothing to do."""
 
 
-def test_rewards_of_answers_are_a_metric_of_any_training(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_rewards_of_completions_are_a_metric_of_any_training(tiny_model_dir: Path, tmp_path: Path) -> None:
     rows = Rows(seed=1)
     settings = ("data.eval=e.json", "training.max_steps=3", "training.eval_interval_steps=1", "rollout.max_tokens=8")
     metric = ("rollout.rewards=r.py:f", "checkpoint.metric=eval/reward", "training.early_stopping_patience=1")

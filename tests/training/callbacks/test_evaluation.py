@@ -109,7 +109,7 @@ def test_minutes_count_the_time_of_steps() -> None:
     run = Run(SimpleNamespace(steps_per_epoch=(9,)), OneRank())  # type: ignore[arg-type]
     interval = Interval(run, steps=1, per_epoch=None, minutes=0.5)
     result = StepResult(1, 0.0, 0.0, 0.0, 0, 0, seconds=12.0, data_seconds=0.0)
-    assert [interval.ends(run, result) for _ in range(7)] == [False, False, True, False, False, True, False]
+    assert [interval.is_due(run, result) for _ in range(7)] == [False, False, True, False, False, True, False]
 
 
 @pytest.mark.parametrize(

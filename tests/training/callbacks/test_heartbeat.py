@@ -59,10 +59,10 @@ def test_a_rank_that_moves_is_left_alone_and_one_that_does_not_gives_up(tmp_path
     run = run_of(tmp_path, 0, 2, 3.0)
     heartbeat.start(run)
     for _ in range(16):  # for longer than the limit
-        run.beat("computes")
+        run.heartbeat("computes")
         time.sleep(0.25)
     assert not found
-    run.beat("takes step 9")
+    run.heartbeat("takes step 9")
     assert gave_up.wait(20)
     heartbeat.close(run)
     assert "rank 0" in found[0]
@@ -107,7 +107,7 @@ run = run_of(folder, rank, 2, 4.0)
 run.strategy.broadcast = lambda value: 1  # the group, which is the same on both ranks
 Heartbeat().start(run)
 for step in range(10_000):
-    run.beat(f"takes step {step}")
+    run.heartbeat(f"takes step {step}")
     dist.all_reduce(torch.ones(1))
     if step == 5:
         print("going", flush=True)

@@ -48,8 +48,8 @@ def _lisa(folder: Path, **settings: Any) -> Lisa:
 def test_blocks_are_drawn_alike_by_all_and_evenly(deep_model: Path) -> None:
     one = _lisa(deep_model)
     other = _lisa(deep_model)
-    drawn = [one.layers(interval) for interval in range(2000)]
-    assert drawn == [other.layers(interval) for interval in range(2000)]
+    drawn = [one.sample_layers(interval) for interval in range(2000)]
+    assert drawn == [other.sample_layers(interval) for interval in range(2000)]
     assert all(len(set(layers)) == 2 for layers in drawn)
     counts = Counter(layer for layers in drawn for layer in layers)
     assert set(counts) == set(range(5))
@@ -62,15 +62,15 @@ def test_settings_that_do_not_fit_the_model_are_refused(deep_model: Path) -> Non
         check_lisa(LisaConfig(num_active_layers=6), config)
 
 
-def _section(folder: str, strategy: str, world_size: int) -> Any:
+def _strategy_configs(folder: str, strategy: str, world_size: int) -> list[Any]:
     if strategy == "deepspeed":
         settings = [
             f"training.strategy={strategy}",
             f"cluster.num_workers={world_size}",
             "training.global_batch_size=4",
         ]
-        return build_deepspeed_config(make_config(Path(folder), Path("unused"), *settings), hidden_size=32)
-    return FsdpConfig() if strategy == "fsdp" else None
+        return [build_deepspeed_config(make_config(Path(folder), Path("unused"), *settings), hidden_size=32)]
+    return [FsdpConfig()] if strategy == "fsdp" else []
 
 
 def _walk(
@@ -83,10 +83,10 @@ def _walk(
     if options.get("gradient_checkpointing"):
         model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
     module = LossModule(model)
-    section = _section(folder, strategy_name, world_size)
+    configs = _strategy_configs(folder, strategy_name, world_size)
     optimizer = OptimizerConfig(learning_rate=1e-2, weight_decay=0.1)
     strategy = get_strategy_class(strategy_name)(
-        module, lambda named: build_optimizer(named, optimizer), device, section
+        module, lambda named: build_optimizer(named, optimizer), device, *configs
     )
     lisa = Lisa(
         LisaConfig(num_active_layers=1, interval_steps=2), module.model, module.named_trainable_parameters(), seed=3
@@ -94,7 +94,7 @@ def _walk(
     found = []
     before = whole_state(strategy)
     for interval in range(6):
-        strategy.train_only(lisa.names(interval))
+        strategy.train_only(lisa.select_parameters(interval))
         for step in range(2):
             batches = []
             for number in range(2):  # accumulation
@@ -110,14 +110,14 @@ def _walk(
             if name.startswith("optimizer/") and value.ndim:
                 owner = name.removeprefix("optimizer/").rpartition("/")[0]
                 sizes[owner] = sizes.get(owner, 0) + value.numel()
-        found.append((set(lisa.names(interval)), changed, sizes))
+        found.append((set(lisa.select_parameters(interval)), changed, sizes))
         before = after
     return found
 
 
 @pytest.mark.parametrize("options", [{"gradient_checkpointing": True}, {}], ids=["checkpointing", "plain"])
 @pytest.mark.parametrize("strategy", ["single", "ddp", "fsdp", "deepspeed"])
-def test_only_the_drawn_blocks_learn_and_hold_state(
+def test_only_the_drawn_blocks_are_trained_and_have_state(
     pool: Ranks, small_model: Path, strategy: str, options: dict[str, Any]
 ) -> None:
     """Frozen parameters do not change, also with weight decay. Their optimizer state is deleted."""

@@ -1,4 +1,4 @@
-"""Training on recorded rounds: the same steps with every strategy, and after a kill."""
+"""Training on recorded rollouts: the same steps with every strategy, and after a kill."""
 
 import time
 from pathlib import Path
@@ -33,7 +33,8 @@ SAMPLES = 3
 
 @pytest.fixture(scope="module")
 def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run directory with two rounds of two steps: random answers with the log-probabilities of the tiny model."""
+    """A run directory with two generation batches of two steps: random rollouts with the tiny model's
+    log-probabilities."""
     from transformers import AutoModelForCausalLM
 
     model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
@@ -202,7 +203,7 @@ def test_each_metric_can_select_a_checkpoint(
     assert logged <= set(list_run_metrics(online_config(tiny_model_dir, tmp_path, recorded, *options(objective))))
 
 
-def test_only_runs_that_generate_answers_have_their_metrics(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_only_runs_that_generate_rollouts_have_their_metrics(tiny_model_dir: Path, tmp_path: Path) -> None:
     def select(*settings: str) -> list[str]:
         known = list_run_metrics(make_config(tiny_model_dir, tmp_path, *settings))
         return [name for name in ("train/reward", "eval/completions/mean_length", "eval/perplexity") if name in known]
@@ -238,14 +239,14 @@ def test_a_replay_that_is_too_long_can_be_finished(recorded: Path, tiny_model_di
 
 
 def test_the_kl_term_can_have_a_teacher(alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
-    """Here, the teacher is the model before training, which the term uses by default."""
+    """Here, the teacher is the reference model, which the term uses by default."""
     settings = [*OBJECTIVES["kl"], f"objective.teacher={tiny_model_dir}"]
     train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
     assert_same(tmp_path, alone("kl"))
 
 
 def test_a_model_does_not_differ_from_itself(recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
-    """The common prompt of several answers is computed once by both models."""
+    """The common prompt of several rollouts is computed once by both models."""
     settings = ["objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "optimizer.learning_rate=1e-9"]
     train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
     lines = [line for line in read_metrics(tmp_path) if "train/loss" in line]
@@ -256,7 +257,7 @@ def test_a_model_does_not_differ_from_itself(recorded: Path, tiny_model_dir: Pat
 def test_a_resumed_run_repeats_recorded_steps_exactly(
     alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
-    """From step 3, which is in the middle of a round. The weights before training are those of the model."""
+    """From step 3, which is in the middle of a generation batch. The reference model is the base model."""
     config = online_config(tiny_model_dir, tmp_path, recorded, *OBJECTIVES["kl"])
     train_online(0, 1, config, alone("kl") / "checkpoints/step-00000003")
     found, expected = (read_checkpoint(run / "checkpoints/step-00000004") for run in (tmp_path, alone("kl")))

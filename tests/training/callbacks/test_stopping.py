@@ -64,8 +64,8 @@ def test_the_clock_and_the_file_ask_for_a_stop(tmp_path: Path) -> None:
     assert find_stop_reason(tmp_path, time.time() - 1) == REQUESTED
 
 
-def test_a_held_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: Path) -> None:
-    """A run that is held at step 2 waits until it may continue. Its results are the same as without the pause."""
+def test_a_paused_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """A run that is paused at step 2 waits until it may continue. Its results are the same as without the pause."""
     settings = ["training.max_steps=4", "checkpoint.interval_steps=1", "checkpoint.keep_last=9"]
     free = run_in_process(make_config(tiny_model_dir, tmp_path / "free", *settings), ROWS)
     (tmp_path / "held").mkdir()

@@ -74,7 +74,7 @@ def test_tasks_are_checked_before_the_run_starts(tiny_model_dir: Path, tmp_path:
     (tmp_path / "gsm8k.jsonl").write_text(json.dumps({"question": "1 + 1?", "answer": "#### 2"}))
     settings = [f"evaluation.task_data={tmp_path}", "evaluation.tasks=gsm8k"]
     config = make_paths_absolute(make_config(tiny_model_dir, tmp_path / "run", *settings))
-    with pytest.raises(ConfigError, match="the model has to write answers for gsm8k"):
+    with pytest.raises(ConfigError, match="gsm8k is a generative task"):
         resolve(config)
     (tmp_path / "piqa.jsonl").write_text('{"goal": "Sit.", "sol1": "a", "sol2": "b", "label": 0}')
     settings[1:] = ["evaluation.tasks=piqa", "checkpoint.metric=eval/piqua/accuracy"]

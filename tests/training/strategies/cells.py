@@ -24,7 +24,7 @@ STRATEGIES: dict[str, tuple[str, ...]] = {
 }
 LISA = ("training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=4")
 CELLS = {**STRATEGIES, "lisa": (*STRATEGIES["fsdp 2"], *LISA)}
-"""The columns of the matrix. LISA on two ranks of FSDP is held against LISA in one process."""
+"""The columns of the matrix. LISA on two ranks of FSDP is compared with LISA in one process."""
 
 
 RATE_SHARES = {"soap": 0.03}
@@ -68,16 +68,18 @@ def strategy_of(config: TrainConfig, world_size: int) -> Any:
     from raylm.models.load import load_model
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
-    from raylm.training.strategies.registry import get_strategy_class
-    from raylm.training.worker.main import head_dim, strategy_settings
+    from raylm.training.strategies.registry import build_strategy
+    from raylm.training.worker.main import head_dim
 
     device = torch.device("cpu")
     module = LossModule(load_model(config.model, device))
-    return get_strategy_class(config.strategy)(
+    return build_strategy(
+        config,
         module,
         lambda named: build_optimizer(named, config.optimizer, head_dim=head_dim(module.model.config)),
         device,
-        *strategy_settings(config, module.model, "fp32", world_size),
+        precision="fp32",
+        world_size=world_size,
     )
 
 

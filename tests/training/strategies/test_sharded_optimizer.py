@@ -64,7 +64,7 @@ def _step_cut(rank: int, world_size: int, optimizer_name: str, bucket_elements: 
             if not (step == 3 and name == "layers.0.w.weight")
         }
         optimizer.step(parts, [{"lr": 0.1 / step}] * len(optimizer._optimizer.param_groups))
-    held = {name: piece.values.clone() for name, piece in optimizer.pieces().items()}
+    held = {name: piece.values.clone() for name, piece in optimizer.collect_pieces().items()}
     return weights, held, num_elements(optimizer)
 
 
@@ -123,9 +123,7 @@ def _held(rank: int, world_size: int, model: str, settings: list[str]) -> tuple[
         step=1,
     )
     assert not any(strategy.optimizer.state.values())
-    sharded_optimizer = (
-        strategy._sharded if config_of(model, "lamb", settings).strategy == "deepspeed" else strategy._owned
-    )
+    sharded_optimizer = strategy._sharded_optimizer
     return num_elements(sharded_optimizer), sum(shape.numel() for shape in sharded_optimizer._shapes.values())
 
 
@@ -229,7 +227,7 @@ def _overflowing(rank: int, world_size: int, model: str, settings: list[str]) ->
     strategy = strategy_of(config_of(model, "sophia", settings), world_size)
     batch = collate([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
     estimate_hessian(Run(None, strategy, scaler=LossScaler(initial=1e39), micro_batches=[batch]), seed=1)
-    held = sum(piece.values.numel() for key, piece in strategy.pieces().items() if key.startswith("optimizer/"))
+    held = sum(piece.values.numel() for key, piece in strategy.collect_pieces().items() if key.startswith("optimizer/"))
     train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=1)
     return held
 

@@ -99,7 +99,7 @@ def test_ranks_take_the_steps_of_one_process(
     [["ddp"], ["fsdp"], pytest.param(["fsdp", "training.gradient_checkpointing=true"], marks=SLOW)],
     ids="-".join,
 )
-def test_ranks_over_quantised_weights_take_the_steps_of_one_process(
+def test_ranks_over_quantized_weights_take_the_steps_of_one_process(
     pool: Ranks, reference: Any, tiny_model_dir: Path, tmp_path: Path, options: list[str]
 ) -> None:
     """FSDP also shards packed weights and their scales."""
@@ -289,7 +289,7 @@ def test_evaluation_with_unequal_numbers_of_batches(pool: Ranks, tiny_model_dir:
         np.testing.assert_allclose(other, found[0], rtol=1e-5)
 
 
-def test_a_rank_holds_its_part_only(pool: Ranks, tiny_model_dir: Path) -> None:
+def test_a_rank_has_only_its_shard(pool: Ranks, tiny_model_dir: Path) -> None:
     shares = pool.run(2, _held, str(tiny_model_dir))
     for parameters, state, whole in shares:
         assert parameters == pytest.approx(whole / 2, rel=0.02)
@@ -325,7 +325,7 @@ def _stepped(model_dir: str, kind: Any, section: Any) -> Any:
     return strategy
 
 
-def test_a_rank_of_zero_holds_its_part_only(pool: Ranks, tiny_model_dir: Path) -> None:
+def test_a_rank_of_zero_has_only_its_shard(pool: Ranks, tiny_model_dir: Path) -> None:
     """Except for norms, which DeepSpeed does not shard because they are small."""
     for weights, masters, state, whole in pool.run(2, _held_by_zero, str(tiny_model_dir)):
         assert weights == pytest.approx(whole / 2, rel=0.02)
