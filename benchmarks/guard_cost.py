@@ -18,8 +18,8 @@ from typing import Any
 from raylm.config.limits import LimitsConfig
 from raylm.serving.middleware import access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.middleware.asgi import CONSENT
-from raylm.serving.middleware.auth import ApiKey, hash_key
 from raylm.serving.middleware.usage import UsageMiddleware, get_engine_states
 from raylm.serving.recording.recorder import Recorder, RecordingMiddleware, assign_id
 

@@ -35,7 +35,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
-from raylm.serving.server import serve
+from raylm.serving.server import run_server
 from tests.ports import free_port
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -208,7 +208,7 @@ def benchmark_model(name: str, folder: str, loads: list[Load], rounds: int) -> d
     """The ratios of one model as {mode: {concurrency: ...}}; prints a row for each."""
     config = config_of(name, folder)
     os.environ["VLLM_API_KEY"] = KEY
-    with serve(config) as ours:
+    with run_server(config) as ours:
         del os.environ["VLLM_API_KEY"]
         assert httpx.get(f"{ours.url}/v1/models", trust_env=False).status_code == 401, "the key is not asked for"
         with bare_server(config, name) as bare:
@@ -227,12 +227,12 @@ def benchmark_ray_llm(folder: str, loads: list[Load], rounds: int) -> dict[str, 
 def run_ray_llm(folder: str, port: int) -> None:
     """ray.serve.llm with our engine's arguments and variables, until it is interrupted."""
     import ray
-    from ray import serve as ray_serve
+    from ray import serve
     from ray.serve.llm import LLMConfig, build_openai_app
 
     config = config_of("tiny", folder)
     ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False)
-    ray_serve.start(http_options={"host": "127.0.0.1", "port": port})
+    serve.start(http_options={"host": "127.0.0.1", "port": port})
     model = LLMConfig(
         model_loading_config={"model_id": "tiny", "model_source": folder},
         engine_kwargs={
@@ -244,7 +244,7 @@ def run_ray_llm(folder: str, port: int) -> None:
         placement_group_config={"bundles": [{"CPU": 1}]},
         runtime_env={"env_vars": dict(make_replica_environment(config, on_cpu=ON_CPU))},
     )
-    ray_serve.run(build_openai_app({"llm_configs": [model]}), blocking=True)
+    serve.run(build_openai_app({"llm_configs": [model]}), blocking=True)
 
 
 def compare_loads(name: str, bare: str, other: str, loads: list[Load], rounds: int) -> dict[str, dict[str, Any]]:

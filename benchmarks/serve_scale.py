@@ -19,7 +19,7 @@ from serve_overhead import Load, free_port, measure, tiny_model
 
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.serving.server import serve
+from raylm.serving.server import run_server
 from raylm.utils.cluster import connect_to_ray
 
 
@@ -33,7 +33,7 @@ def run_cost(folder: str, rounds: int, *, quick: bool) -> dict[str, dict[str, fl
     figures: dict[tuple[str, Load], list[Any]] = {}
     for _ in range(rounds):
         for gateway in ("auto", "always"):
-            with serve(config_of(folder, gateway=gateway)) as server:
+            with run_server(config_of(folder, gateway=gateway)) as server:
                 asyncio.run(measure(server.url, "tiny", Load(4, True, 8, 8)))
                 for load in loads:
                     figures.setdefault((gateway, load), []).extend(

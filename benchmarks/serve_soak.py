@@ -23,7 +23,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
-from raylm.serving.server import serve
+from raylm.serving.server import run_server
 from tests.ports import free_port
 from tests.tiny import build_tiny_model
 
@@ -131,7 +131,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         folder = str(build_tiny_model(Path(scratch) / "tiny", hidden_size=128))
         config = ServeConfig(model=folder, name="tiny", port=free_port(), dtype="float32")
-        with serve(config) as server:
+        with run_server(config) as server:
             outcomes, samples = asyncio.run(soak(server.url, "tiny", options.minutes * 60))
     grown = {kind: round(value, 1) for kind, value in growth(samples).items()}
     print(json.dumps({"requests": outcomes, "growth_mib": grown}))

@@ -266,9 +266,9 @@ def serve(
     from raylm.config.serving import load_serve_config
 
     resolved = load_serve_config(model, overrides)
-    from raylm.serving.server import serve as start
+    from raylm.serving.server import run_server
 
-    return start(resolved)
+    return run_server(resolved)
 
 
 def deploy(model: "str | Path | Mapping[str, Any] | ServeConfig", overrides: Overrides = ()) -> "Deployment":

@@ -64,7 +64,7 @@ def _serve(options: Namespace) -> None:
         from raylm.config.serving import load_serve_config
         from raylm.serving.server import plan_endpoint
 
-        _print_result(plan_endpoint(load_serve_config(options.model, settings)).summary(), options)
+        _print_result(plan_endpoint(load_serve_config(options.model, settings)).summarize(), options)
         return
     with raylm.serve(options.model, settings) as server:
         if options.json:
@@ -110,7 +110,7 @@ def _deploy(options: Namespace) -> None:
     if not arguments or "=" in arguments[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status, --rollback or --delete.")
     if options.dry_run:
-        _print_result(plan_deployment(load_serve_config(arguments[0], arguments[1:])).summary(), options)
+        _print_result(plan_deployment(load_serve_config(arguments[0], arguments[1:])).summarize(), options)
     else:
         _print_result(dataclasses.asdict(raylm.deploy(arguments[0], arguments[1:])), options)
 
@@ -127,7 +127,7 @@ def _print_result(result: dict[str, Any], options: Namespace) -> None:
 
 
 def _verify(options: Namespace) -> int:
-    from raylm.serving.middleware.auth import read_api_key
+    from raylm.serving.middleware.api_keys import read_api_key
 
     result = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
     text = f"Is {result.model} the trained model of {options.model}? {result.verdict}: {result.text}."
@@ -137,7 +137,7 @@ def _verify(options: Namespace) -> int:
 
 def _chat(options: Namespace) -> None:
     from raylm.cli.chat import chat_in_terminal
-    from raylm.serving.middleware.auth import read_api_key
+    from raylm.serving.middleware.api_keys import read_api_key
 
     settings = [item for item in options.prompts if is_setting(item, "raylm.config.serving:ServeConfig")]
     prompt, *others = [item for item in options.prompts if item not in settings] or [None]

@@ -21,11 +21,16 @@ def parse_draft_counts(text: str) -> Counter[str]:
 
 
 def compute_acceptance(counts: Counter[str]) -> dict[str, float | None]:
-    """Returns the fraction of the drafted tokens that the model accepted, and the mean number of tokens of a step with
-    drafted tokens, which includes the model's own. None if no tokens were drafted."""
-    accepted = counts["accepted_tokens"]
-    drafts = counts["drafts"]
+    """Returns two metrics, which are None if no tokens were drafted.
+
+    acceptance_rate: fraction of the drafted tokens that the target model has accepted.
+    mean_accepted_length: mean number of tokens of a step with drafted tokens, including the target model's own token.
+    """
+    num_accepted = counts["accepted_tokens"]
+    num_drafts = counts["drafts"]
+    if not num_drafts:
+        return {"acceptance_rate": None, "mean_accepted_length": None}
     return {
-        "acceptance_rate": round(accepted / counts["draft_tokens"], 4) if drafts else None,
-        "mean_accepted_length": round(1 + accepted / drafts, 3) if drafts else None,
+        "acceptance_rate": round(num_accepted / counts["draft_tokens"], 4),
+        "mean_accepted_length": round(1 + num_accepted / num_drafts, 3),
     }

@@ -9,68 +9,84 @@ import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from raylm.engines.vllm_engine import make_lora_request
+from raylm.engines.vllm_errors import is_invalid_request
 from raylm.errors import first_line
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
+    from vllm import LLMEngine, RequestOutput, SamplingParams, TokensPrompt
 
 
 class RequestRefusedError(Exception):
     """vLLM refuses a request, with the reason as message. The engine keeps running."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Submission:
+    prompt: "TokensPrompt"
+    params: "SamplingParams"
+    future: "Future[RequestOutput]"
+
+
 class EngineLoop:
-    """Runs a vLLM engine in a thread.
+    """Runs a vLLM engine in a thread."""
 
-    steps: number of engine steps. scheduled: sum of the running requests over all steps.
-    """
-
-    def __init__(self, engine: Any, adapter: str | None = None) -> None:
-        """engine: a vLLM LLMEngine. adapter: folder of the LoRA adapter to use."""
-        from vllm.lora.request import LoRARequest
-
+    def __init__(self, engine: "LLMEngine", adapter: str | None = None) -> None:
+        """adapter: folder of the LoRA adapter to use."""
         self._engine = engine
-        self._adapter = LoRARequest("adapter", 1, adapter) if adapter else None
-        self._inbox: queue.SimpleQueue[tuple[dict[str, Any], Any, Future[Any]]] = queue.SimpleQueue()
-        self._futures: dict[str, Future[Any]] = {}
+        self._lora_request = make_lora_request("adapter", 1, adapter) if adapter else None
+        self._submissions: queue.SimpleQueue[_Submission] = queue.SimpleQueue()
+        self._futures: dict[str, Future[RequestOutput]] = {}
         self._failure: BaseException | None = None
-        self._number = 0
-        self.steps = self.scheduled = 0
+        self._next_request_id = 0
+        self.steps = 0
+        """Number of engine steps."""
+        self.scheduled = 0
+        """Sum of the running requests over all steps."""
         threading.Thread(target=self._run, name="engine", daemon=True).start()
 
-    def ask(self, prompt_token_ids: list[int], params: Any, images: Sequence[Any] = ()) -> "Future[Any]":
-        """Returns a future of vLLM's RequestOutput. It raises Refused, or the error that has stopped the engine.
+    def submit(
+        self, prompt_token_ids: list[int], params: "SamplingParams", images: Sequence["Image"] = ()
+    ) -> "Future[RequestOutput]":
+        """Adds a request. Its future raises RequestRefusedError, or the error that has stopped the engine.
 
-        images: the PIL image for each image token of the prompt.
+        images: one for each image token of the prompt.
         """
-        future: Future[Any] = Future()
-        media = {"multi_modal_data": {"image": list(images)}} if images else {}
-        self._inbox.put(({"prompt_token_ids": prompt_token_ids, **media}, params, future))
+        prompt: TokensPrompt = {"prompt_token_ids": prompt_token_ids}
+        if images:
+            prompt["multi_modal_data"] = {"image": list(images)}
+        future: Future[RequestOutput] = Future()
+        self._submissions.put(_Submission(prompt, params, future))
         return future
 
     @property
     def max_model_len(self) -> int:
-        """Maximum number of tokens of prompt and answer together."""
+        """Maximum number of tokens of prompt and completion together."""
         return int(self._engine.vllm_config.model_config.max_model_len)
 
-    def check(self, params: Any) -> None:
-        """Raises Refused if vLLM would refuse these parameters for every prompt, such as an invalid schema.
+    def check(self, params: "SamplingParams") -> None:
+        """Raises RequestRefusedError if vLLM would refuse these parameters for every prompt, such as an invalid schema.
 
-        Must not be called while requests are running.
+        Must not be called while requests are running. vLLM has no public way to validate a request without running it.
         """
         prompt = {"prompt_token_ids": [0]}
         tasks = self._engine.get_supported_tasks()
-        with _refusals():
+        with _convert_request_errors():
             self._engine.input_processor.process_inputs("check", prompt, params, supported_tasks=tasks)
 
     @property
     def has_lost_worker(self) -> bool:
-        """Whether the engine stopped because one of its worker processes died."""
+        """Whether the engine stopped because one of its worker processes died. Only vLLM's executor knows this."""
         core = getattr(self._engine.engine_core, "engine_core", None)
         return bool(getattr(getattr(core, "model_executor", None), "is_failed", False))
 
     def _run(self) -> None:
         while True:
-            self._take_in()
+            self._add_new_requests()
             if self._failure is None:
                 try:
                     outputs = self._engine.step()
@@ -83,25 +99,27 @@ class EngineLoop:
                     if output.finished:
                         self._futures.pop(output.request_id).set_result(output)
 
-    def _take_in(self) -> None:
+    def _add_new_requests(self) -> None:
         """Adds the new requests to the engine. Waits for one if none is running."""
         while True:
             try:
-                prompt, params, future = self._inbox.get(block=not self._futures)
+                submission = self._submissions.get(block=not self._futures)
             except queue.Empty:
                 return
             if self._failure is not None:
-                future.set_exception(self._failure)
+                submission.future.set_exception(self._failure)
                 continue
-            name = str(self._number)
-            self._number += 1
+            request_id = str(self._next_request_id)
+            self._next_request_id += 1
             try:
-                with _refusals():
-                    self._engine.add_request(name, prompt, params, lora_request=self._adapter)
+                with _convert_request_errors():
+                    self._engine.add_request(
+                        request_id, submission.prompt, submission.params, lora_request=self._lora_request
+                    )
             except Exception as error:
-                future.set_exception(error)
+                submission.future.set_exception(error)
             else:
-                self._futures[name] = future
+                self._futures[request_id] = submission.future
 
     def _fail(self, error: BaseException) -> None:
         self._failure = error
@@ -111,11 +129,11 @@ class EngineLoop:
 
 
 @contextmanager
-def _refusals() -> Iterator[None]:
-    """Converts vLLM's errors about a request to Refused. Not all of them are ValueErrors."""
-    from vllm.exceptions import VLLMClientError
-
+def _convert_request_errors() -> Iterator[None]:
+    """Converts vLLM's errors about a request to RequestRefusedError."""
     try:
         yield
-    except (ValueError, TypeError, VLLMClientError) as error:
-        raise RequestRefusedError(first_line(error)) from None
+    except Exception as error:
+        if isinstance(error, TypeError) or is_invalid_request(error):
+            raise RequestRefusedError(first_line(error)) from None
+        raise

@@ -1,4 +1,4 @@
-"""llama.cpp's own server, from the package xllamacpp. It answers GGUF files on machines without vLLM."""
+"""llama.cpp's own server, from the package xllamacpp. It serves GGUF files on machines without vLLM."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,8 +9,8 @@ from raylm.errors import ModelError
 
 
 def needs_llama_cpp(model: str) -> bool:
-    """Whether llama.cpp has to answer, because the model is a GGUF file and vLLM is not installed. Raises ModelError if
-    llama.cpp is not installed either."""
+    """Returns whether the model is a GGUF file and vLLM is not installed. Raises ModelError if llama.cpp is missing
+    too."""
     if not model.endswith(".gguf") or find_spec("vllm"):
         return False
     if find_spec("xllamacpp") is None:
@@ -20,20 +20,21 @@ def needs_llama_cpp(model: str) -> bool:
 
 @contextmanager
 def serve_gguf(file: Path, *, context: int = 0, num_threads: int = 0) -> Iterator[str]:
-    """Serves a GGUF file on the loopback interface and yields the address, which has OpenAI's routes.
+    """Serves a GGUF file on the loopback interface and yields the URL of this OpenAI-compatible server.
 
-    context: maximum number of tokens of a prompt and its answer; 0: the model's maximum. num_threads: 0: one per core.
+    context: maximum number of tokens of a prompt and its completion; 0 for the model's maximum.
+    num_threads: 0 for one per core.
     """
     import xllamacpp
 
-    settings = xllamacpp.CommonParams()
-    settings.model.path = str(file)
-    settings.n_ctx = context
-    settings.n_parallel = 1
-    settings.warmup = False
-    settings.verbosity = -1
+    params = xllamacpp.CommonParams()
+    params.model.path = str(file)
+    params.n_ctx = context
+    params.n_parallel = 1
+    params.warmup = False
+    params.verbosity = -1
     if num_threads:
-        settings.cpuparams.n_threads = num_threads
-    server = xllamacpp.Server(settings)  # ends with the last reference to it
+        params.cpuparams.n_threads = num_threads
+    server = xllamacpp.Server(params)  # ends with the last reference to it
     yield server.listening_address
     del server

@@ -1,8 +1,8 @@
-"""Keeps an engine from rounding away what a training has changed.
+"""Detects when the dtype of an engine would round away the change that a training has made to the weights.
 
-An export can be wider than its base, because bf16 would lose a small change (models/export/read_back.py). An engine
-that casts the weights back loses it too. CPUs then use float32. GPUs get a warning, because float32 doubles the memory
-of the weights and of the KV cache.
+An export can have a wider dtype than its base model, because bf16 would lose a small change
+(models/export/read_back.py). An engine that casts the weights back loses it too. CPUs then use float32. GPUs get a
+warning, because float32 doubles the memory of the weights and of the KV cache.
 """
 
 import logging
@@ -31,13 +31,15 @@ def needs_more_than_bf16(model: str) -> bool:
 
 
 def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
-    """Warns if a model's files have lost the training's change, or an engine will cast them to a type that does. dtype:
-    the setting."""
+    """Warns if a model's files have lost the training's change, or if an engine will lose it by casting them.
+
+    dtype: the user's setting, which can be `auto`.
+    """
     probe = find_probe(model)
     if probe and probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_RATIO:
-        share = format_percent(probe.kept_ratio)
+        kept = format_percent(probe.kept_ratio)
         remedy = "Use a more precise type" if probe.is_quantized else "Export it again with export.dtype=auto"
-        logger.warning("%s keeps only %s of the training's change. %s.", model, share, remedy)
+        logger.warning("%s keeps only %s of the training's change. %s.", model, kept, remedy)
     if probe is None or (dtype == "auto" and not use_gpu):
         return
     if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
@@ -48,18 +50,18 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     adapter = Path(model).with_name("adapter")
     if _works_in_fp16(read_probe(adapter)):
         remedy += f", or use the base model with adapter={adapter} dtype=float16"
-    share = format_percent(probe.dtype_ratios[SHORT_NAMES[dtype]])
+    kept = format_percent(probe.dtype_ratios[SHORT_NAMES[dtype]])
     message = "%s: the engine casts the weights to %s, which keeps only %s of the training's change. Set %s."
-    logger.warning(message, model, dtype, share, remedy)
+    logger.warning(message, model, dtype, kept, remedy)
 
 
 def warn_if_adapter_is_lost(name: str, probe: Probe | None, dtype: str) -> None:
-    """Warns if an engine may compute in a type that rounds away the change of an adapter. dtype: the setting."""
-    used = "bfloat16" if dtype == "auto" else dtype
-    if probe and probe.loses_change_in(SHORT_NAMES[used]):
-        share = format_percent(probe.dtype_ratios[SHORT_NAMES[used]])
+    """Warns if the dtype of an engine may round away the change of an adapter. dtype: can be `auto`."""
+    engine_dtype = "bfloat16" if dtype == "auto" else dtype
+    if probe and probe.loses_change_in(SHORT_NAMES[engine_dtype]):
+        kept = format_percent(probe.dtype_ratios[SHORT_NAMES[engine_dtype]])
         message = "%s: an engine that computes in %s keeps only about %s of its change. Set %s."
-        logger.warning(message, name, used, share, _advise_dtype(probe))
+        logger.warning(message, name, engine_dtype, kept, _advise_dtype(probe))
 
 
 def _works_in_fp16(adapter: Probe | None) -> bool:

@@ -23,7 +23,7 @@ def register_reasoning_parser(get_completion: Callable[[str], ParsedCompletion])
     from vllm.entrypoints.generate.base.protocol import DeltaMessage
     from vllm.reasoning import ReasoningParser, ReasoningParserManager
 
-    class Parser(ReasoningParser):
+    class PassThroughParser(ReasoningParser):
         """vLLM creates one for each request."""
 
         _has_reasoning = False
@@ -48,5 +48,5 @@ def register_reasoning_parser(get_completion: Callable[[str], ParsedCompletion])
         def extract_content_ids(self, input_ids: list[int]) -> list[int]:
             return [] if self._has_reasoning else input_ids  # without tokens, tool parsers read the text
 
-    ReasoningParserManager.register_module(_NAME, module=Parser)
+    ReasoningParserManager.register_module(_NAME, module=PassThroughParser)
     return _NAME

@@ -1,6 +1,6 @@
 """Finds vLLM's parser for a model's tool calls from its chat template.
 
-A template that supports tools describes the format of calls. A row of TOOL_PARSERS matches if this description is
+A template that supports tools describes the format of calls. An entry of TOOL_PARSERS matches if this description is
 unambiguous. With other templates only forced calls work, because a wrong parser would miss the calls that the model
 chooses to make.
 """
@@ -14,20 +14,25 @@ from typing import Any
 from raylm.models.folder import fetch_model_files, read_json
 
 FALLBACK_PARSER = "hermes"
-"""Parser for templates that match no row. It reads forced calls, because vLLM constrains these to the parser's
+"""Parser for templates that match no entry. It reads forced calls, because vLLM constrains these to the parser's
 format."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ToolParserSpec:
-    """marks: texts that must all be in the template. tokens: control tokens that the parser requires."""
+    """How to recognize the models for one of vLLM's tool call parsers.
+
+    parser: its name in vLLM.
+    marks: texts that must all be in the chat template.
+    tokens: special tokens that the parser requires.
+    """
 
     parser: str
     marks: tuple[str, ...]
     tokens: tuple[str, ...] = ()
 
 
-# The first matching row is used, so rows with more marks come first.
+# The first match is used, so entries with more marks come first.
 TOOL_PARSERS = (
     ToolParserSpec(parser="glm45", marks=("<tool_call>", "<arg_key>"), tokens=("<tool_call>", "</tool_call>")),
     ToolParserSpec(parser="qwen3_coder", marks=("<tool_call>", "<function="), tokens=("<tool_call>", "</tool_call>")),
@@ -49,39 +54,39 @@ TOOL_PARSERS = (
 def detect_tool_parser(template: str, vocabulary: str) -> str | None:
     """Returns the parser for a Jinja template, or None if it has no tools or its format is ambiguous.
 
-    vocabulary: text that contains the tokenizer's control tokens, such as its tokenizer.json.
+    vocabulary: text that contains the tokenizer's special tokens, such as its tokenizer.json.
     """
     if "tools" not in template:
         return None
-    for row in TOOL_PARSERS:
-        if all(mark in template for mark in row.marks) and all(
-            json.dumps(token, ensure_ascii=False) in vocabulary for token in row.tokens
-        ):
-            return row.parser
+    for spec in TOOL_PARSERS:
+        has_marks = all(mark in template for mark in spec.marks)
+        if has_marks and all(json.dumps(token, ensure_ascii=False) in vocabulary for token in spec.tokens):
+            return spec.parser
     return None
 
 
-def make_tool_options(choice: str, engine: Mapping[str, Any], folder: str) -> dict[str, Any]:
+def make_tool_options(parser: str, engine: Mapping[str, Any], folder: str) -> dict[str, Any]:
     """Returns vLLM's arguments for `tool_call_parser`: none if `engine` has them, or if the model has no chat template.
 
-    choice: `auto`, `none`, or the name of a parser. folder: as returned by `find_tokenizer_folder`.
+    parser: `auto`, `none`, or the name of a parser.
+    folder: as returned by `find_tokenizer_folder`.
     """
-    if choice == "none" or {"tool_call_parser", "enable_auto_tool_choice"} & engine.keys():
+    if parser == "none" or {"tool_call_parser", "enable_auto_tool_choice"} & engine.keys():
         return {}
-    if choice == "auto":
+    if parser == "auto":
         if not read_chat_template(engine, folder):
             return {}
-        choice = _known_parser(engine, folder) or FALLBACK_PARSER
-    return {"enable_auto_tool_choice": True, "tool_call_parser": choice}
+        parser = _detect_model_parser(engine, folder) or FALLBACK_PARSER
+    return {"enable_auto_tool_choice": True, "tool_call_parser": parser}
 
 
-def supports_auto_tool_choice(choice: str, engine: Mapping[str, Any], folder: str) -> bool:
-    """Returns False if the format of the model's own calls is unknown, so that only forced calls work.
+def supports_auto_tool_choice(parser: str, engine: Mapping[str, Any], folder: str) -> bool:
+    """Returns whether `tool_choice="auto"` works. If the model's format of calls is unknown, only forced calls do.
 
     Arguments: see `make_tool_options`.
     """
-    is_forced = choice == "auto" and make_tool_options(choice, engine, folder)
-    return not is_forced or _known_parser(engine, folder) is not None
+    is_detected = parser == "auto" and make_tool_options(parser, engine, folder)
+    return not is_detected or _detect_model_parser(engine, folder) is not None
 
 
 def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
@@ -103,21 +108,22 @@ def read_chat_template(engine: Mapping[str, Any], folder: str) -> str:
     text."""
     setting = engine.get("chat_template")
     if isinstance(setting, str):
-        return _text(Path(setting)) if "{" not in setting else setting
-    if in_file := _text(Path(folder) / "chat_template.jinja"):
-        return in_file
+        is_jinja = "{" in setting
+        return setting if is_jinja else _read_text(Path(setting))
+    if template := _read_text(Path(folder) / "chat_template.jinja"):
+        return template
     # Image processors store it in a separate file.
     config = read_json(Path(folder) / "chat_template.json") or read_json(Path(folder) / "tokenizer_config.json")
     templates = config.get("chat_template") or ""
     if isinstance(templates, list):  # several named templates
-        named = {entry["name"]: entry["template"] for entry in templates}
-        return str(named.get("tool_use", named.get("default", "")))
+        by_name = {entry["name"]: entry["template"] for entry in templates}
+        return str(by_name.get("tool_use", by_name.get("default", "")))
     return str(templates)
 
 
-def _known_parser(engine: Mapping[str, Any], folder: str) -> str | None:
-    return detect_tool_parser(read_chat_template(engine, folder), _text(Path(folder) / "tokenizer.json"))
+def _detect_model_parser(engine: Mapping[str, Any], folder: str) -> str | None:
+    return detect_tool_parser(read_chat_template(engine, folder), _read_text(Path(folder) / "tokenizer.json"))
 
 
-def _text(file: Path) -> str:
+def _read_text(file: Path) -> str:
     return file.read_text(encoding="utf-8", errors="replace") if file.is_file() else ""

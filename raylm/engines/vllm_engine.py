@@ -1,5 +1,6 @@
-"""Loads vLLM's offline engine in this process, and makes the sampling parameters of its requests."""
+"""Loads a vLLM engine in this process, and makes the sampling parameters and LoRA requests for it."""
 
+import dataclasses
 import hashlib
 import importlib.util
 import logging
@@ -19,18 +20,18 @@ from raylm.models.rope import build_rope_overrides
 from raylm.utils.sockets import shorten_for_socket
 
 if TYPE_CHECKING:
-    from vllm import SamplingParams
+    from vllm import LLM, SamplingParams
 
-    from raylm.engines.vllm_types import LoRARequest
+    from raylm.engines.vllm_types import AsyncLLM, LoRARequest
 
 logger = logging.getLogger(__name__)
 
-# Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead.
 RESERVED = {"model": "model", "max_model_len": "max_model_len", "dtype": "dtype", "seed": "seed"}
+"""Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead."""
 
 
 def make_engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, use_gpu: bool) -> dict[str, str]:
-    """Returns the variables that vLLM reads when it is imported. Set them for the worker that loads the engine.
+    """Returns the environment variables that vLLM reads at import. Set them for the worker that loads the engine.
 
     engine: the options under vLLM's names.
     """
@@ -57,31 +58,33 @@ def resolve_cpu_dtype(dtype: str, folder: str) -> str:
     vLLM multiplies 4-bit weights only with 16-bit inputs. With float32, the engine would start and die at the first
     request, so this raises ConfigError.
     """
-    settings = read_config_json(folder).get("quantization_config") or {}
-    is_packed = settings.get("format") == "pack-quantized" or settings.get("quant_method") in ("awq", "gptq")
-    if is_packed and dtype == "float32":
+    quantization = read_config_json(folder).get("quantization_config") or {}
+    is_4bit = quantization.get("format") == "pack-quantized" or quantization.get("quant_method") in ("awq", "gptq")
+    if is_4bit and dtype == "float32":
         raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
     if dtype != "auto":
         return dtype
-    return "bfloat16" if is_packed else "float32"
+    return "bfloat16" if is_4bit else "float32"
 
 
 def check_cpu_kernels(model: str, folder: str) -> None:
-    """Raises ModelError if vLLM cannot multiply the quantized weights of a model on this processor, and warns if it
-    does so badly. model: name for the messages."""
-    settings = read_config_json(folder).get("quantization_config") or {}
-    formats = {settings.get("format"), settings.get("quant_method")}
+    """Raises ModelError if vLLM has no kernel for a quantized model on this CPU, and warns if the kernel is poor.
+
+    model: name for the messages.
+    """
+    quantization = read_config_json(folder).get("quantization_config") or {}
+    formats = {quantization.get("format"), quantization.get("quant_method")}
     if formats & {"pack-quantized", "float-quantized", "awq", "gptq", "fp8"} and cpu_lacks("avx512f"):
         remedy = "Use a GPU, the original model, or a GGUF file (docs/gguf.md)."
-        raise ModelError(model, "needs a processor with AVX-512, which this one lacks.", remedy)
+        raise ModelError(model, "needs a CPU with AVX-512, which this one lacks.", remedy)
     if "int-quantized" in formats and cpu_lacks("vnni"):
-        logger.warning("%s: without VNNI, 8-bit answers are slow and less exact. Use the original model.", model)
+        logger.warning("%s: without VNNI, 8-bit inference is slow and less exact. Use the original model.", model)
 
 
 def cpu_lacks(instructions: str) -> bool:
-    """Returns whether Linux lists the instruction sets of this processor, and none has this text in its name."""
-    processor = Path("/proc/cpuinfo")
-    return processor.is_file() and instructions not in processor.read_text()
+    """Returns whether this CPU has no instruction set with this text in its name. False if that is not known."""
+    cpuinfo = Path("/proc/cpuinfo")
+    return cpuinfo.is_file() and instructions not in cpuinfo.read_text()
 
 
 def check_vllm(model: str) -> None:
@@ -95,26 +98,31 @@ def check_vllm(model: str) -> None:
 
 
 def shorten_socket_paths() -> None:
-    """Gives vLLM a path that is short enough for its ZeroMQ sockets. Call it in the process that starts an engine,
-    because each node has its own TMPDIR. Raises ConfigError if there is no such path."""
+    """Gives vLLM a path that is short enough for its ZeroMQ sockets. Raises ConfigError if there is none.
+
+    Call it in the process that starts an engine, because each node has its own TMPDIR.
+    """
     folder = os.environ.get("VLLM_RPC_BASE_PATH") or tempfile.gettempdir()
     short_folder = shorten_for_socket(folder, socket_name=str(uuid.uuid4()))
     if short_folder != folder:
         os.environ["VLLM_RPC_BASE_PATH"] = short_folder
 
 
-def make_model_options(section: ModelConfig, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns vLLM's arguments with those that make it load the same model as a training with this section `model`.
+def make_model_options(config: ModelConfig, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns vLLM's arguments, extended so that it loads the same model as a training with this configuration.
 
     options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.
     """
     from raylm.models.load import load_model_config
 
-    arguments = {"trust_remote_code": section.trust_remote_code, **options, "revision": section.revision}
-    if section.rope is not None:
+    arguments = {"trust_remote_code": config.trust_remote_code, **options, "revision": config.revision}
+    if config.rope is not None:
         overrides = dict(options.get("hf_overrides") or {})
-        for key, value in build_rope_overrides(load_model_config(section)).items():
-            overrides[key] = {**overrides.get(key, {}), **value} if key == "text_config" else value
+        for key, value in build_rope_overrides(load_model_config(config)).items():
+            if key == "text_config":
+                overrides[key] = {**overrides.get(key, {}), **value}
+            else:
+                overrides[key] = value
         arguments["hf_overrides"] = overrides
     return arguments
 
@@ -128,14 +136,12 @@ def load_engine(
     use_gpu: bool,
     options: Mapping[str, Any] | None = None,
     asynchronous: bool = False,
-) -> Any:
+) -> "LLM | AsyncLLM":
     """Returns a vLLM engine for a hub id or folder: an LLM or, if asynchronous, an AsyncLLM.
 
     options: further arguments under vLLM's names, which override ours. Raises ConfigError for an unknown option, and
     ModelError if vLLM is not installed or cannot load the model.
     """
-    import dataclasses
-
     check_vllm(folder)
     if not use_gpu:
         check_cpu_kernels(folder, folder)
@@ -146,13 +152,13 @@ def load_engine(
 
     from raylm.utils.dtypes import has_native_bf16
 
-    known = [field.name for field in dataclasses.fields(EngineArgs)]
+    known_keys = [field.name for field in dataclasses.fields(EngineArgs)]
     for key in options or {}:
-        if key not in known:
-            raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", suggest_name(key, known))
+        if key not in known_keys:
+            raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", suggest_name(key, known_keys))
     if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu")) or needs_more_than_bf16(folder)):
         dtype = resolve_cpu_dtype(dtype, folder)
-    settings: dict[str, Any] = {
+    engine_args: dict[str, Any] = {
         "model": folder,
         "dtype": dtype,
         "max_model_len": max_model_len,
@@ -162,22 +168,27 @@ def load_engine(
         **(options or {}),
     }
     try:
-        return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**settings)) if asynchronous else LLM(**settings)
+        if asynchronous:
+            return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**engine_args))
+        return LLM(**engine_args)
     except (ValueError, RuntimeError, OSError) as error:
-        raise ModelError(folder, f"vLLM cannot load it: {_reason(error)}") from None
+        raise ModelError(folder, f"vLLM cannot load it: {_extract_reason(error)}") from None
 
 
-def make_sampling_params(config: GenerateConfig, key: str | int = "", stop_token_ids: Sequence[int] = ()) -> Any:
-    """Returns vLLM's parameters for the answer to one row.
+def make_sampling_params(
+    config: GenerateConfig, key: str | int = "", stop_token_ids: Sequence[int] = ()
+) -> "SamplingParams":
+    """Returns the sampling parameters for one row. Raises ConfigError for values that vLLM refuses.
 
-    key: identifies the row. stop_token_ids: further tokens that end an answer. The seed depends only on `config.seed`
-    and the key, so the answer does not depend on the other rows. Raises ConfigError for values that vLLM refuses.
+    key: identifies the row. The seed depends only on it and on `config.seed`, so other rows do not change a completion.
+    stop_token_ids: further tokens that end a completion.
     """
     from vllm import SamplingParams
     from vllm.exceptions import VLLMClientError
     from vllm.sampling_params import RequestOutputKind, StructuredOutputsParams
 
     try:
+        structured_outputs = StructuredOutputsParams(**config.structured_outputs) if config.structured_outputs else None
         return SamplingParams(
             n=config.n,
             max_tokens=config.max_tokens,
@@ -192,13 +203,17 @@ def make_sampling_params(config: GenerateConfig, key: str | int = "", stop_token
             stop_token_ids=list(stop_token_ids) or None,
             logprobs=config.logprobs,
             seed=derive_seed(config.seed, key) if config.temperature > 0 else None,
-            structured_outputs=StructuredOutputsParams(**config.structured_outputs)
-            if config.structured_outputs
-            else None,
+            structured_outputs=structured_outputs,
             output_kind=RequestOutputKind.FINAL_ONLY,
         )
     except (ValueError, VLLMClientError) as error:
-        raise ConfigError("sampling", f"vLLM refuses it: {_reason(error)}") from None
+        raise ConfigError("sampling", f"vLLM refuses it: {_extract_reason(error)}") from None
+
+
+def derive_seed(seed: int, key: str | int) -> int:
+    """Returns a seed in [0, 2**62) for a request. For several completions of one prompt, vLLM counts up from it."""
+    digest = hashlib.blake2b(f"{seed}:{key}".encode(errors="surrogatepass"), digest_size=8).digest()
+    return int.from_bytes(digest, "big") >> 2
 
 
 def make_final_only_params(*, n: int, max_tokens: int | None) -> "SamplingParams":
@@ -234,14 +249,8 @@ def is_cpu_platform() -> bool:
     return current_platform.is_cpu()
 
 
-def _reason(error: BaseException) -> str:
+def _extract_reason(error: BaseException) -> str:
     """Returns the line with the reason. pydantic adds a heading before it and the value after it."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()] or [type(error).__name__]
     line = lines[1] if len(lines) > 1 and "validation error" in lines[0] else lines[0]
     return line.removeprefix("Value error, ").partition(" [type=")[0]
-
-
-def derive_seed(seed: int, key: str | int) -> int:
-    """Returns a seed in [0, 2**62). For several answers to one prompt, vLLM counts up from it."""
-    digest = hashlib.blake2b(f"{seed}:{key}".encode(errors="surrogatepass"), digest_size=8).digest()
-    return int.from_bytes(digest, "big") >> 2

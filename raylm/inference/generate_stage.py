@@ -1,6 +1,6 @@
-"""The Ray Data stage that answers batches of dataset rows. Loads vLLM in the worker.
+"""The Ray Data stage that generates completions for batches of dataset rows. Loads vLLM in the worker.
 
-Several batches run at the same time, each in its own thread. A row that cannot be answered gets an error in the output.
+Several batches run at the same time, each in its own thread. A row that fails gets an error in the output.
 """
 
 import os
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -33,26 +33,46 @@ from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.filesystem import format_path
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+    from vllm import CompletionOutput, RequestOutput
+
 PROMPTS = -1
 """File number of `config.prompts`, which are not in a file."""
 
 
+@dataclass(frozen=True, slots=True)
+class _RowError:
+    """Why a row has no completion. docs/generate.md lists the kinds."""
+
+    kind: str
+    message: str
+
+
 @dataclass(slots=True)
 class _PendingRow:
-    """A row that is being answered. outputs: outputs of the engine, one per turn. error: kind and message."""
+    """A row whose completions are being generated.
+
+    id: its id in the output.
+    seed_key: the value from which its sampling seed is derived.
+    location: its file and line, for messages.
+    source_fields: `file` and `row` in the output.
+    history: the messages before the next assistant turn.
+    outputs: outputs of the engine, one per turn.
+    """
 
     id: str | int
-    key: str | int
-    place: str
-    head: dict[str, Any]
-    question: DatasetPrompt | None = None
+    seed_key: str | int
+    location: str
+    source_fields: dict[str, str | int | None]
+    prompt: DatasetPrompt | None = None
     history: list[Message] = field(default_factory=list)
-    outputs: list[Any] = field(default_factory=list)
-    error: tuple[str, str] | None = None
+    outputs: list["RequestOutput"] = field(default_factory=list)
+    error: _RowError | None = None
 
 
 class GenerateStage:
-    """Loads the engine and the tokenizer, then answers one batch per call, from several threads at once.
+    """Loads the engine and the tokenizer, then processes one batch per call, from several threads at once.
 
     An error that the user can fix is returned as data, in `stopped`, because Ray keeps only the text of an exception in
     a constructor.
@@ -61,7 +81,7 @@ class GenerateStage:
     def __init__(self, config: GenerateConfig, folder: str, files: Sequence[SourceFile], use_gpu: bool) -> None:
         self._error: RaylmError | None = None
         try:
-            lora: dict[str, Any] = {}
+            lora: dict[str, int] = {}
             if config.adapter is not None:
                 rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
                 lora = {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
@@ -77,28 +97,34 @@ class GenerateStage:
                     **config.engine,
                 },
             )
-            self._answerer = BatchGenerator(
+            self._generator = BatchGenerator(
                 EngineLoop(llm.llm_engine, config.adapter), config, load_tokenizer(folder), files
             )
         except RaylmError as error:
             self._error = error
 
     def __call__(self, table: pa.Table) -> pa.Table:
-        return encode_batches(self._answer(batch) for batch in decode_batches(table))
+        return encode_batches(self._generate(batch) for batch in decode_batches(table))
 
-    def _answer(self, batch: dict[str, Any]) -> dict[str, Any]:
+    def _generate(self, batch: dict[str, Any]) -> dict[str, Any]:
         if self._error is None:
             try:
-                return self._answerer.answer(batch)
+                return self._generator.generate(batch)
             except RaylmError as error:
                 self._error = error
         return {"stopped": [type(self._error).__name__, self._error.where, self._error.problem, self._error.remedy]}
 
 
 class BatchGenerator:
-    """Answers batches of rows with an engine that other threads can use too."""
+    """Generates completions for batches of rows, with an engine that other threads can use too."""
 
-    def __init__(self, engine: EngineLoop, config: GenerateConfig, tokenizer: Any, files: Sequence[SourceFile]) -> None:
+    def __init__(
+        self,
+        engine: EngineLoop,
+        config: GenerateConfig,
+        tokenizer: "PreTrainedTokenizerBase",
+        files: Sequence[SourceFile],
+    ) -> None:
         """Raises ConfigError for sampling parameters that vLLM refuses, and DataError or ModelError for templates."""
         self._config = config
         self._files = files
@@ -108,129 +134,135 @@ class BatchGenerator:
         except RequestRefusedError as error:
             where = "structured_outputs" if config.structured_outputs else "sampling"
             raise ConfigError(where, f"vLLM refuses it: {error}") from None
-        names = {get_file_template(config, file) for file in [*([None] if config.prompts else []), *files]}
+        names = collect_templates(config, files)
         self._encoders = {
             name: PromptEncoder(tokenizer, config.model, name, config.chat_template_kwargs) for name in names
         }
         markers = find_reasoning_markers(sorted(names - {PLAIN}), tokenizer, config.model, config.chat_template_kwargs)
-        self._completions = CompletionReader(tokenizer, markers)
-        self._readers = {number: build_prompt_parser(config, file) for number, file in enumerate(files)}
-        self._readers[PROMPTS] = build_prompt_parser(config, None)
-        self._encoding = threading.Lock()
+        self._completion_reader = CompletionReader(tokenizer, markers)
+        self._parsers = {number: build_prompt_parser(config, file) for number, file in enumerate(files)}
+        self._parsers[PROMPTS] = build_prompt_parser(config, None)
+        self._tokenizer_lock = threading.Lock()
 
-    def answer(self, batch: dict[str, Any]) -> dict[str, Any]:
-        """Answers a batch of `raylm.inference.batches`. Raises ModelError if the engine has stopped.
+    def generate(self, batch: dict[str, Any]) -> dict[str, Any]:
+        """Generates the completions for a batch of `raylm.inference.batches`. Raises ModelError if the engine has
+        stopped.
 
         Returns the batch with `rows` as they are written to the output, and with these keys:
 
         - stop: the position after its last row
         - failed: kind of error -> number of rows
-        - fault: place and problem of the first failed row, or None
-        - cut_at: maximum length of prompt and answer if it has ended an answer before `max_tokens`, else None
-        - answers, prompt_tokens, tokens: sums over the rows
-        - seconds: time from the first request to the last answer
+        - fault: location and problem of the first failed row, or None
+        - cut_at: maximum length of prompt and completion if it has ended a completion before `max_tokens`, else None
+        - completions, prompt_tokens, tokens: sums over the rows
+        - seconds: time from the first request to the last completion
         """
         file = batch["file"]
         start = batch["start"]
-        began = time.monotonic()
-        rows = [self._read(file, start + at, RawRow(*raw)) for at, raw in enumerate(batch["rows"])]
+        start_time = time.monotonic()
+        rows = [self._parse_row(file, start + offset, RawRow(*raw)) for offset, raw in enumerate(batch["rows"])]
         waiting = [row for row in rows if row.error is None]
         while waiting:
-            asked = [(row, self._ask(row, file)) for row in waiting]
-            waiting = [row for row, future in asked if self._take(row, future)]
-        faults = [(row.place, row.error[1]) for row in rows if row.error]
+            requests = [(row, self._submit(row, file)) for row in waiting]
+            waiting = [row for row, future in requests if self._collect(row, future)]
+        faults = [(row.location, row.error.message) for row in rows if row.error]
         outputs = [output for row in rows for output in row.outputs]
-        cut = [len(one.token_ids) for output in outputs for one in output.outputs if one.finish_reason == "length"]
+        completions = [completion for output in outputs for completion in output.outputs]
+        is_cut_by_model_length = any(
+            completion.finish_reason == "length" and len(completion.token_ids) < self._config.max_tokens
+            for completion in completions
+        )
         return {
             **batch,
             "stop": start + len(rows),
-            "rows": [self._line(row) for row in rows],
-            "failed": Counter(row.error[0] for row in rows if row.error),
+            "rows": [self._format_row(row) for row in rows],
+            "failed": Counter(row.error.kind for row in rows if row.error),
             "fault": faults[0] if faults else None,
-            "cut_at": self._engine.max_model_len if cut and min(cut) < self._config.max_tokens else None,
+            "cut_at": self._engine.max_model_len if is_cut_by_model_length else None,
             "completions": sum(len(output.outputs) for row in rows if not row.error for output in row.outputs),
             "prompt_tokens": sum(len(output.prompt_token_ids) for output in outputs),
-            "tokens": sum(len(one.token_ids) for output in outputs for one in output.outputs),
-            "seconds": time.monotonic() - began,
+            "tokens": sum(len(completion.token_ids) for completion in completions),
+            "seconds": time.monotonic() - start_time,
         }
 
-    def _read(self, file: int, place: int, raw: RawRow) -> _PendingRow:
+    def _parse_row(self, file: int, position: int, raw: RawRow) -> _PendingRow:
         if file == PROMPTS:
-            row = _PendingRow(place, place, f"prompt {place}", {})
+            row = _PendingRow(id=position, seed_key=position, location=f"prompt {position}", source_fields={})
         else:
             path = format_path(self._files[file].path)
-            name, number = (path, raw.index) if raw.index >= 0 else (path, None)
+            number = raw.index if raw.index >= 0 else None
             row = _PendingRow(
-                f"{path}:{raw.index}" if raw.index >= 0 else path,
-                f"{file}:{Path(path).name}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
-                format_position(self._files[file].path, raw.index, raw.line),
-                {"file": name, "row": number},
+                id=path if number is None else f"{path}:{number}",
+                seed_key=f"{file}:{Path(path).name}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
+                location=format_position(self._files[file].path, raw.index, raw.line),
+                source_fields={"file": path, "row": number},
             )
         if raw.text is None:
-            row.error = "malformed", raw.problem
+            row.error = _RowError("malformed", raw.problem)
             return row
-        reader = self._readers[file]
+        parser = self._parsers[file]
         try:
-            loaded = reader.load(raw.text)
+            loaded = parser.load(raw.text)
             id_in_row = get_row_id(loaded)
             if id_in_row is not None:
-                row.id = row.key = id_in_row
-            row.question = reader.build_prompt(loaded, raw.format)
+                row.id = id_in_row
+                row.seed_key = id_in_row
+            row.prompt = parser.build_prompt(loaded, raw.format)
         except Exception as error:
-            row.error = "malformed", str(as_row_problem(error))
+            row.error = _RowError("malformed", str(as_row_problem(error)))
             return row
-        row.history = (
-            list(row.question.messages[: row.question.completion_positions[0]])
-            if row.question.completion_positions
-            else []
-        )
+        if row.prompt.completion_positions:
+            row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row
 
-    def _ask(self, row: _PendingRow, file: int) -> "Future[Any] | None":
-        """Requests the next answer of a row. If that is not possible, sets the row's error and returns None."""
-        assert row.question is not None
-        encoder = self._encoders[get_file_template(self._config, None if file == PROMPTS else self._files[file])]
+    def _submit(self, row: _PendingRow, file: int) -> "Future[RequestOutput] | None":
+        """Submits the request for the next completion of a row. If that is not possible, sets the row's error and
+        returns None."""
+        prompt = row.prompt
+        assert prompt is not None
+        source_file = None if file == PROMPTS else self._files[file]
+        encoder = self._encoders[get_file_template(self._config, source_file)]
         try:
-            with self._encoding:
-                if row.question.text is not None:
-                    ids = encoder.encode_text(row.question.text)
+            with self._tokenizer_lock:
+                if prompt.text is not None:
+                    ids = encoder.encode_text(prompt.text)
                 else:
-                    question = row.question
                     ids = encoder.encode_conversation(
                         {
                             "messages": row.history,
-                            "tools": list(question.tools),
-                            "chat_template_kwargs": question.chat_template_kwargs,
+                            "tools": list(prompt.tools),
+                            "chat_template_kwargs": prompt.chat_template_kwargs,
                         }
                     )
-            images = load_message_images(row.history, "" if file == PROMPTS else self._files[file].path)
+            images = load_message_images(row.history, source_file.path if source_file else "")
         except RowProblem as problem:
-            row.error = "template", str(problem)
+            row.error = _RowError("template", str(problem))
             return None
         except RaylmError:
             raise
         except Exception as error:  # a template is a program, and can raise any error for a row
-            row.error = "template", f"its template fails: {type(error).__name__}: {first_line(error)}"
+            row.error = _RowError("template", f"its template fails: {type(error).__name__}: {first_line(error)}")
             return None
         limit = self._engine.max_model_len
         if len(ids) >= limit:
-            row.error = "too_long", f"the prompt of {len(ids)} tokens leaves none for an answer: max_model_len={limit}."
+            message = f"the prompt of {len(ids)} tokens leaves none for a completion: max_model_len={limit}."
+            row.error = _RowError("too_long", message)
             return None
         if not ids:
-            row.error = "malformed", "the prompt is empty."
+            row.error = _RowError("malformed", "the prompt is empty.")
             return None
         # The first turn gets the same seed as without further turns.
-        key = f"{row.key}#{len(row.outputs)}" if row.outputs else row.key
-        return self._engine.ask(ids, make_sampling_params(self._config, key, encoder.stop_token_ids), images)
+        key = f"{row.seed_key}#{len(row.outputs)}" if row.outputs else row.seed_key
+        return self._engine.submit(ids, make_sampling_params(self._config, key, encoder.stop_token_ids), images)
 
-    def _take(self, row: _PendingRow, future: "Future[Any] | None") -> bool:
-        """Waits for an answer. Returns True if the row needs another one."""
+    def _collect(self, row: _PendingRow, future: "Future[RequestOutput] | None") -> bool:
+        """Waits for a completion and adds it to the row. Returns True if the row needs another one."""
         if future is None:
             return False
         try:
             output = future.result()
         except RequestRefusedError as error:
-            row.error = "refused", f"vLLM refuses it: {error}"
+            row.error = _RowError("refused", f"vLLM refuses it: {error}")
             return False
         except Exception as error:
             _exit_if_broken(self._engine)
@@ -240,85 +272,102 @@ class BatchGenerator:
                 "Run the same command again to resume.",
             ) from None
         row.outputs.append(output)
-        question = row.question
-        assert question is not None
-        if len(row.outputs) >= len(question.completion_positions):
+        prompt = row.prompt
+        assert prompt is not None
+        if len(row.outputs) >= len(prompt.completion_positions):
             return False
-        done = question.completion_positions[len(row.outputs) - 1]
-        following = question.completion_positions[len(row.outputs)]
-        row.history.append({"role": "assistant", "content": self._completion(output, output.outputs[0]).answer})
-        row.history += question.messages[done + 1 : following]
+        position = prompt.completion_positions[len(row.outputs) - 1]
+        next_position = prompt.completion_positions[len(row.outputs)]
+        row.history.append({"role": "assistant", "content": self._parse_completion(output, output.outputs[0]).answer})
+        row.history += prompt.messages[position + 1 : next_position]
         return True
 
-    def _line(self, row: _PendingRow) -> dict[str, Any]:
-        question = row.question
-        line: dict[str, Any] = {"id": row.id, **row.head}
-        if question is not None:
+    def _format_row(self, row: _PendingRow) -> dict[str, Any]:
+        """Returns a finished row as it is written to the output."""
+        prompt = row.prompt
+        line: dict[str, Any] = {"id": row.id, **row.source_fields}
+        if prompt is not None:
             messages = [as_content_parts(message) for message in row.history]
-            line |= {"prompt": question.text} if question.text is not None else {"messages": messages}
-            if question.tools:
-                line["tools"] = list(question.tools)
-            if question.reference is not None:
-                line["reference"] = question.reference
+            if prompt.text is not None:
+                line["prompt"] = prompt.text
+            else:
+                line["messages"] = messages
+            if prompt.tools:
+                line["tools"] = list(prompt.tools)
+            if prompt.reference is not None:
+                line["reference"] = prompt.reference
         if row.error:
-            line |= {"completion": None, "error": row.error[1], "error_kind": row.error[0]}
+            line |= {"completion": None, "error": row.error.message, "error_kind": row.error.kind}
         elif self._config.n == 1:
-            line |= self._answer(row.outputs[-1], row.outputs[-1].outputs[0])
+            line |= self._format_completion(row.outputs[-1], row.outputs[-1].outputs[0])
             line["prompt_tokens"] = len(row.outputs[-1].prompt_token_ids)
         else:
-            line["completions"] = [self._answer(row.outputs[-1], one) for one in row.outputs[-1].outputs]
+            line["completions"] = [
+                self._format_completion(row.outputs[-1], output) for output in row.outputs[-1].outputs
+            ]
             line["prompt_tokens"] = len(row.outputs[-1].prompt_token_ids)
         if self._config.turns == "all" and row.outputs:
             line["turns"] = [
-                {**self._answer(output, output.outputs[0]), "prompt_tokens": len(output.prompt_token_ids)}
+                {**self._format_completion(output, output.outputs[0]), "prompt_tokens": len(output.prompt_token_ids)}
                 for output in row.outputs
             ]
         return line
 
-    def _completion(self, request: Any, output: Any) -> ParsedCompletion:
-        """request, output: vLLM's RequestOutput, and one of its CompletionOutputs."""
+    def _parse_completion(self, request: "RequestOutput", output: "CompletionOutput") -> ParsedCompletion:
+        """Splits one completion of a request into thinking and final answer."""
         # A required structure starts with the first token, even if the prompt opens thinking.
         prompt_ids = [] if self._config.structured_outputs else request.prompt_token_ids
-        with self._encoding:
-            return self._completions.read_output(prompt_ids, output)
+        with self._tokenizer_lock:
+            return self._completion_reader.read_output(prompt_ids, output)
 
-    def _answer(self, request: Any, output: Any) -> dict[str, Any]:
-        answer: dict[str, Any] = {
-            **build_completion_fields(output.text, self._completion(request, output)),
+    def _format_completion(self, request: "RequestOutput", output: "CompletionOutput") -> dict[str, Any]:
+        fields: dict[str, Any] = {
+            **build_completion_fields(output.text, self._parse_completion(request, output)),
             "finish_reason": output.finish_reason,
             "completion_tokens": len(output.token_ids),
         }
         if self._config.token_ids:
-            answer["token_ids"] = list(output.token_ids)
+            fields["token_ids"] = list(output.token_ids)
         if output.logprobs is not None:
-            answer["logprobs"] = [
-                self._logprob(token, likely) for token, likely in zip(output.token_ids, output.logprobs, strict=True)
+            fields["logprobs"] = [
+                self._format_logprobs(token, candidates)
+                for token, candidates in zip(output.token_ids, output.logprobs, strict=True)
             ]
-        return answer
+        return fields
 
-    def _logprob(self, token: int, likely: dict[int, Any]) -> dict[str, Any]:
-        top = sorted(
-            (
-                place
-                for place in likely.values()
-                if place.rank is not None and place.rank <= (self._config.logprobs or 0)
-            ),
-            key=lambda place: place.rank,
-        )
+    def _format_logprobs(self, token: int, candidates: dict[int, Any]) -> dict[str, Any]:
+        """Returns the log-probability of a token and of the top tokens. candidates: token id -> vLLM's Logprob."""
+        max_rank = self._config.logprobs or 0
+        top = [
+            candidate for candidate in candidates.values() if candidate.rank is not None and candidate.rank <= max_rank
+        ]
+        top.sort(key=lambda candidate: candidate.rank)
         return {
-            "token": likely[token].decoded_token,
-            "logprob": _finite(likely[token].logprob),
-            "top": [{"token": place.decoded_token, "logprob": _finite(place.logprob)} for place in top],
+            "token": candidates[token].decoded_token,
+            "logprob": _clamp_logprob(candidates[token].logprob),
+            "top": [
+                {"token": candidate.decoded_token, "logprob": _clamp_logprob(candidate.logprob)} for candidate in top
+            ],
         }
+
+
+def collect_templates(config: GenerateConfig, files: Sequence[SourceFile]) -> set[str]:
+    """Returns the templates of all files and of `config.prompts`."""
+    templates = {get_file_template(config, file) for file in files}
+    if config.prompts:
+        templates.add(config.template)
+    return templates
 
 
 def get_file_template(config: GenerateConfig, file: SourceFile | None) -> str:
     """Returns the template of a file, or of `config.prompts` if `file` is None."""
-    return (file.template if file else None) or config.template
+    if file and file.template:
+        return file.template
+    return config.template
 
 
 def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> PromptParser:
-    """Returns the reader for the rows of a file, or of `config.prompts` if `file` is None."""
+    """Returns the parser for the rows of a file, or of `config.prompts` if `file` is None."""
     return PromptParser(
         format=file.format if file else "text",
         columns=file.columns if file else {},
@@ -331,7 +380,7 @@ def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> Prom
     )
 
 
-def _finite(logprob: float) -> float:
+def _clamp_logprob(logprob: float) -> float:
     """Replaces minus infinity, which JSON does not support, with the limit that vLLM's server uses.
 
     Tokens that a structure excludes have this log-probability.

@@ -1,15 +1,19 @@
 """Servers: vLLM's engine and OpenAI routes in each replica, behind HAProxy or Serve's Python proxy.
 
 `build_app` and `ServeArgs` are for `serve run`, `serve deploy` and Serve YAML. `raylm serve` and `raylm deploy` are in
-server.py and deploy.py.
+server.py and deploy.py. Each makes a plan (plan.py) and a Serve application from it (application.py).
+middleware/__init__.py describes the way of a request.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.config.serving import ServeArgs as ServeArgs
 
+if TYPE_CHECKING:
+    from ray.serve import Application
 
-def build_app(args: ServeArgs) -> Any:
+
+def build_app(args: ServeArgs) -> "Application":
     """Returns the application for Serve, from the arguments of a Serve YAML file or `serve run`. Raises RaylmError."""
     from raylm.serving.application import build_application, plan_for_serve
 

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
@@ -10,10 +10,23 @@ from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server, warn_if_open
 from raylm.utils.ray_internals import set_deployment_options
 
+if TYPE_CHECKING:
+    from ray.serve import Application, Deployment
+
 GATEWAY_DEPLOYMENT = "gateway"
 
 DeploymentOptions = Mapping[str, Mapping[str, Any]]
 """Name of a deployment -> arguments of Serve's `Deployment.options`."""
+
+_COMMON_OPTIONS: dict[str, Any] = {
+    # The engine queues and batches requests itself, so Serve must not hold them back.
+    "max_ongoing_requests": 100_000,
+    # An upgrade starts new replicas, at least one, and waits for them before it stops as many old ones.
+    "max_surge_percent": 25,
+    "graceful_shutdown_wait_loop_s": 0.5,
+    "health_check_period_s": 2,  # Serve replaces a replica at the third failure in a row
+    "logging_config": {"enable_access_log": False},
+}
 
 
 def plan_for_serve(args: ServeArgs) -> ServePlan:
@@ -23,122 +36,118 @@ def plan_for_serve(args: ServeArgs) -> ServePlan:
     the head node runs, and an autoscaler starts nodes for the replicas.
     """
     plan = plan_server(ServeConfig.model_validate(args.model_dump(exclude_unset=True)), may_grow=True)
-    warn_if_open(plan.guard, "http_options.host")  # which is not known here
+    warn_if_open(plan.admission, "http_options.host")  # which is not known here
     return plan
 
 
 def build_application(
     plan: ServePlan, removed: Sequence[PlannedModel] = (), options: DeploymentOptions | None = None
-) -> Any:
+) -> "Application":
     """Returns one deployment that clients reach directly, or a gateway with one deployment for each model behind it.
 
-    removed: models of the running application that the plan no longer has. They keep running, but no name leads to
-    them. options: those of running deployments that must not restart; they replace the plan's. Each deployment gets the
-    plan, so that `raylm deploy` can ask what runs (running_plan.py).
+    Each deployment gets the plan, so that `raylm deploy` can ask what runs (running_plan.py).
+
+    removed: models of the running application that the plan no longer has. They keep running, but get no new requests.
+    options: those of running deployments that must not restart. They replace the plan's.
     """
     from ray import serve
 
-    def bind(deployment: Any, *arguments: Any, plan: ServePlan) -> Any:
-        return set_deployment_options(deployment, **(options or {}).get(deployment.name, {})).bind(
-            *arguments, plan=plan
-        )
+    running_options = options or {}
+
+    def keep_running_options(deployment: "Deployment") -> "Deployment":
+        return set_deployment_options(deployment, **running_options.get(deployment.name, {}))
 
     if not plan.has_gateway:
         from raylm.serving.replica import Replica
 
         [model] = plan.models
-        return bind(_deployment(serve.ingress()(Replica), model), model.args, plan.guard, model.adapters, plan=plan)
+        deployment = keep_running_options(_make_model_deployment(serve.ingress()(Replica), model))
+        return deployment.bind(model.args, plan.admission, model.adapters, plan=plan)
 
     from raylm.serving.gateway.forward import EngineReplica
     from raylm.serving.gateway.ingress import EngineRoute, Gateway
 
     running = [*plan.models, *removed]
-    with_removed = plan.model_copy(update={"models": tuple(running)})
-    engines = {
-        model.deployment: bind(_deployment(EngineReplica, model), model.args, model.adapters, plan=with_removed)
-        for model in running
-    }
+    plan_with_removed = plan.model_copy(update={"models": tuple(running)})
+    engines = {}
+    for model in running:
+        deployment = keep_running_options(_make_model_deployment(EngineReplica, model))
+        engines[model.deployment] = deployment.bind(model.args, model.adapters, plan=plan_with_removed)
     routes = [
         EngineRoute(
             model.deployment,
             model.names,
-            may_sleep=model.args.min_replicas == 0,
-            records=model.args.record is not None,
+            scales_to_zero=model.args.min_replicas == 0,
+            is_recorded=model.args.record is not None,
         )
         for model in plan.models
     ]
-    cors = _cors([model.args.engine for model in plan.models])
+    cors = _make_cors_options([model.args.engine for model in plan.models])
     gateway = serve.deployment(
         serve.ingress()(Gateway),
         name=GATEWAY_DEPLOYMENT,
         ray_actor_options={"num_cpus": 0},
         graceful_shutdown_timeout_s=max(model.args.graceful_shutdown_timeout_s for model in running),
-        **_COMMON,
+        **_COMMON_OPTIONS,
     )
-    version = compute_version(routes, plan.guard, cors, sorted(engines))
-    return bind(set_deployment_options(gateway, version=version), routes, engines, plan.guard, cors, plan=plan)
+    version = compute_version(routes, plan.admission, cors, sorted(engines))
+    gateway = keep_running_options(set_deployment_options(gateway, version=version))
+    return gateway.bind(routes, engines, plan.admission, cors, plan=plan)
 
 
-def _cors(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Returns the arguments of the gateway's CORSMiddleware, which answers preflight requests.
+def _make_cors_options(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Returns the arguments of the gateway's CORSMiddleware, which responds to preflight requests.
 
     A preflight names no model, so the gateway allows what the engine arguments of any model allow.
     """
     enabled = [engine for engine in engines if engine.get("allowed_origins")]
     arguments: dict[str, Any] = {"allow_credentials": any(engine.get("allow_credentials") for engine in enabled)}
     for kind in ("origins", "methods", "headers"):
-        values = [engine.get(f"allowed_{kind}", "*") for engine in enabled]
-        arguments[f"allow_{kind}"] = sorted(
-            {one for each in values for one in ([each] if isinstance(each, str) else each)}
-        )
+        allowed = set()
+        for engine in enabled:
+            value = engine.get(f"allowed_{kind}", "*")
+            if isinstance(value, str):
+                allowed.add(value)
+            else:
+                allowed.update(value)
+        arguments[f"allow_{kind}"] = sorted(allowed)
     return arguments
 
 
-def _deployment(replica: type, model: PlannedModel) -> Any:
+def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deployment":
     """Returns the Serve deployment of a model."""
     from ray import serve
 
     args = model.args
-    gpus = model.num_gpus
+    num_gpus = model.num_gpus
     options: dict[str, Any] = {"num_replicas": args.num_replicas}
     if args.is_autoscaled:
         scaling = {key: getattr(args, key) for key in ("min_replicas", "max_replicas", "downscale_delay_s")}
         scaling["target_ongoing_requests"] = args.target_ongoing_requests
         # One replica starts even if the minimum is 0, so that a model that does not load fails at deployment.
         options = {"autoscaling_config": {**scaling, "initial_replicas": max(args.min_replicas, 1)}}
-    if gpus and spans_nodes(args.engine):
+    if num_gpus and spans_nodes(args.engine):
         # The engine's ranks are actors with one GPU each: the first on the replica's node, the others on as few nodes
         # as possible.
-        ranks = [{"GPU": 1}] * (count_engine_gpus(args.engine) - 1)
-        options["placement_group_bundles"] = [{"CPU": args.num_cpus, "GPU": 1}, *ranks]
+        other_ranks = [{"GPU": 1}] * (count_engine_gpus(args.engine) - 1)
+        options["placement_group_bundles"] = [{"CPU": args.num_cpus, "GPU": 1}, *other_ranks]
         options["placement_group_strategy"] = "PACK"
-        gpus = 0
+        num_gpus = 0
     environment = make_replica_environment(args, on_cpu=model.num_gpus == 0, alone=model.is_alone)
     deployment = serve.deployment(
-        replica,
+        replica_class,
         name=model.deployment,
         ray_actor_options={
             "num_cpus": args.num_cpus,
-            "num_gpus": gpus,
+            "num_gpus": num_gpus,
             "runtime_env": {"env_vars": environment},
         },
         max_constructor_retry_count=1,  # an engine that fails once fails again: report the reason instead
         graceful_shutdown_timeout_s=args.graceful_shutdown_timeout_s,
         **options,
-        **_COMMON,
+        **_COMMON_OPTIONS,
     )
     return set_deployment_options(deployment, version=model.version)
-
-
-_COMMON: dict[str, Any] = {
-    # The engine queues and batches requests itself, so Serve must not hold them back.
-    "max_ongoing_requests": 100_000,
-    # An upgrade starts new replicas, at least one, and waits for them before it stops as many old ones.
-    "max_surge_percent": 25,
-    "graceful_shutdown_wait_loop_s": 0.5,
-    "health_check_period_s": 2,  # Serve replaces a replica at the third failure in a row
-    "logging_config": {"enable_access_log": False},
-}
 
 
 def make_replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = True) -> dict[str, str]:
@@ -151,14 +160,16 @@ def make_replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = Tru
     environment = {
         "VLLM_NO_USAGE_STATS": "1",
         "DO_NOT_TRACK": "1",
-        "VLLM_MAX_N_SEQUENCES": "128",  # answers to one prompt, as in OpenAI's API; vLLM's default is 16384
+        "VLLM_MAX_N_SEQUENCES": "128",  # completions of one prompt, as in OpenAI's API; vLLM's default is 16384
         "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0",  # an allowed host could redirect to any other
     }
     if on_cpu:
-        threads = (os.cpu_count() or 1) if alone and args.max_replicas == 1 else args.num_cpus
+        num_threads = args.num_cpus
+        if alone and args.max_replicas == 1:
+            num_threads = os.cpu_count() or 1
         environment |= {
             "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # AsyncLLM still starts its engine process; the worker runs in it
-            "OMP_NUM_THREADS": str(threads),
+            "OMP_NUM_THREADS": str(num_threads),
             **make_cpu_environment(args.engine),
         }
     return environment

@@ -45,10 +45,10 @@ _PURPOSES = {
 
 
 def check_quantization(model: str, folder: str, *, use_gpu: bool) -> None:
-    """Logs what the type of a quantized model is good for. Raises ModelError if this processor cannot run it."""
-    form = (read_config_json(folder).get("quantization_config") or {}).get("format")
-    if form in _PURPOSES:
-        logger.info("%s: %s", model, _PURPOSES[form])
+    """Logs what the format of a quantized model is good for. Raises ModelError if this CPU cannot run it."""
+    quantization_format = (read_config_json(folder).get("quantization_config") or {}).get("format")
+    if quantization_format in _PURPOSES:
+        logger.info("%s: %s", model, _PURPOSES[quantization_format])
     if not use_gpu:
         check_cpu_kernels(model, folder)
 
@@ -61,7 +61,7 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
     """
     if lacks_chat_template(folder, args.engine):
         logger.warning(
-            "%s: the tokenizer has no chat template, so /v1/chat/completions answers 400. /v1/completions works. "
+            "%s: the tokenizer has no chat template, so /v1/chat/completions responds with 400. /v1/completions works. "
             "To chat, set engine.chat_template to a Jinja file.",
             args.model,
         )
@@ -81,20 +81,22 @@ def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Map
 
     models: each with the number of GPUs of one replica. nodes: resources of each node.
     """
-    for kind in ("CPU", "GPU"):
-        sizes = [(args, float(args.num_cpus) if kind == "CPU" else num_gpus) for args, num_gpus in models]
-        needed = sum(max(args.min_replicas, 1) * size for args, size in sizes)
-        sizes_of_nodes = [node.get(kind, 0) for node in nodes]
-        total = sum(sizes_of_nodes)
-        largest = max(sizes_of_nodes)
+    for resource in ("CPU", "GPU"):
+        demands = [(args, float(args.num_cpus) if resource == "CPU" else num_gpus) for args, num_gpus in models]
+        needed = sum(max(args.min_replicas, 1) * demand for args, demand in demands)
+        node_capacities = [node.get(resource, 0) for node in nodes]
+        total = sum(node_capacities)
+        largest = max(node_capacities)
         if needed > total:
-            problem = f"the replicas need {format_count(needed, kind)}, but the cluster has {total:g}."
-            raise ClusterError("num_replicas", problem, f"Use fewer replicas, or set num_{kind.lower()}s.")
-        for args, size in sizes:
-            if size > largest and not (kind == "GPU" and spans_nodes(args.engine)):
-                problem = f"a replica needs {format_count(size, kind)}, but no node has more than {largest:g}."
+            problem = f"the replicas need {format_count(needed, resource)}, but the cluster has {total:g}."
+            raise ClusterError("num_replicas", problem, f"Use fewer replicas, or set num_{resource.lower()}s.")
+        for args, demand in demands:
+            if demand > largest and not (resource == "GPU" and spans_nodes(args.engine)):
+                problem = f"a replica needs {format_count(demand, resource)}, but no node has more than {largest:g}."
                 remedy = "Set engine.distributed_executor_backend=ray, which spreads the engine's ranks over nodes."
-                raise ClusterError(f"num_{kind.lower()}s", problem, remedy if kind == "GPU" else "Lower it.")
+                if resource == "CPU":
+                    remedy = "Lower it."
+                raise ClusterError(f"num_{resource.lower()}s", problem, remedy)
 
 
 def check_tls(cert_file: str, key_file: str) -> None:
@@ -114,10 +116,10 @@ def check_tls(cert_file: str, key_file: str) -> None:
 def check_port(host: str, port: int) -> None:
     """Raises ServingError if no process can listen on host:port."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket.socket(family, socket.SOCK_STREAM) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((host, port))
+            listener.bind((host, port))
         except OSError as error:
             problem = f"cannot listen on this address: {error.strerror}."
             raise ServingError(f"{host}:{port}", problem, "Set another port or host.") from None

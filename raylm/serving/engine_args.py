@@ -4,6 +4,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.engines.speculative import make_speculation_options
@@ -12,7 +14,6 @@ from raylm.engines.vllm_engine import resolve_cpu_dtype
 from raylm.models.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.serving.lora.checks import make_lora_options
 
-# Arguments that users cannot set in `engine`, and the options that set them instead.
 RESERVED = {
     "model": "model",
     "served_model_name": "name",
@@ -24,7 +25,7 @@ RESERVED = {
     "ssl_certfile": "tls_cert_file",
     "ssl_keyfile": "tls_key_file",
 }
-
+"""Arguments that users cannot set in `engine`, and the options that set them instead."""
 JSON_LISTS = ("allowed_origins", "allowed_methods", "allowed_headers")
 """Arguments for which vLLM's parser expects a list as one JSON string."""
 NO_DOMAIN = "none (the server's engine.allowed_media_domains is not set)"
@@ -33,8 +34,7 @@ vLLM's error message shows the list."""
 
 
 def is_pooling(args: ModelArgs) -> bool:
-    """Returns whether the engine computes embeddings or scores instead of text, by its settings or the model's
-    files."""
+    """Returns whether the engine computes embeddings or scores instead of text, by its settings or the model."""
     if args.engine.get("runner", "auto") != "auto":
         return bool(args.engine["runner"] == "pooling")
     return is_embedding_model(args.model) or has_score_head(read_config_json(args.model).get("architectures"))
@@ -48,11 +48,14 @@ def get_served_name(args: ModelArgs) -> str:
 def build_vllm_argv(
     args: ModelArgs, folder: str, *, on_cpu: bool, native_bf16: bool, tokenizer: str | None = None
 ) -> list[str]:
-    """Returns arguments for vLLM's `make_arg_parser`. Values in `engine` override our defaults.
+    """Returns the command-line arguments of `vllm serve`. Values in `engine` override our defaults.
 
-    folder: the model's path as returned by `as_folder`. on_cpu, native_bf16: properties of the replica's machine.
-    tokenizer: folder of the tokenizer, if it is not `folder`. Raises ModelError if the draft of `speculation` does not
-    fit the model, and ConfigError if `engine` sets an argument that speculation needs.
+    Raises ModelError if the draft of `speculation` does not fit the model, and ConfigError if `engine` sets an argument
+    that speculation needs.
+
+    folder: the model's path as returned by `resolve_model_folder`.
+    on_cpu, native_bf16: properties of the replica's machine.
+    tokenizer: folder of the tokenizer, if it is not `folder`.
     """
     names = [get_served_name(args), *args.aliases]
     settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": args.dtype}
@@ -69,10 +72,10 @@ def build_vllm_argv(
     settings |= make_lora_options(args, on_cpu=on_cpu)  # its worker extension includes that of speculation
     settings |= make_tool_options(args.tool_call_parser, args.engine, tokenizer or folder) | args.engine
     settings["allowed_media_domains"] = settings.get("allowed_media_domains") or [NO_DOMAIN]
-    return [word for key, value in settings.items() for word in _words(key, value)]
+    return [word for key, value in settings.items() for word in _format_argument(key, value)]
 
 
-def _words(key: str, value: Any) -> list[str]:
+def _format_argument(key: str, value: JsonValue | tuple[JsonValue, ...]) -> list[str]:
     """Converts one argument to words of the command line. A value of None omits the argument."""
     flag = f"--{key.replace('_', '-')}"
     if value is None:
@@ -82,7 +85,7 @@ def _words(key: str, value: Any) -> list[str]:
     if isinstance(value, Mapping):
         return [flag, json.dumps(dict(value))]
     if key in JSON_LISTS:
-        return [flag, json.dumps([value] if isinstance(value, str) else list(value))]
+        return [flag, json.dumps(value if isinstance(value, list | tuple) else [value])]
     if isinstance(value, list | tuple):
         return [flag, *map(str, value)]
     return [flag, str(value)]

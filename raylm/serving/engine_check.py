@@ -10,7 +10,7 @@ import logging
 import uuid
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import SHORT_NAMES
@@ -22,56 +22,55 @@ from raylm.models.export.comparison import SAME_ROUNDINGS, Comparison, compare_w
 from raylm.models.export.probe import PROBE_FILE, Probe, digest_template, read_probe
 from raylm.models.folder import resolve_model_folder
 
+if TYPE_CHECKING:
+    from raylm.engines.vllm_types import AsyncLLM, LoRARequest
+
 logger = logging.getLogger("ray.serve")  # the replica's log
 
-_TURN_OFF = "To serve it without this check, set verify=false."
+_SKIP_HINT = "To serve it without this check, set verify=false."
 _CHANGING_OPTIONS = ("quantization", "kv_cache_dtype", "hf_overrides", "logprobs_mode")
 """Options in `engine` that change the log-probabilities of the right files."""
 
 
 class EngineCheck:
-    """Compares an engine with verify.json files. Each method logs its result, or why it has skipped the check.
+    """Compares an engine with verify.json files. Each method logs its result, or why it has skipped the check."""
 
-    engine: an AsyncLLM.
-    """
-
-    def __init__(self, engine: Any, args: ModelArgs) -> None:
+    def __init__(self, engine: "AsyncLLM", args: ModelArgs) -> None:
         self._engine = engine
         self._args = args
         self._base_log_probs: dict[str, list[float]] = {}
-        """By prompts, which the adapters of a model have in common."""
+        """Cache of the base model's log-probabilities by the prompts, which all adapters of a model have in common."""
 
     async def check_model(self, probe: Probe | None) -> None:
         """Raises ModelError if the engine has other weights than the model of the probe."""
-        if probe := await self._usable(probe, self._args.model):
+        if probe := await self._prepare_probe(probe, self._args.model):
             remedy = f"If files of the folder were replaced or changed, restore them or delete its {PROBE_FILE}."
             comparison = await self._compare(probe, probe.written)
             self._report(self._args.model, probe, comparison, "the engine has other weights", remedy)
 
     async def check_base(self, name: str, probe: Probe | None) -> None:
         """Raises ModelError if an adapter was trained on another model. Does not load the adapter."""
-        if probe := await self._usable(probe, f"adapter {name}"):
+        if probe := await self._prepare_probe(probe, f"adapter {name}"):
             remedy = "Serve the model that it was trained on, or remove the adapter."
             comparison = await self._compare(probe, probe.base)
             problem = f"was trained on another model than {self._args.model}"
             self._report(f"adapter {name}", probe, comparison, problem, remedy, is_adapter=True)
 
-    async def check_adapter(self, name: str, request: Any) -> None:
-        """Raises ModelError if a loaded adapter gives other log-probabilities than its files. request: its
-        LoRARequest."""
-        probe = read_probe(Path(request.lora_path))
+    async def check_adapter(self, name: str, lora_request: "LoRARequest") -> None:
+        """Raises ModelError if a loaded adapter gives other log-probabilities than its files."""
+        probe = read_probe(Path(lora_request.lora_path))
         if warning := await asyncio.to_thread(describe_template_mismatch, self._args, probe, f"adapter {name}"):
             logger.warning("%s", warning)
-        if probe := await self._usable(probe, f"adapter {name}"):
+        if probe := await self._prepare_probe(probe, f"adapter {name}"):
             remedy = "Serve it with the model that it was trained on, and copy all of its files from one export."
-            comparison = await self._compare(probe, probe.written, request)
+            comparison = await self._compare(probe, probe.written, lora_request)
             is_near = comparison.difference is not None and comparison.difference <= SAME_ROUNDINGS * probe.rounding
-            if comparison.verdict == "no" and is_near and self._dtype() != "fp32":
+            if comparison.verdict == "no" and is_near and self._get_dtype() != "fp32":
                 text = f"{comparison.text}. 16 bits can round away a small change of an adapter: set dtype=float32"
                 comparison = Comparison("cannot tell", comparison.difference, text)
             self._report(f"adapter {name}", probe, comparison, "the engine has other weights", remedy, is_adapter=True)
 
-    async def _usable(self, probe: Probe | None, where: str) -> Probe | None:
+    async def _prepare_probe(self, probe: Probe | None, where: str) -> Probe | None:
         """Returns the part of the probe that fits into the context, or None after logging why there is no check."""
         if not self._args.verify:
             reason: str | None = "verify=false"
@@ -86,31 +85,36 @@ class EngineCheck:
             return None
         return probe.shorten(self._engine.model_config.max_model_len - 1)
 
-    async def _compare(self, probe: Probe, expected: list[float], adapter: Any = None) -> Comparison:
+    async def _compare(
+        self, probe: Probe, expected: list[float], lora_request: "LoRARequest | None" = None
+    ) -> Comparison:
         if max(map(max, probe.prompts)) >= self._engine.model_config.get_vocab_size():
             return Comparison("no", None, "its vocabulary is smaller")
         key = str(probe.prompts)
         try:
-            if adapter is None and key not in self._base_log_probs:
-                self._base_log_probs[key] = await self._ask(probe, None)
-            log_probs = await self._ask(probe, adapter) if adapter else self._base_log_probs[key]
+            if lora_request is not None:
+                log_probs = await self._compute_log_probs(probe, lora_request)
+            else:
+                if key not in self._base_log_probs:
+                    self._base_log_probs[key] = await self._compute_log_probs(probe, None)
+                log_probs = self._base_log_probs[key]
         except Exception as error:
             if not is_invalid_request(error):
                 raise
             return Comparison("cannot tell", None, f"vLLM returns no log-probabilities: {first_line(error)}")
-        return compare_with_files(probe, log_probs, expected, is_fp32=self._dtype() == "fp32")
+        return compare_with_files(probe, log_probs, expected, is_fp32=self._get_dtype() == "fp32")
 
-    async def _ask(self, probe: Probe, adapter: Any) -> list[float]:
+    async def _compute_log_probs(self, probe: Probe, lora_request: "LoRARequest | None") -> list[float]:
         from vllm import SamplingParams
 
-        async def ask(ids: list[int]) -> list[float]:
+        async def compute_for_prompt(ids: list[int]) -> list[float]:
             params = SamplingParams(max_tokens=1, prompt_logprobs=0)
             request_id = f"raylm-verify-{uuid.uuid4().hex}"
-            outputs = self._engine.generate({"prompt_token_ids": ids}, params, request_id, lora_request=adapter)
+            outputs = self._engine.generate({"prompt_token_ids": ids}, params, request_id, lora_request=lora_request)
             positions = [output async for output in outputs][-1].prompt_logprobs
             return [position[token].logprob for token, position in zip(ids[1:], positions[1:], strict=True)]
 
-        return [value for values in await asyncio.gather(*map(ask, probe.prompts)) for value in values]
+        return [value for values in await asyncio.gather(*map(compute_for_prompt, probe.prompts)) for value in values]
 
     def _report(
         self, where: str, probe: Probe, comparison: Comparison, problem: str, remedy: str, *, is_adapter: bool = False
@@ -118,28 +122,30 @@ class EngineCheck:
         if comparison.verdict == "yes":
             logger.info("%s: %s.", where, comparison.text)
             return
-        cause = self._expected_cause(probe, is_adapter=is_adapter) if comparison.difference is not None else None
+        cause = None
+        if comparison.difference is not None:
+            cause = self._find_expected_cause(probe, is_adapter=is_adapter)
         if comparison.verdict == "no" and cause is None:
-            raise ModelError(where, f"{problem}: {comparison.text}.", f"{remedy} {_TURN_OFF}")
+            raise ModelError(where, f"{problem}: {comparison.text}.", f"{remedy} {_SKIP_HINT}")
         details = f" A likely cause: {cause}." if cause else ""
         logger.warning("%s: cannot tell whether the engine has these weights: %s.%s", where, comparison.text, details)
 
-    def _expected_cause(self, probe: Probe, *, is_adapter: bool) -> str | None:
+    def _find_expected_cause(self, probe: Probe, *, is_adapter: bool) -> str | None:
         """Returns why this engine computes other log-probabilities also with the right files, or None."""
-        if option := _changing_option(self._args.engine):
+        if option := _find_changing_option(self._args.engine):
             return f"engine.{option} is set"
         if bool(self._engine.model_config.quantization) != probe.is_quantized:
             return f"only one of the served model and the model of {PROBE_FILE} is quantized"
         is_on_cpu = self._engine.vllm_config.device_config.device_type == "cpu"
         if probe.is_quantized and is_on_cpu and cpu_lacks("vnni"):
-            return "this processor has no VNNI, so sums of 8-bit products can overflow"
-        if not is_adapter and probe.loses_change_in(self._dtype()):
-            return f"the engine casts them to {self._dtype()}, which loses the training's change. Set dtype=float32"
+            return "this CPU has no VNNI, so sums of 8-bit products can overflow"
+        if not is_adapter and probe.loses_change_in(self._get_dtype()):
+            return f"the engine casts them to {self._get_dtype()}, which loses the training's change. Set dtype=float32"
         if is_adapter and probe.is_quantized:
             return "the base is quantized"
         return None
 
-    def _dtype(self) -> str:
+    def _get_dtype(self) -> str:
         return SHORT_NAMES[str(self._engine.model_config.dtype).removeprefix("torch.")]
 
 
@@ -147,8 +153,10 @@ def describe_template_mismatch(args: ModelArgs, probe: Probe | None, where: str)
     """Returns a warning if a server has another chat template than the training of a model or adapter."""
     if not (args.verify and probe and probe.template):
         return None
-    served = read_chat_template(args.engine, find_tokenizer_folder(resolve_model_folder(args.model), args.engine))
-    if digest_template(served) == probe.template:
+    served_template = read_chat_template(
+        args.engine, find_tokenizer_folder(resolve_model_folder(args.model), args.engine)
+    )
+    if digest_template(served_template) == probe.template:
         return None
     return (
         f"{where} was trained with another chat template than the server has, so its chats can get other prompts. "
@@ -156,5 +164,5 @@ def describe_template_mismatch(args: ModelArgs, probe: Probe | None, where: str)
     )
 
 
-def _changing_option(engine: Mapping[str, Any]) -> str | None:
+def _find_changing_option(engine: Mapping[str, Any]) -> str | None:
     return next((name for name in _CHANGING_OPTIONS if engine.get(name) not in (None, "auto", {})), None)

@@ -12,14 +12,16 @@ from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.models.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.serving.engine_args import is_pooling
-from raylm.serving.middleware.auth import KEY_VARIABLE
+from raylm.serving.middleware.api_keys import KEY_VARIABLE
 
 
 def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
     """Returns a curl command for a first request to a server.
 
-    The shell reads the API key, so the command does not contain it. url: `http://HOST:PORT`. model: name that clients
-    send as `model`.
+    The shell reads the API key, so the command does not contain it.
+
+    url: `http://HOST:PORT`.
+    model: name that clients send as `model`.
     """
     body: dict[str, Any]
     messages = [{"role": "user", "content": "Who are you?"}]
@@ -30,23 +32,33 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
     elif is_pooling(args):
         path = "v1/embeddings"
         body = {"model": model, "input": "Who are you?"}
-    # Without max_tokens, curl could wait for minutes on a small machine before it prints the answer.
+    # Without max_tokens, curl could wait for minutes on a small machine before it prints the completion.
     elif lacks_chat_template(resolve_model_folder(args.model), args.engine):
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:
-        messages = _system_message(args.model) + messages
+        if system_prompt := _read_system_prompt(args.model):
+            messages.insert(0, {"role": "system", "content": system_prompt})
         path = "v1/chat/completions"
         body = {"model": model, "messages": messages, "max_tokens": 64}
-    key = f"${KEY_VARIABLE}" if key_file or os.environ.get(KEY_VARIABLE) else ""
-    if key_file and not key_file.endswith((".yaml", ".yml")):  # a YAML file lists several keys
-        key = f"$(head -n 1 {shlex.quote(key_file)})"
-    header = f' -H "authorization: Bearer {key}"' if key else ""
+    header = _make_authorization_option(key_file)
     return f"curl {url}/{path} -H 'content-type: application/json'{header} -d {shlex.quote(json.dumps(body))}"
 
 
-def _system_message(model: str) -> list[dict[str, str]]:
-    """Returns the message with `data.system` of the run that has exported a model. It answers worse without."""
+def _make_authorization_option(key_file: str | None) -> str:
+    """Returns curl's option for the API key, with a leading space. Empty if the server has no key."""
+    if key_file and not key_file.endswith((".yaml", ".yml")):  # a YAML file lists several keys
+        key = f"$(head -n 1 {shlex.quote(key_file)})"
+    elif key_file or os.environ.get(KEY_VARIABLE):
+        key = f"${KEY_VARIABLE}"
+    else:
+        return ""
+    return f' -H "authorization: Bearer {key}"'
+
+
+def _read_system_prompt(model: str) -> str | None:
+    """Returns the system prompt of the run that has exported a model. Its completions are worse without it."""
     config = Path(model).parent / CONFIG_FILE
-    system = read_yaml(config).get("data", {}).get("system") if config.is_file() else None
-    return [{"role": "system", "content": system}] if system else []
+    if not config.is_file():
+        return None
+    return read_yaml(config).get("data", {}).get("system")

@@ -40,9 +40,13 @@ logger = logging.getLogger(__name__)
 DIRECT_DEPLOYMENT = "engine"
 """Name of the deployment that clients reach without a gateway."""
 _MODEL_KEYS = set(ModelArgs.model_fields)
-_KEYS_OF_ONE_ENTRY = {"model", "name", "aliases"}
+_UNINHERITED_KEYS = {"model", "name", "aliases"}
 _ADAPTER_KEYS = {"adapter", "adapters"}
 _DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "graceful_shutdown_timeout_s"}
+
+"""Settings that Serve changes without restarting replicas."""
+_SHARED_LIMITS = ("max_concurrent", "requests_per_minute", "tokens_per_minute")
+"""Limits that count several requests together, so that one process must see all requests."""
 
 
 class PlannedModel(BaseConfig):
@@ -55,7 +59,7 @@ class PlannedModel(BaseConfig):
     num_gpus: float
     """Number of GPUs of one replica."""
     adapters: dict[str, str]
-    """Name -> `probe_digest` of the adapters that can be served when the server starts."""
+    """Name -> `digest_probe` of the adapters that can be served when the server starts."""
     is_alone: bool
     """Whether the application has no other model, so that its engine can use all CPU cores."""
     version: str
@@ -79,7 +83,7 @@ class ServePlan(BaseConfig):
     config: ServeConfig
     """The configuration with absolute paths and with all models in `models`, from which it can be planned again."""
     models: tuple[PlannedModel, ...]
-    guard: AdmissionSettings = Field(exclude=True)
+    admission: AdmissionSettings = Field(exclude=True)
     has_gateway: bool
 
     @property
@@ -87,7 +91,7 @@ class ServePlan(BaseConfig):
         """All names that clients can send as `model` when the server starts."""
         return [name for model in self.models for name in (*model.names, *model.adapter_names)]
 
-    def summary(self) -> dict[str, Any]:
+    def summarize(self) -> dict[str, Any]:
         """Returns the summary that `--dry-run` prints."""
         models = [
             {
@@ -96,7 +100,7 @@ class ServePlan(BaseConfig):
                 "replicas": model.args.model_dump(mode="json")["num_replicas"],
                 "num_cpus": model.args.num_cpus,
                 "num_gpus": model.num_gpus,
-                "vllm": shlex.join(_engine_words(model)),
+                "vllm": shlex.join(_build_local_argv(model)),
             }
             for model in self.models
         ]
@@ -108,31 +112,34 @@ def plan_server(
 ) -> ServePlan:
     """Resolves and checks a configuration.
 
-    nodes: resources of each node of the cluster, by default those of the connected Ray, else of this machine. may_grow:
-    whether the cluster may get more nodes, so that the replicas do not have to fit yet. Raises ConfigError, ModelError,
-    ServingError or ClusterError. Their message names the entry of `models`.
+    Raises ConfigError, ModelError, ServingError or ClusterError. Their message names the entry of `models`.
+
+    nodes: resources of each node of the cluster, by default those of the connected Ray, else of this machine.
+    may_grow: whether the cluster may get more nodes, so that the replicas do not have to fit yet.
     """
-    nodes = list_node_resources() if nodes is None else nodes
-    guard = load_admission_settings(config)
+    if nodes is None:
+        nodes = list_node_resources()
+    admission = load_admission_settings(config)
     if config.tls_cert_file and config.tls_key_file:
         check_tls(config.tls_cert_file, config.tls_key_file)
-    warn_if_open(guard, config.host)
+    warn_if_open(admission, config.host)
     entries = split_models(config)
-    has_gateway = _needs_gateway(config, entries, guard)
+    has_gateway = _needs_gateway(config, entries, admission)
     has_gpus = any(node.get("GPU") for node in nodes)
+    replica_admission = None if has_gateway else admission
     models = []
     for index, entry in enumerate(entries):
-        with _errors_of_entry(config, index, entry):
-            models.append(_plan_model(entry, None if has_gateway else guard, has_gpus, is_alone=len(entries) == 1))
+        with _name_entry_in_errors(config, index, entry):
+            models.append(_plan_model(entry, replica_admission, has_gpus, is_alone=len(entries) == 1))
     if not may_grow:
         check_cluster([(model.args, model.num_gpus) for model in models], nodes)
     resolved = config.model_copy(update={"model": "", "name": None, "aliases": [], "models": entries})
-    return ServePlan(config=resolved, models=tuple(models), guard=guard, has_gateway=has_gateway)
+    return ServePlan(config=resolved, models=tuple(models), admission=admission, has_gateway=has_gateway)
 
 
-def warn_if_open(guard: AdmissionSettings, host: str) -> None:
+def warn_if_open(admission: AdmissionSettings, host: str) -> None:
     """Logs a warning if other machines can use the server without an API key. host: address on which it listens."""
-    if not guard.keys and host not in LOOPBACK:
+    if not admission.keys and host not in LOOPBACK:
         logger.warning("host %s is reachable from other machines without an API key: set api_key_file", host)
 
 
@@ -162,18 +169,18 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
     Raises ConfigError if an entry contradicts its defaults or a name is not unique, and ModelError if a path contains
     no model.
     """
-    shared = config.model_dump(include=_MODEL_KEYS - _KEYS_OF_ONE_ENTRY, exclude_unset=True)
+    defaults = config.model_dump(include=_MODEL_KEYS - _UNINHERITED_KEYS, exclude_unset=True)
     models: list[ModelArgs] = []
-    owners: dict[str, int] = {}
+    index_by_name: dict[str, int] = {}
     for index, entry in enumerate(config.models or [config]):
         explicit = entry.model_dump(include=_MODEL_KEYS, exclude_unset=True)
-        replaced = _ADAPTER_KEYS if _ADAPTER_KEYS & explicit.keys() else set()
-        settings = {key: value for key, value in shared.items() if key not in replaced} | explicit
+        replaced_keys = _ADAPTER_KEYS if _ADAPTER_KEYS & explicit.keys() else set()
+        settings = {key: value for key, value in defaults.items() if key not in replaced_keys} | explicit
         settings |= {
-            "engine": {**shared.get("engine", {}), **explicit.get("engine", {})},
+            "engine": {**defaults.get("engine", {}), **explicit.get("engine", {})},
             "name": get_served_name(entry),
         }
-        with _errors_of_entry(config, index, entry):
+        with _name_entry_in_errors(config, index, entry):
             settings["model"] = locate_model(find_exported_model(entry.model)).path
             model = load_config(ModelArgs, settings)
             if model.record and is_pooling(model):
@@ -184,9 +191,9 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
             if model.speculation:
                 model = model.model_copy(update={"speculation": make_draft_path_absolute(model.speculation)})
             for name in (get_served_name(model), *model.aliases):
-                other = owners.setdefault(_without_punctuation(name), index)
-                if other != index or [model.name, *model.aliases].count(name) > 1:
-                    problem = f"is also the name of models.{other}, or too similar to it."
+                first_index = index_by_name.setdefault(_replace_punctuation(name), index)
+                if first_index != index or [model.name, *model.aliases].count(name) > 1:
+                    problem = f"is also the name of models.{first_index}, or too similar to it."
                     raise ConfigError(repr(name), problem, "Choose another name.")
         models.append(model)
     return models
@@ -194,19 +201,19 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
 
 def make_deployment_name(model: ModelArgs) -> str:
     """Returns the name of a model's Serve deployment behind a gateway."""
-    return f"engine-{_without_punctuation(get_served_name(model))}"
+    return f"engine-{_replace_punctuation(get_served_name(model))}"
 
 
-def _without_punctuation(name: str) -> str:
+def _replace_punctuation(name: str) -> str:
     return re.sub(r"[^\w.-]", "-", name)
 
 
-def compute_version(*parts: Any) -> str:
+def compute_version(*parts: object) -> str:
     """Returns 16 hexadecimal digits that change with the parts and with the version of raylm."""
     return hashlib.sha256(repr([__version__, *parts]).encode()).hexdigest()[:16]
 
 
-def compute_replica_version(args: ModelArgs, guard: AdmissionSettings | None = None) -> str:
+def compute_replica_version(args: ModelArgs, admission: AdmissionSettings | None = None) -> str:
     """Returns the version of a model's replicas, which changes with their settings and the content that these name.
 
     If deployments had no explicit version, Serve would restart every model at each upgrade. Adapters do not count,
@@ -217,38 +224,45 @@ def compute_replica_version(args: ModelArgs, guard: AdmissionSettings | None = N
         contents.append(Model(args.speculation.model))
     if args.record_filter:
         contents.append(Code([args.record_filter]))
-    identities = [fingerprint_content(content) for content in contents]
+    fingerprints = [fingerprint_content(content) for content in contents]
     settings = args.model_dump_json(exclude=_DEPLOYMENT_KEYS)
-    return compute_version(settings, identities, fingerprint_engine_files(args.engine), guard)
+    return compute_version(settings, fingerprints, fingerprint_engine_files(args.engine), admission)
 
 
-def _plan_model(entry: ModelArgs, guard: AdmissionSettings | None, has_gpus: bool, *, is_alone: bool) -> PlannedModel:
-    """Checks and plans one model. guard: admission control in its replicas; None behind a gateway."""
+def _plan_model(
+    entry: ModelArgs, admission: AdmissionSettings | None, has_gpus: bool, *, is_alone: bool
+) -> PlannedModel:
+    """Checks and plans one model. admission: for its replicas; None behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
     folder = resolve_model_folder(entry.model)
     check_servable_model(entry, folder)
     warn_about_model(entry, folder)
-    num_gpus = float(count_engine_gpus(entry.engine) * has_gpus if entry.num_gpus == "auto" else entry.num_gpus)
+    if entry.num_gpus != "auto":
+        num_gpus = float(entry.num_gpus)
+    elif has_gpus:
+        num_gpus = float(count_engine_gpus(entry.engine))
+    else:
+        num_gpus = 0.0
     check_quantization(entry.model, folder, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if num_gpus == 0:
-        resolve_cpu_dtype(entry.dtype, folder)
+        resolve_cpu_dtype(entry.dtype, folder)  # only for its errors; each replica resolves it for its machine
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
     if entry.speculation:
         make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=entry.max_model_len)
-    survey = resolve_adapters(entry)
-    args = entry.model_copy(update=survey.settings)
+    adapters = resolve_adapters(entry)
+    args = entry.model_copy(update=adapters.settings)
     return PlannedModel(
         args=args,
-        deployment=DIRECT_DEPLOYMENT if guard else make_deployment_name(args),
+        deployment=DIRECT_DEPLOYMENT if admission else make_deployment_name(args),
         num_gpus=num_gpus,
-        adapters=survey.accepted,
+        adapters=adapters.accepted,
         is_alone=is_alone,
-        version=compute_replica_version(args, guard),
+        version=compute_replica_version(args, admission),
     )
 
 
-def _engine_words(model: PlannedModel) -> list[str]:
+def _build_local_argv(model: PlannedModel) -> list[str]:
     """Returns vLLM's arguments for a machine like this one. Each replica computes them for its own machine."""
     import torch
 
@@ -261,20 +275,16 @@ def _engine_words(model: PlannedModel) -> list[str]:
     return build_vllm_argv(args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer)
 
 
-def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], guard: AdmissionSettings) -> bool:
+def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], admission: AdmissionSettings) -> bool:
     """Returns whether requests must be routed or counted before they reach an engine."""
-    has_limits = any(getattr(item, key, None) for item in (config.limits, *guard.keys) for key in _COUNTED)
-    return (
-        config.gateway == "always" or len(models) > 1 or any(has_limits and model.max_replicas > 1 for model in models)
-    )
-
-
-_COUNTED = ("max_concurrent", "requests_per_minute", "tokens_per_minute")
-"""Limits that count several requests together."""
+    if config.gateway == "always" or len(models) > 1:
+        return True
+    has_limits = any(getattr(owner, key, None) for owner in (config.limits, *admission.keys) for key in _SHARED_LIMITS)
+    return has_limits and any(model.max_replicas > 1 for model in models)
 
 
 @contextmanager
-def _errors_of_entry(config: ServeArgs, index: int, entry: ModelArgs) -> Iterator[None]:
+def _name_entry_in_errors(config: ServeArgs, index: int, entry: ModelArgs) -> Iterator[None]:
     """Adds the entry of `models` to the message of errors in the block."""
     try:
         yield

@@ -9,10 +9,12 @@ import logging
 import os
 import re
 from argparse import Namespace
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from fastapi import FastAPI
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.engine_hooks import (
@@ -37,9 +39,11 @@ from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.routes import check_base_models, serve_adapters
 from raylm.serving.middleware.access_log import open_replica_access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
-from raylm.serving.middleware.auth import DEFAULT_KEY_NAME, KEY_VARIABLE, ApiKey, hash_key
+from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
+from raylm.serving.middleware.asgi import App
 from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
+from raylm.serving.plan import ServePlan
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
 from raylm.serving.recording.feedback import add_feedback_route
@@ -54,34 +58,34 @@ _ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w
 class Replica:
     """Holds the engine for the life of a Serve replica.
 
-    guard: settings of admission control; None if the gateway does it. adapters: `PlannedModel.adapters`. The
-    replica does not start if one of them was trained on another model. Later adapters and later exports cannot prevent
-    a restart.
+    admission: settings of admission control; None if the gateway does it.
+    adapters: `PlannedModel.adapters`. The replica does not start if one of them was trained on another model. Later
+      adapters and later exports cannot prevent a restart.
+    plan: only stored for `read_plan`.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
         self,
         args: ModelArgs,
-        guard: AdmissionSettings | None,
+        admission: AdmissionSettings | None,
         adapters: Mapping[str, str] | None = None,
-        plan: object = None,
+        plan: ServePlan | None = None,
     ) -> None:
         """Starts the engine. Raises ServingError with vLLM's reason if it does not start."""
-        node_key = os.environ.pop(KEY_VARIABLE, None)  # vLLM would protect only /v1 with it; Guard protects all routes
+        node_key = os.environ.pop(KEY_VARIABLE, None)  # vLLM would protect only /v1 with it, and not all routes
         os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would override kv_cache_gib
         if args.adapter or args.adapters:  # vLLM's own routes would load any path that a client sends
             os.environ.pop("VLLM_ALLOW_RUNTIME_LORA_UPDATING", None)
         os.environ.setdefault("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
-        self._guard = (
-            guard.with_fallback_key(ApiKey(DEFAULT_KEY_NAME, hash_key(node_key), record=True))
-            if guard and node_key
-            else guard
-        )
+        if admission and node_key:
+            admission = admission.with_fallback_key(make_single_key(node_key))
+        self._admission = admission
         self._exit_stack = AsyncExitStack()
         kill_group_at_exit()
-        if socket := os.environ.get("RAY_SERVE_HAPROXY_SOCKET_PATH"):  # on a node that joined after the start of Serve
+        socket_path = os.environ.get("RAY_SERVE_HAPROXY_SOCKET_PATH")
+        if socket_path:  # needed on a node that joined after the start of Serve
             with suppress(OSError):  # a folder of another user, in a Serve that raylm has not started
-                make_private(os.path.dirname(socket))
+                make_private(os.path.dirname(socket_path))
         self._args = args
         self._adapters = adapters or {}
         self._plan = plan
@@ -89,34 +93,33 @@ class Replica:
         check_vllm(args.model)
         shorten_socket_paths()
         folder = resolve_model_folder(args.model)
-        tokenizer = find_tokenizer_folder(folder, args.engine)
-        self._model_may_choose = supports_auto_tool_choice(args.tool_call_parser, args.engine, tokenizer)
-        self._namespace = build_server_args(args, folder, tokenizer)
+        tokenizer_folder = find_tokenizer_folder(folder, args.engine)
+        self._supports_auto_tool_choice = supports_auto_tool_choice(
+            args.tool_call_parser, args.engine, tokenizer_folder
+        )
+        self._server_args = build_server_args(args, folder, tokenizer_folder)
         try:
-            self._engine = await self._exit_stack.enter_async_context(open_engine(self._namespace))
+            self._engine = await self._exit_stack.enter_async_context(open_engine(self._server_args))
             export_engine_metrics(self._engine)
-            await self._answer_once()
-            self._check = EngineCheck(self._engine, args)
-            await self._check.check_model(find_probe(folder, args.engine.get("revision")))
+            await self._generate_one_token()
+            self._engine_check = EngineCheck(self._engine, args)
+            await self._engine_check.check_model(find_probe(folder, args.engine.get("revision")))
         except Exception as error:
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
-            raise ServingError(args.model, f"the engine did not start: {_reason(error)}") from error
+            raise ServingError(args.model, f"the engine did not start: {_find_start_error(error)}") from error
 
-    async def __serve_build_asgi_app__(self) -> Any:
-        """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan.
-
-        A request passes admission control (middleware/admission.py), the token counts (serving/middleware/usage.py),
-        the recording (serving/recording/recorder.py), vLLM's middleware, and the checks of its content
-        (serving/request_validation.py), which also load its adapter. Then it reaches vLLM's route.
-        """
-        app = await build_openai_app(self._engine, self._namespace)
+    async def __serve_build_asgi_app__(self) -> FastAPI:
+        """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan."""
+        app = await build_openai_app(self._engine, self._server_args)
         remove_elastic_scaling_routes(app)
-        await check_base_models(self._check, self._args, self._adapters)
+        await check_base_models(self._engine_check, self._args, self._adapters)
         models = app.state.openai_serving_models
         load_adapter = await serve_adapters(
-            models, self._engine, self._args, self._exit_stack, self._check, self._adapters
+            models, self._engine, self._args, self._exit_stack, self._engine_check, self._adapters
         )
-        add_request_validation(app, supports_auto_tool_choice=self._model_may_choose, load_adapter=load_adapter)
+        add_request_validation(
+            app, supports_auto_tool_choice=self._supports_auto_tool_choice, load_adapter=load_adapter
+        )
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)
         track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)
@@ -124,29 +127,29 @@ class Replica:
         add_feedback_route(app, self._recorder, [name, *self._args.aliases])
         set_http_server(app, ReplicaProcess())
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
-        vllm_app: Any = app.middleware_stack or app.build_middleware_stack()
-        tokenizer = self._engine.output_processor.tokenizer
-        recorded_app = RecordingMiddleware(
-            vllm_app, name, self._recorder, tokenizer, self._namespace.default_chat_template_kwargs
-        )
-        app.middleware_stack = UsageMiddleware(recorded_app, self._engine, name)
-        if self._guard is not None:
-            if self._guard.access_log:
-                open_replica_access_log()
-            app.middleware_stack = AdmissionMiddleware(
-                app.middleware_stack, self._guard, observe=make_request_counter()
-            )
+        app.middleware_stack = self._wrap_in_middleware(app.middleware_stack or app.build_middleware_stack(), name)
         vllm_lifespan = app.router.lifespan_context
 
         @asynccontextmanager
-        async def lifespan(app: Any) -> Any:
+        async def lifespan(app: FastAPI) -> AsyncIterator[Mapping[str, Any] | None]:
             async with self._exit_stack, vllm_lifespan(app) as state:
                 yield state
 
         app.router.lifespan_context = lifespan
         return app
 
-    async def _answer_once(self) -> None:
+    def _wrap_in_middleware(self, app: App, name: str) -> App:
+        """Wraps vLLM's app, innermost middleware first. middleware/__init__.py describes the order."""
+        tokenizer = self._engine.output_processor.tokenizer
+        app = RecordingMiddleware(app, name, self._recorder, tokenizer, self._server_args.default_chat_template_kwargs)
+        app = UsageMiddleware(app, self._engine, name)
+        if self._admission is None:
+            return app
+        if self._admission.access_log:
+            open_replica_access_log()
+        return AdmissionMiddleware(app, self._admission, observe=make_request_counter())
+
+    async def _generate_one_token(self) -> None:
         """Generates one token, so that a model that fails in the forward pass fails before clients send requests."""
         from vllm import SamplingParams
 
@@ -155,7 +158,7 @@ class Replica:
             async for _ in self._engine.generate(prompt, SamplingParams(max_tokens=1), request_id="raylm-start"):
                 pass
 
-    async def read_plan(self) -> object:
+    async def read_plan(self) -> ServePlan | None:
         """Returns the ServePlan with which this replica was started (running_plan.py)."""
         return self._plan
 
@@ -168,7 +171,7 @@ class Replica:
 class ReplicaProcess:
     """Replaces vLLM's HTTP server object, whose `should_exit` vLLM sets when a request finds the engine dead.
 
-    The process then exits immediately. If it kept answering with errors, it would look like the least busy replica and
+    The process then exits immediately. If it kept responding with errors, it would look like the least busy replica and
     get most of the requests. Clients see a closed connection and can retry; a gateway uses another replica.
     """
 
@@ -183,7 +186,7 @@ class ReplicaProcess:
         os._exit(1)
 
 
-def build_server_args(args: ModelArgs, folder: str, find_tokenizer_folder: str | None = None) -> Namespace:
+def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None = None) -> Namespace:
     """Returns the arguments of vLLM's server for this machine. Raises ServingError if vLLM's parser refuses one."""
     import torch
 
@@ -191,13 +194,15 @@ def build_server_args(args: ModelArgs, folder: str, find_tokenizer_folder: str |
 
     on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
-    argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=find_tokenizer_folder)
+    argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)
 
 
-def _reason(error: Exception) -> str:
+def _find_start_error(error: Exception) -> str:
     """Returns the first error that the engine's processes logged, else the exception itself, in one line."""
-    log = Path(os.readlink("/proc/self/fd/1")) if Path("/proc/self/fd/1").exists() else Path()
-    text = log.read_text(errors="replace") if log.is_file() else ""
-    logged = _ENGINE_ERROR.search(text)
-    return logged[1].strip() if logged else " ".join(str(error).split()) or repr(error)
+    stdout = Path("/proc/self/fd/1")
+    if stdout.exists() and stdout.readlink().is_file():
+        match = _ENGINE_ERROR.search(stdout.readlink().read_text(errors="replace"))
+        if match:
+            return match[1].strip()
+    return " ".join(str(error).split()) or repr(error)

@@ -38,8 +38,8 @@ class Revision:
         versions = [model["version"] for model in self.settings["models"]]
         return (
             versions == [model.version for model in plan.models]
-            and self.settings["config"]["limits"] == plan.guard.limits.model_dump(mode="json")
-            and self.has_key == bool(plan.guard.keys)
+            and self.settings["config"]["limits"] == plan.admission.limits.model_dump(mode="json")
+            and self.has_key == bool(plan.admission.keys)
         )
 
     def load_config(self, changes: Mapping[str, Any]) -> ServeConfig:
@@ -48,48 +48,54 @@ class Revision:
         Raises ServingError if the application required a key and none is available, because it must not run without
         one. Raises ConfigError if another version of raylm has stored a setting that this one does not have.
         """
-        of_models = {key: value for key, value in changes.items() if key.partition(".")[0] in ModelArgs.model_fields}
-        others = {key: value for key, value in changes.items() if key not in of_models}
+        model_changes = {
+            key: value for key, value in changes.items() if key.partition(".")[0] in ModelArgs.model_fields
+        }
+        server_changes = {key: value for key, value in changes.items() if key not in model_changes}
         stored = self.settings["config"]
+        stops_recording = changes.get("record", "") in (None, "none")
         entries = []
         for entry in stored["models"]:
-            unfiltered = {"record_filter": None} if changes.get("record", "") in (None, "none") else {}
-            entries.append(load_config(ModelArgs, {**entry, **unfiltered}, of_models))
-        config = load_config(ServeConfig, {**stored, "models": entries, "drop_names": []}, others)
+            if stops_recording:
+                entry = {**entry, "record_filter": None}
+            entries.append(load_config(ModelArgs, entry, model_changes))
+        config = load_config(ServeConfig, {**stored, "models": entries, "drop_names": []}, server_changes)
         if self.has_key and config.api_key_file is None and not load_admission_settings(config).keys:
             problem = "needs the API key in VLLM_API_KEY, which is not set."
             raise ServingError(f"revision {self.number}", problem, "Set it.")
         return config
 
 
-def revisions() -> list[Revision]:
+def read() -> list[Revision]:
     """Returns the stored revisions, oldest first."""
     stored = read_from_cluster(_KEY)
-    return [Revision(**row) for row in json.loads(stored)] if stored else []
+    return [Revision(**fields) for fields in json.loads(stored)] if stored else []
 
 
-def including(running: ServePlan | None) -> list[Revision]:
-    """Returns the stored revisions, and after them the running plan if it is not the last one. This is so if another
-    program has deployed it, or if `raylm deploy` was killed."""
-    stored = revisions()
+def read_with_running(running: ServePlan | None) -> list[Revision]:
+    """Returns the stored revisions, followed by the running plan if it is not the last one.
+
+    That happens if another program has deployed it, or if `raylm deploy` was killed.
+    """
+    stored = read()
     if running is None or (stored and stored[-1].describes(running)):
         return stored
-    return with_plan(stored, running)
+    return add_revision(stored, running)
 
 
-def with_plan(stored: list[Revision], plan: ServePlan) -> list[Revision]:
+def add_revision(stored: list[Revision], plan: ServePlan) -> list[Revision]:
     """Returns the revisions with a plan as the newest one."""
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     number = stored[-1].number + 1 if stored else 1
-    return [*stored, Revision(number, at, plan.model_dump(mode="json"), bool(plan.guard.keys))]
+    return [*stored, Revision(number, at, plan.model_dump(mode="json"), bool(plan.admission.keys))]
 
 
 def append(plan: ServePlan) -> None:
     """Stores a plan as the newest revision."""
-    store(with_plan(revisions(), plan))
+    write(add_revision(read(), plan))
 
 
-def store(stored: list[Revision]) -> None:
+def write(stored: list[Revision]) -> None:
     """Replaces the stored revisions."""
-    rows = [asdict(revision) for revision in stored[-MAX_REVISIONS:]]
-    write_to_cluster(_KEY, json.dumps(rows).encode())
+    entries = [asdict(revision) for revision in stored[-MAX_REVISIONS:]]
+    write_to_cluster(_KEY, json.dumps(entries).encode())

@@ -6,20 +6,23 @@ models. Serve's `user_config` is not used, because a replica gets no requests wh
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.errors import ServingError, first_line
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions
-from raylm.serving.middleware.auth import DEFAULT_KEY_NAME, KEY_VARIABLE, ApiKey, hash_key
+from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.plan import DIRECT_DEPLOYMENT, ServePlan
 from raylm.serving.status import APP_NAME, find_application
 from raylm.utils.ray_internals import DeploymentTarget, list_route_prefixes, read_deployment_target
 
-_ANSWER_S = 30.0
+if TYPE_CHECKING:
+    from ray.serve.schema import DeploymentStatusOverview
+
+_REPLICA_TIMEOUT_S = 30.0
 
 
 def read_running_plans() -> list[ServePlan]:
-    """Returns the plan that answers requests and, during an upgrade, the one that is starting. Empty if nothing runs.
+    """Returns the plan that serves requests and, during an upgrade, the one that is starting. Empty if nothing runs.
 
     Raises ServingError if it cannot find out what runs, or if another application has the route.
     """
@@ -29,16 +32,16 @@ def read_running_plans() -> list[ServePlan]:
         return []
     deployments = application.deployments
 
-    def read_answering(name: str) -> ServePlan:
+    def read_serving(name: str) -> ServePlan:
         target = _read_target(name)
         if not _has_older_replicas(deployments[name]):
             return target
-        return next((plan for plan in _ask_replicas(name) if plan != target), target)
+        return next((plan for plan in _read_from_replicas(name) if plan != target), target)
 
     try:
-        plans = [_assemble(deployments, read_answering)]
+        plans = [_assemble_plan(deployments, read_serving)]
         if application.status == "DEPLOYING":
-            plans.append(_assemble(deployments, _read_target))
+            plans.append(_assemble_plan(deployments, _read_target))
         ingress = read_deployment_target(
             GATEWAY_DEPLOYMENT if GATEWAY_DEPLOYMENT in deployments else DIRECT_DEPLOYMENT, APP_NAME
         )
@@ -48,7 +51,7 @@ def read_running_plans() -> list[ServePlan]:
             "It is still being built, or another version of raylm or another program has started it."
         )
         raise ServingError("cluster", problem, "Try again, or delete it first: raylm deploy --delete") from None
-    return [_with_key_of_deployment(plan, ingress) for plan in plans]
+    return [_add_key_from_environment(plan, ingress) for plan in plans]
 
 
 def read_running_options(running: ServePlan) -> DeploymentOptions:
@@ -64,22 +67,22 @@ def read_running_options(running: ServePlan) -> DeploymentOptions:
     return {name: read_deployment_target(name, APP_NAME).options for name in settled}
 
 
-def _has_older_replicas(deployment: Any) -> bool:
-    """Returns whether replicas may answer that are not those of Serve's target. deployment: its status."""
+def _has_older_replicas(deployment: "DeploymentStatusOverview") -> bool:
+    """Returns whether replicas of an older version than Serve's target may still serve requests."""
     return deployment.status in ("UPDATING", "DEPLOY_FAILED") and bool(deployment.replica_states.get("RUNNING"))
 
 
-def _with_key_of_deployment(plan: ServePlan, target: DeploymentTarget) -> ServePlan:
+def _add_key_from_environment(plan: ServePlan, target: DeploymentTarget) -> ServePlan:
     """Adds a key that a Serve configuration has put into the environment of the deployment that clients reach."""
     key = target.env_vars.get(KEY_VARIABLE)
     if not key:
         return plan
-    return plan.model_copy(
-        update={"guard": plan.guard.with_fallback_key(ApiKey(DEFAULT_KEY_NAME, hash_key(key), record=True))}
-    )
+    return plan.model_copy(update={"admission": plan.admission.with_fallback_key(make_single_key(key))})
 
 
-def _assemble(deployments: Mapping[str, Any], read: Callable[[str], ServePlan]) -> ServePlan:
+def _assemble_plan(
+    deployments: Mapping[str, "DeploymentStatusOverview"], read: Callable[[str], ServePlan]
+) -> ServePlan:
     """Returns the plan of an application. read: returns the plan of the deployment with this name."""
     if GATEWAY_DEPLOYMENT not in deployments:
         return read(DIRECT_DEPLOYMENT)
@@ -98,12 +101,12 @@ def _read_target(deployment: str) -> ServePlan:
     return plan
 
 
-def _ask_replicas(deployment: str) -> list[ServePlan]:
+def _read_from_replicas(deployment: str) -> list[ServePlan]:
     """Returns the plans of the running replicas. During and after a failed upgrade, they differ from the target."""
     from ray import serve
 
     handle = serve.get_deployment_handle(deployment, APP_NAME)
-    return list(handle.broadcast("read_plan").results(timeout_s=_ANSWER_S))
+    return list(handle.broadcast("read_plan").results(timeout_s=_REPLICA_TIMEOUT_S))
 
 
 def _check_route_is_free() -> None:

@@ -4,7 +4,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from raylm.config.serving import ServeConfig
@@ -23,7 +23,7 @@ from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
 
-_WATCH_S = 2.0
+_POLL_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,25 +44,27 @@ class Endpoint:
     """A curl command for a first request."""
 
     def wait(self) -> None:
-        """Blocks until interrupted. Raises ServingError if the application is deleted or fails for good."""
+        """Blocks until interrupted. Raises ServingError if the application is deleted or fails permanently."""
         while True:
-            time.sleep(_WATCH_S)
+            time.sleep(_POLL_S)
             application = find_application()
-            # After an upgrade that failed, the previous replicas still answer.
+            # After an upgrade that failed, the previous replicas still respond.
             has_failed = application and application.status == "DEPLOY_FAILED" and not is_ready(self.url)
             if application is None or application.status == "DELETING" or has_failed:
                 raise ServingError(self.model, "is no longer served: the application was deleted or has failed.")
 
 
 def plan_endpoint(config: ServeConfig) -> ServePlan:
-    """Returns the plan that `serve` would run, without starting anything. Raises RaylmError."""
+    """Returns the plan that `run_server` would run, without starting anything. Raises RaylmError."""
     address = config.cluster_address
-    with nullcontext() if is_local(address) else connect_to_ray(address, num_cpus=0):
+    if is_local(address):
+        return plan_server(config)
+    with connect_to_ray(address, num_cpus=0):
         return plan_server(config)
 
 
 @contextmanager
-def serve(config: ServeConfig) -> Iterator[Endpoint]:
+def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     """Serves models with OpenAI's routes until the block ends. Listens on loopback unless `host` is set.
 
     Uses the connected Ray, else `cluster_address` or RAY_ADDRESS, else starts a local Ray. Ctrl-C and SIGTERM end the
@@ -70,60 +72,61 @@ def serve(config: ServeConfig) -> Iterator[Endpoint]:
     ServingError; if an engine fails to start, the error has its reason.
     """
     has_own_ray = is_local(config.cluster_address)
-    if has_own_ray:
+    early_plan = None
+    if has_own_ray:  # reports errors before Ray starts, which takes seconds
         check_port(config.host, config.port)
-    planned = plan_server(config) if has_own_ray else None  # reports errors before Ray starts, which takes seconds
+        early_plan = plan_server(config)
     startup = ExitStack()
-    begin = startup.enter_context(show_phases("starting Ray"))
+    begin_phase = startup.enter_context(show_phases("starting Ray"))
     with (
         startup,  # ends the progress if Ray does not start
-        clean_up_processes(has_own_ray=has_own_ray) as descendants,
+        clean_up_processes(has_own_ray=has_own_ray) as children,
         connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1),
     ):
-        begin("starting Ray Serve")
+        begin_phase("starting Ray Serve")
         hide_serve_log()
-        plan = planned or plan_server(config)
+        plan = early_plan or plan_server(config)
         if find_application() is not None:
             remedy = "Delete it first: raylm deploy --delete"
             raise ServingError("cluster", f"already runs an application {APP_NAME!r}.", remedy)
-        with run_proxy(config) as proxy, _deleted_at_the_end(descendants), startup:
-            descendants.folder = proxy.scratch
-            begin(describe_loading(plan))
+        with run_proxy(config) as proxy, _delete_at_exit(children), startup:
+            children.temporary_folder = proxy.private_folder
+            begin_phase(describe_loading(plan))
             run_application(build_application(plan), plan, proxy.url)
-            begin(f"{join_names(plan.names)}: ready at {proxy.url}/v1")
+            begin_phase(f"{join_names(plan.names)}: ready at {proxy.url}/v1")
             startup.close()
             first = plan.models[0]
             adapter = first.adapter_names[0] if first.args.adapter else None
             name = adapter or first.names[0]
-            with _recorded(plan):
+            with _store_revision(plan):
                 example = make_curl_command(first.args, config.api_key_file, proxy.url, name)
                 models = tuple(plan.names)
                 yield Endpoint(proxy.url, first.names[0], proxy.kind, adapter, models, example)
 
 
 @contextmanager
-def _recorded(plan: ServePlan) -> Iterator[None]:
-    """Records the plan on the cluster during the block.
+def _store_revision(plan: ServePlan) -> Iterator[None]:
+    """Stores the plan on the cluster during the block.
 
     `raylm deploy` can then replace the server, restore it if the new version fails, and roll back to it.
     """
-    revisions.store([])  # removes the revisions of an earlier application
+    revisions.write([])  # removes the revisions of an earlier application
     revisions.append(plan)
     try:
         yield
     finally:
-        revisions.store([])
+        revisions.write([])
 
 
 @contextmanager
-def _deleted_at_the_end(descendants: ChildProcesses) -> Iterator[None]:
+def _delete_at_exit(children: ChildProcesses) -> Iterator[None]:
     """Deletes the application at the end of the block. Records its processes first."""
     from ray import serve
 
     try:
         yield
     finally:
-        descendants.note()
+        children.record()
         logger.info("stopping the server")
         serve.delete(APP_NAME)
-        descendants.note()  # each change starts a new HAProxy process
+        children.record()  # each change starts a new HAProxy process

@@ -1,22 +1,26 @@
-"""The running Serve application: its state, and whether it answers."""
+"""The running Serve application: its state, and whether it responds."""
 
 import logging
 import re
 import time
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.errors import ServingError, last_line
 from raylm.serving.plan import ServePlan
 from raylm.utils.formatting import join_names
 
+if TYPE_CHECKING:
+    from ray.serve import Application
+    from ray.serve.schema import ApplicationStatusOverview
+
 logger = logging.getLogger(__name__)
 
 APP_NAME = "raylm"
 _POLL_S = 0.5  # polling Serve uses CPU time that the starting engine needs
-_ANSWER_S = 2.0
+_HEALTH_TIMEOUT_S = 2.0
 
 
-def find_application() -> Any:
+def find_application() -> "ApplicationStatusOverview | None":
     """Returns Serve's status of our application, or None if it does not exist."""
     from ray import serve
 
@@ -28,8 +32,8 @@ def describe_loading(plan: ServePlan) -> str:
     return f"loading {join_names([model.args.model for model in plan.models])} and starting vLLM"
 
 
-def run_application(app: Any, plan: ServePlan, url: str) -> None:
-    """Starts or replaces the application, and returns when it answers at `url`.
+def run_application(app: "Application", plan: ServePlan, url: str) -> None:
+    """Starts or replaces the application, and returns when it responds at `url`.
 
     Logs Serve's messages while it waits, for example that too few CPUs are free. Raises ServingError with the engine's
     reason as soon as Serve reports a failure, or after `start_timeout_s`.
@@ -43,7 +47,8 @@ def run_application(app: Any, plan: ServePlan, url: str) -> None:
     while time.monotonic() < deadline:
         if application := find_application():
             parts = [application.message, *(deployment.message for deployment in application.deployments.values())]
-            message, previous = "\n".join(filter(None, parts)), message
+            previous = message
+            message = "\n".join(filter(None, parts))
             if application.status == "DEPLOY_FAILED":
                 raise ServingError(where, extract_failure_reason(message))
             if application.status == "RUNNING" and is_ready(url):
@@ -51,27 +56,29 @@ def run_application(app: Any, plan: ServePlan, url: str) -> None:
             if message and message != previous and "to initialize" not in message:  # engines take over 30 s to start
                 logger.info("%s", message)
         time.sleep(_POLL_S)
-    raise ServingError(where, f"did not answer within {plan.config.start_timeout_s:g} s. {message}".strip())
+    raise ServingError(where, f"did not respond within {plan.config.start_timeout_s:g} s. {message}".strip())
 
 
 def extract_failure_reason(message: str) -> str:
     """Returns our own error from Serve's report of a failed deployment, or else the report's last line."""
     reasons = re.findall(r"ServingError: (?:.*?: )?(the engine did not start: .+|engine: .+)", message)
-    return reasons[-1].strip() if reasons else last_line(message) or "the deployment failed."
+    if reasons:
+        return reasons[-1].strip()
+    return last_line(message) or "the deployment failed."
 
 
 def is_ready(url: str) -> bool:
-    """Returns whether the server's health route answers 200.
+    """Returns whether the server's health route responds with 200.
 
     Any certificate is accepted, because the request contains no secret.
     """
     import httpx
 
     try:
-        answer = httpx.get(f"{url}/health", verify=False, trust_env=False, timeout=_ANSWER_S)
+        response = httpx.get(f"{url}/health", verify=False, trust_env=False, timeout=_HEALTH_TIMEOUT_S)
     except httpx.HTTPError:
         return False
-    return answer.status_code == 200
+    return response.status_code == 200
 
 
 def hide_serve_log() -> None:

@@ -14,15 +14,22 @@ from raylm.config.base import flatten
 from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
-from raylm.serving.middleware.auth import KEY_VARIABLE
+from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan
 from raylm.utils.urls import hide_secrets
 
+_SettingValue = str | float | list[str] | None
+
 
 @dataclass(frozen=True, slots=True)
-class _Loss:
-    """Something that the new version lacks. keep, drop: what the user has to do for either. argument: the setting
-    that keeps it, if a command line can."""
+class _DroppedFeature:
+    """Something that the running server has and the new version lacks.
+
+    subject: its description for the user.
+    keep: what the user has to do to keep it.
+    drop: what the user has to do to drop it on purpose.
+    argument: the override that keeps it, if a command line can.
+    """
 
     subject: str
     keep: str
@@ -48,107 +55,134 @@ def list_explicit_overrides(changes: Mapping[str, Any]) -> set[str]:
     return keys | {f"limits.{name}" for name in LimitsConfig.model_fields if "limits" in keys}
 
 
-def check_upgrade(running: ServePlan, plan: ServePlan, named: Collection[str]) -> None:
-    """Raises ServingError that lists everything that the running server has, the plan lacks, and the user has not
-    dropped. named: see `list_explicit_settings`."""
-    losses = [*_lost_keys(running, plan, named), *_lost_limits(running, plan, named)]
+def check_upgrade(running: ServePlan, plan: ServePlan, explicit: Collection[str]) -> None:
+    """Raises a ServingError that lists everything that the upgrade would drop, unless the user has asked for it.
+
+    explicit: see `list_explicit_settings`.
+    """
+    dropped = [*_find_dropped_keys(running, plan, explicit), *_find_dropped_limits(running, plan, explicit)]
     for model in running.models:
-        losses += _losses_of_model(model, running, plan, named)
-    if not losses:
+        dropped += _find_dropped_in_model(model, running, plan, explicit)
+    if not dropped:
         return
-    lines = [f"  {loss.subject}. To keep: {loss.keep}. To drop: {loss.drop}." for loss in dict.fromkeys(losses)]
-    arguments = [loss.argument for loss in losses if loss.argument]
-    if len(arguments) == len(losses):
+    lines = [
+        f"  {feature.subject}. To keep: {feature.keep}. To drop: {feature.drop}." for feature in dict.fromkeys(dropped)
+    ]
+    arguments = [feature.argument for feature in dropped if feature.argument]
+    if len(arguments) == len(dropped):
         lines.append(f"To keep all of them, add: {' '.join(dict.fromkeys(arguments))}")
     problem = "\n".join(["has changed nothing, because the running server would lose:", *lines])
     raise ServingError("raylm deploy", problem)
 
 
-def _lost_keys(running: ServePlan, plan: ServePlan, named: Collection[str]) -> Iterator[_Loss]:
-    """A key in the environment may be there by accident. It replaces another one from there only with
+def _find_dropped_keys(running: ServePlan, plan: ServePlan, explicit: Collection[str]) -> Iterator[_DroppedFeature]:
+    """Compares the API keys. A key in the environment may be there by accident, so it replaces such a key only with
     `api_key_file=null`, and never the keys of a file."""
     file = running.config.api_key_file
-    if not running.guard.keys or running.guard.keys == plan.guard.keys:
+    if not running.admission.keys or running.admission.keys == plan.admission.keys:
         return
-    if plan.config.api_key_file and ("api_key_file" in named or plan.config.api_key_file == file):
+    if plan.config.api_key_file and ("api_key_file" in explicit or plan.config.api_key_file == file):
         return
     if file:
-        yield _lost_setting("its API keys", "api_key_file", file)
-    elif not plan.guard.keys or "api_key_file" not in named:
+        yield _describe_dropped_setting("its API keys", "api_key_file", file)
+    elif not plan.admission.keys or "api_key_file" not in explicit:
         drop = f"api_key_file=none, or api_key_file=null for a new key in {KEY_VARIABLE}"
-        yield _Loss("its API key", f"set {KEY_VARIABLE} or api_key_file to the same key", drop)
+        yield _DroppedFeature("its API key", f"set {KEY_VARIABLE} or api_key_file to the same key", drop)
 
 
-def _lost_limits(running: ServePlan, plan: ServePlan, named: Collection[str]) -> Iterator[_Loss]:
+def _find_dropped_limits(running: ServePlan, plan: ServePlan, explicit: Collection[str]) -> Iterator[_DroppedFeature]:
     defaults = LimitsConfig().model_dump()
-    planned = plan.guard.limits.model_dump()
-    for name, value in running.guard.limits.model_dump(exclude_defaults=True).items():
+    planned = plan.admission.limits.model_dump()
+    for name, value in running.admission.limits.model_dump(exclude_defaults=True).items():
         key = f"limits.{name}"
-        has_no_queue = name == "max_queue" and planned["max_concurrent"] is None and "limits.max_concurrent" in named
-        if planned[name] == defaults[name] and key not in named and not has_no_queue:
-            yield _lost_setting("a limit", key, value, default=defaults[name])
+        has_no_queue = name == "max_queue" and planned["max_concurrent"] is None and "limits.max_concurrent" in explicit
+        if planned[name] == defaults[name] and key not in explicit and not has_no_queue:
+            yield _describe_dropped_setting("a limit", key, value, default=defaults[name])
 
 
-def _losses_of_model(old: PlannedModel, running: ServePlan, plan: ServePlan, named: Collection[str]) -> Iterator[_Loss]:
+def _find_dropped_in_model(
+    old: PlannedModel, running: ServePlan, plan: ServePlan, explicit: Collection[str]
+) -> Iterator[_DroppedFeature]:
     """Compares a running model with each model that gets one of its names or its records."""
     is_single = len(running.models) == len(plan.models) == 1
     remaining = {name for model in plan.models for name in model.names} | set(plan.config.drop_names)
-    lost_names = [name for name in old.names if name not in remaining]
+    dropped_names = [name for name in old.names if name not in remaining]
     has_successor = False
     for index, new in enumerate(plan.models):
-        keys = {key.removeprefix(f"models.{index}.") for key in named}
+        keys = {key.removeprefix(f"models.{index}.") for key in explicit}
         entry = "" if len(plan.models) == 1 else str(new.args.name)
         is_successor = is_single or not set(old.names).isdisjoint(new.names)
         if is_successor:
             has_successor = True
-            yield from _lost_names(old, new, lost_names, keys, entry, may_rename=is_single)
-            yield from _lost_adapters(old, new, keys, entry)
+            yield from _find_dropped_names(old, new, dropped_names, keys, entry, may_rename=is_single)
+            yield from _find_dropped_adapters(old, new, keys, entry)
         if is_successor or (old.args.record and old.args.record == new.args.record):
-            yield from _lost_recording(old.args, new.args, keys, entry)
-    if lost_names and not has_successor:
+            yield from _find_dropped_recording(old.args, new.args, keys, entry)
+    if dropped_names and not has_successor:
         settings = json.dumps(hide_secrets(old.args.model_dump(mode="json", exclude_defaults=True)))
         keep = f"deploy a YAML file whose `models` has {settings}"
-        yield _Loss(f"the model {old.args.name}", keep, _argument("drop_names", lost_names))
+        yield _DroppedFeature(f"the model {old.args.name}", keep, _format_override("drop_names", dropped_names))
 
 
-def _lost_names(
-    old: PlannedModel, new: PlannedModel, lost: list[str], named: Collection[str], entry: str, *, may_rename: bool
-) -> Iterator[_Loss]:
-    """lost: names of `old` that no model has any more. may_rename: whether `name` of the command replaces the name."""
+def _find_dropped_names(
+    old: PlannedModel,
+    new: PlannedModel,
+    dropped_names: list[str],
+    explicit: Collection[str],
+    entry: str,
+    *,
+    may_rename: bool,
+) -> Iterator[_DroppedFeature]:
+    """Compares the name and the aliases.
+
+    dropped_names: names of `old` that no model has any more.
+    may_rename: whether an explicit `name` replaces the name.
+    """
     name = old.names[0]
-    if name in lost and not (may_rename and "name" in named):
-        drop = _argument("name", new.args.name) if may_rename else _argument("drop_names", [name])
-        yield _lost_setting(f"the model name {name}", "name", name, entry, drop=drop)
-    if "aliases" not in named and not set(lost).isdisjoint(old.args.aliases):
-        yield _lost_setting("aliases", "aliases", old.args.aliases, entry, drop=_argument("aliases", []))
+    if name in dropped_names and not (may_rename and "name" in explicit):
+        drop = _format_override("drop_names", [name])
+        if may_rename:
+            drop = _format_override("name", new.args.name)
+        yield _describe_dropped_setting(f"the model name {name}", "name", name, entry, drop=drop)
+    if "aliases" not in explicit and not set(dropped_names).isdisjoint(old.args.aliases):
+        yield _describe_dropped_setting(
+            "aliases", "aliases", old.args.aliases, entry, drop=_format_override("aliases", [])
+        )
 
 
-def _lost_adapters(old: PlannedModel, new: PlannedModel, named: Collection[str], entry: str) -> Iterator[_Loss]:
+def _find_dropped_adapters(
+    old: PlannedModel, new: PlannedModel, explicit: Collection[str], entry: str
+) -> Iterator[_DroppedFeature]:
     has_same_names = set(old.adapters) <= set(new.adapters)
-    if old.args.adapter and not new.args.adapter and "adapter" not in named and not has_same_names:
-        yield _lost_setting("its adapter", "adapter", old.args.adapter, entry)
-    if old.args.adapters and not new.args.adapters and "adapters" not in named:
-        yield _lost_setting("its adapters", "adapters", old.args.adapters, entry)
+    if old.args.adapter and not new.args.adapter and "adapter" not in explicit and not has_same_names:
+        yield _describe_dropped_setting("its adapter", "adapter", old.args.adapter, entry)
+    if old.args.adapters and not new.args.adapters and "adapters" not in explicit:
+        yield _describe_dropped_setting("its adapters", "adapters", old.args.adapters, entry)
 
 
-def _lost_recording(old: ModelArgs, new: ModelArgs, named: Collection[str], entry: str) -> Iterator[_Loss]:
-    if not new.record and "record" in named:
+def _find_dropped_recording(
+    old: ModelArgs, new: ModelArgs, explicit: Collection[str], entry: str
+) -> Iterator[_DroppedFeature]:
+    if not new.record and "record" in explicit:
         return
     if old.record and not new.record:
-        yield _lost_setting("the recording", "record", old.record, entry)
-    if old.record_filter and not new.record_filter and "record_filter" not in named:
-        yield _lost_setting("the filter of its records", "record_filter", old.record_filter, entry)
+        yield _describe_dropped_setting("the recording", "record", old.record, entry)
+    if old.record_filter and not new.record_filter and "record_filter" not in explicit:
+        yield _describe_dropped_setting("the filter of its records", "record_filter", old.record_filter, entry)
 
 
-def _lost_setting(subject: str, key: str, value: Any, entry: str = "", *, default: Any = None, drop: str = "") -> _Loss:
+def _describe_dropped_setting(
+    subject: str, key: str, value: _SettingValue, entry: str = "", *, default: _SettingValue = None, drop: str = ""
+) -> _DroppedFeature:
     """entry: name of the model if there are several, whose settings only a YAML file can change."""
-    keep = _argument(key, value)
-    drop = drop or _argument(key, "none" if default is None else default)
+    keep = _format_override(key, value)
+    drop = drop or _format_override(key, "none" if default is None else default)
     if entry:
-        return _Loss(f"{subject}, in the entry {entry} of models", keep, drop)
-    return _Loss(subject, keep, drop, argument=keep)
+        return _DroppedFeature(f"{subject}, in the entry {entry} of models", keep, drop)
+    return _DroppedFeature(subject, keep, drop, argument=keep)
 
 
-def _argument(key: str, value: Any) -> str:
+def _format_override(key: str, value: _SettingValue) -> str:
     """Returns a setting as it is typed in a shell."""
-    return shlex.quote(f"{key}={hide_secrets(value) if isinstance(value, str) else json.dumps(value)}")
+    text = hide_secrets(value) if isinstance(value, str) else json.dumps(value)
+    return shlex.quote(f"{key}={text}")

@@ -1,4 +1,4 @@
-"""`raylm verify`: says whether a server runs the trained model, with the tokenizer and chat template of the training.
+"""`raylm verify`: checks whether a server runs the trained model, with the tokenizer and chat template of the training.
 
 It uses only routes of vLLM that clients use too, so it works behind the gateway and with vLLM's own server.
 """
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import openai
+from openai.types import Model
 
 from raylm.errors import ModelError, ServingError, first_line
 from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
@@ -32,24 +33,25 @@ class Verification:
     verdict: Verdict
     """`yes`, `no` or `cannot tell`."""
     model: str
-    """Name of the server's model that is nearest."""
+    """Name of the server's model that matches best."""
     difference: float | None
     """Root mean square of the differences from the exported files, in nats per token. None if nothing was compared."""
     text: str
     """The reason."""
     kept_ratio: float | None = None
-    """Share of the training's change that the exported files keep."""
+    """Fraction of the training's change that the exported files keep."""
 
     def __bool__(self) -> bool:
         return self.verdict == "yes"
 
 
-def verify_server(address: str, model: Path, api_key: str | None) -> Verification:
-    """Finds the model on a server. See `raylm.verify`."""
+def verify_server(model_url: str, model: Path, api_key: str | None) -> Verification:
+    """Compares the models of a server with an exported model or adapter, and returns the best match. model_url: `URL`
+    or `URL#NAME`, which compares only that model."""
     if not model.is_dir():
         raise ModelError(str(model), "is not a folder.", "Use a run directory, or an exported model or adapter.")
-    url, _, wanted = address.partition("#")
-    client, first_name = connect_to_server(url, api_key, wanted or None)
+    url, _, requested_name = model_url.partition("#")
+    client, first_name = connect_to_server(url, api_key, requested_name or None)
     probes = find_probes(model)
     if not probes:
         return Verification("cannot tell", first_name, None, f"it has no {PROBE_FILE}, which `raylm export` writes")
@@ -57,15 +59,15 @@ def verify_server(address: str, model: Path, api_key: str | None) -> Verificatio
     with client:
         client.max_retries = _RETRIES
         for card in client.models.list():
-            if wanted and card.id != first_name:
+            if requested_name and card.id != first_name:
                 continue
             for probe in probes:
-                comparison = _compare(client, card, probe, hide_secrets(url))
+                comparison = _compare_model(client, card, probe, hide_secrets(url))
                 result = Verification(comparison.verdict, card.id, comparison.difference, comparison.text)
                 results.append(replace(result, kept_ratio=probe.kept_ratio))
                 if result:
                     return results[-1]
-    return min(results, key=_rank)
+    return min(results, key=_make_sort_key)
 
 
 def find_probes(model: Path) -> list[Probe]:
@@ -74,14 +76,14 @@ def find_probes(model: Path) -> list[Probe]:
     return [probe for folder in dict.fromkeys(map(Path.resolve, folders)) if (probe := read_probe(folder))]
 
 
-def _rank(result: Verification) -> tuple[bool, bool, float]:
+def _make_sort_key(result: Verification) -> tuple[bool, bool, float]:
     """Models that may be the right one come first, and those that could not be compared last."""
     is_refused = result.verdict == "no"
     was_skipped = result.difference is None and not is_refused
     return was_skipped, is_refused, float("inf") if result.difference is None else result.difference
 
 
-def _compare(client: openai.OpenAI, card: Any, probe: Probe, address: str) -> Comparison:
+def _compare_model(client: openai.OpenAI, card: Model, probe: Probe, url: str) -> Comparison:
     """Compares one model of a server. card: its entry in the list of models."""
     if reason := probe.explain_unusable():
         return Comparison("cannot tell", None, reason)
@@ -89,7 +91,7 @@ def _compare(client: openai.OpenAI, card: Any, probe: Probe, address: str) -> Co
     probe = probe.shorten(max_model_len - 1)
     difference = None
     try:
-        positions = _ask_positions(client, card.id, probe)
+        positions = _fetch_prompt_logprobs(client, card.id, probe)
         if positions is None:
             return Comparison("cannot tell", None, "the server returns no log-probabilities of prompts")
         tokens = [token for ids in probe.prompts for token in ids[1:]]
@@ -100,15 +102,15 @@ def _compare(client: openai.OpenAI, card: Any, probe: Probe, address: str) -> Co
         difference = weights.difference
         return _compare_encodings(client, card.id, probe.encodings, max_model_len, weights)
     except (openai.APIConnectionError, openai.AuthenticationError) as error:
-        problem = f"does not answer: {first_line(error).rstrip('.')}."
-        raise ServingError(address, problem, "Check the address and the API key.") from None
+        problem = f"does not respond: {first_line(error).rstrip('.')}."
+        raise ServingError(url, problem, "Check the URL and the API key.") from None
     except openai.APIStatusError as error:
         if "out of vocabulary" in error.message:
             return Comparison("no", None, "the model of the server has a smaller vocabulary")
         return Comparison("cannot tell", difference, f"the server refuses the requests: {first_line(error)}")
 
 
-def _ask_positions(client: openai.OpenAI, name: str, probe: Probe) -> list[Mapping[str, Any]] | None:
+def _fetch_prompt_logprobs(client: openai.OpenAI, name: str, probe: Probe) -> list[Mapping[str, Any]] | None:
     """Returns vLLM's `prompt_logprobs` of all tokens except the first ones, or None if the server sends none."""
     response = client.completions.create(
         model=name, prompt=probe.prompts, max_tokens=1, extra_body={"prompt_logprobs": 2}
@@ -135,13 +137,16 @@ def _compare_encodings(
     """Adds the comparison of tokenizer and chat template to that of the weights."""
     result = weights
     for encoding in encodings:
-        is_text = isinstance(encoding.prompt, str)
-        part = "tokenizer" if is_text else "chat_template"
-        source = "the folder" if is_text else "the chat_template.jinja"
+        if isinstance(encoding.prompt, str):
+            part = "tokenizer"
+            source = "the folder"
+        else:
+            part = "chat_template"
+            source = "the chat_template.jinja"
         if len(encoding.ids) + len(encoding.ids_after_date or ()) >= max_model_len:
             result = replace(weights, verdict="cannot tell", text=f"max_model_len is too short to check the {part}")
             continue
-        ids = _ask_ids(client, name, encoding.prompt)
+        ids = _fetch_token_ids(client, name, encoding.prompt)
         if ids is None:
             result = replace(
                 weights, verdict="cannot tell", text=f"the server returns no token ids to check the {part}"
@@ -153,9 +158,11 @@ def _compare_encodings(
     return result
 
 
-def _ask_ids(client: openai.OpenAI, name: str, prompt: Any) -> list[int] | None:
-    """Returns the token ids that the server makes of a text or of messages. Empty if it refuses them, for example
-    without a chat template, and None if it does not say."""
+def _fetch_token_ids(client: openai.OpenAI, name: str, prompt: str | list[dict[str, Any]]) -> list[int] | None:
+    """Returns the token ids into which the server encodes a text or messages.
+
+    Empty if it refuses them, for example without a chat template. None if it does not return ids.
+    """
     options: dict[str, Any] = {"model": name, "max_tokens": 1, "extra_body": {"return_token_ids": True}}
     try:
         if isinstance(prompt, str):

@@ -67,11 +67,11 @@ def answered(folder: Path, files: dict[str, str], loop: Loop, tokenizer: Any, **
     data = [{"path": str(folder / name)} for name in files]
     config = GenerateConfig.model_validate({"model": "tiny", "data": data, "max_tokens": 4, **settings})
     found = list_files(config.data)
-    answerer = BatchGenerator(loop, config, tokenizer, found)  # type: ignore[arg-type]
+    generator = BatchGenerator(loop, config, tokenizer, found)  # type: ignore[arg-type]
     batches = [
         batch for number, file in enumerate(found) for batch in split_into_batches(read_rows(file.path), number, (), 4)
     ]
-    text = json.dumps([row for batch in batches for row in answerer.answer(batch)["rows"]], allow_nan=False)
+    text = json.dumps([row for batch in batches for row in generator.generate(batch)["rows"]], allow_nan=False)
     return list(json.loads(text))
 
 
@@ -126,8 +126,8 @@ def test_answers_that_the_context_cuts_off_are_one_warning(
     tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def answer_batches(ray: Any, config: GenerateConfig, folder: str, files: Any, answers: Any) -> Iterator[Any]:
-        answerer = BatchGenerator(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
-        yield from map(answerer.answer, split_into_batches(read_rows(files[0].path), 0, (), 1))
+        generator = BatchGenerator(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
+        yield from map(generator.answer, split_into_batches(read_rows(files[0].path), 0, (), 1))
 
     monkeypatch.setattr("raylm.inference.generate._generate_batches", answer_batches)
     monkeypatch.setattr("raylm.inference.generate.connect_to_ray", lambda *_, **__: nullcontext())

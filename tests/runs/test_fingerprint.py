@@ -195,7 +195,7 @@ def identity_of_server(settings: dict[str, Any]) -> Any:
     """A replica loads another version of an adapter without a restart."""
     [model] = plan_server(load_config(ServeConfig, settings), [{"CPU": 2}]).models
     root = open_adapter_store(model.args)
-    return model.version, root and root.version("polite")
+    return model.version, root and root.read_version("polite")
 
 
 def change(file: Path, *, everywhere: bool) -> None:
@@ -277,7 +277,7 @@ def test_a_hub_that_does_not_answer_is_no_change(
     with pytest.raises(RunDirError, match="rows has changed"):
         open_results(second, split="test")
     with open_results(second) as results:
-        assert results.done(0) == [(0, 1)]
+        assert results.list_finished_ranges(0) == [(0, 1)]
         results.add_lines(1, [{"id": 1}], 2)
         results.finish([0])
     with open_results(COMMIT) as results:

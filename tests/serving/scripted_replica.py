@@ -14,7 +14,7 @@ from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
-from raylm.serving.middleware.auth import ApiKey, hash_key
+from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from raylm.serving.recording.feedback import add_feedback_route
 from raylm.serving.recording.recorder import Recorder, RecordingMiddleware

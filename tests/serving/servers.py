@@ -39,11 +39,11 @@ import logging
 import sys
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.serving.server import serve
+from raylm.serving.server import run_server
 
 logging.basicConfig(format="%(message)s")
 logging.getLogger("raylm").setLevel(logging.INFO)
-with serve(load_config(ServeConfig, {}, sys.argv[1:])) as server:
+with run_server(load_config(ServeConfig, {}, sys.argv[1:])) as server:
     print(server.proxy, server.url, flush=True)
     server.wait()
 """
@@ -200,16 +200,16 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving import replica
-from raylm.serving.middleware.access_log import write_to
+from raylm.serving.middleware.access_log import open_access_log
 from raylm.serving.plan import plan_server
 
 
 async def main():
     config = load_config(ServeConfig, {}, sys.argv[2:])
     plan = plan_server(config)
-    replica.open_replica_access_log = lambda: write_to(Path(sys.argv[1]))  # Serve has the folder
+    replica.open_replica_access_log = lambda: open_access_log(Path(sys.argv[1]))  # Serve has the folder
     own = replica.Replica.__new__(replica.Replica)
-    await own.__init__(plan.models[0].args, plan.guard, plan.models[0].adapters)
+    await own.__init__(plan.models[0].args, plan.admission, plan.models[0].adapters)
     app = await own.__serve_build_asgi_app__()
     await uvicorn.Server(uvicorn.Config(app, port=config.port, log_level="warning")).serve()
 

@@ -16,12 +16,12 @@ from safetensors.torch import save_file
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ClusterError, ConfigError, ModelError, RaylmError, ServingError
-from raylm.serving.application import _deployment, make_replica_environment, plan_for_serve
+from raylm.serving.application import _make_model_deployment, make_replica_environment, plan_for_serve
 from raylm.serving.checks import check_port
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.processes import _wait, clean_up_processes
+from raylm.serving.processes import _wait_for_exit, clean_up_processes
 from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
 from raylm.serving.status import extract_failure_reason
 from tests.ports import free_port
@@ -144,7 +144,7 @@ def test_serve_can_deploy_before_the_nodes_of_the_replicas_exist(ray_cluster: An
 def test_ranks_that_are_actors_may_be_on_several_nodes() -> None:
     wide = {"tensor_parallel_size": 6, "pipeline_parallel_size": 2, "distributed_executor_backend": "ray"}
     [model] = plan([{"CPU": 8, "GPU": 4}, {"CPU": 2, "GPU": 8}], model="org/m", num_cpus=3, engine=wide).models
-    options = _deployment(EngineReplica, model)._replica_config
+    options = _make_model_deployment(EngineReplica, model)._replica_config
     assert options.placement_group_bundles == [{"CPU": 3, "GPU": 1}, *[{"GPU": 1}] * 11]
     assert options.placement_group_strategy == "PACK"
     assert options.ray_actor_options["num_gpus"] == 0  # the ranks have them
@@ -205,7 +205,7 @@ def test_a_proxy_that_starts_too_late_is_named(ray_cluster: Any, monkeypatch: py
 
     monkeypatch.setattr(api, "HTTP_PROXY_TIMEOUT", 0.001)
     with pytest.raises(ServingError, match=r"port \d+: Ray Serve's proxy did not start in time\. Free CPUs"):
-        start_proxy(ServeConfig(model="m", port=free_port()), lasting=False)
+        start_proxy(ServeConfig(model="m", port=free_port()), detached=False)
 
 
 def test_https_is_served_by_the_python_proxy() -> None:
@@ -270,21 +270,21 @@ def test_one_line_says_why_the_engine_failed(message: str, expected: str) -> Non
 @pytest.mark.integration
 def test_a_process_that_outlives_its_parent_is_ended_by_its_id() -> None:
     command = "import subprocess, sys; print(subprocess.Popen(['sleep', '60']).pid, flush=True); sys.stdin.read()"
-    with clean_up_processes() as descendants:
+    with clean_up_processes() as children:
         parent = subprocess.Popen(
             [sys.executable, "-c", command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         assert parent.stdout is not None
         orphan = psutil.Process(int(parent.stdout.readline()))
-        descendants.note()
+        children.record()
     assert orphan.is_running()  # its parent is still there: it is none of ours to end
-    with clean_up_processes() as descendants:
+    with clean_up_processes() as children:
         other = subprocess.Popen(
             [sys.executable, "-c", command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         assert other.stdout is not None
         late = psutil.Process(int(other.stdout.readline()))
-        descendants.note()
+        children.record()
         other.kill()
         other.wait()
     assert not late.is_running() or late.status() == psutil.STATUS_ZOMBIE
@@ -323,4 +323,4 @@ def test_what_a_killed_process_has_started_ends_with_it() -> None:
         engine = psutil.Process(int(replica.stdout.readline()))
         assert engine.is_running()
         replica.kill()
-    assert _wait([engine]) == []
+    assert _wait_for_exit([engine]) == []

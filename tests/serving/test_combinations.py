@@ -54,7 +54,7 @@ def clean(record):
     return json.loads(json.dumps(record).replace("ann@example.org", "[mail]"))
 """
 OPERATIONS = ("serve", "verify", "record", "evaluate")
-INT4_REFUSALS = dict.fromkeys(OPERATIONS, "a processor with AVX-512") if cpu_lacks("avx512f") else {}
+INT4_REFUSALS = dict.fromkeys(OPERATIONS, "a CPU with AVX-512") if cpu_lacks("avx512f") else {}
 
 
 @dataclass(frozen=True)
@@ -272,7 +272,7 @@ def check_record(cell: Cell) -> None:
         "export.enabled": False,
         "metrics.report_to": [],
     }
-    assert in_driver.train(config).data.used == 2
+    assert in_driver.train(config).data["used"] == 2
 
 
 def check_evaluate(cell: Cell) -> None:

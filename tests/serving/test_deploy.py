@@ -24,7 +24,14 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.serving import revisions
-from raylm.serving.deploy import _cluster, _exclusively, delete_deployment, deploy_app, describe_deployment, roll_back
+from raylm.serving.deploy import (
+    _connect_to_cluster,
+    _hold_deploy_lock,
+    delete_deployment,
+    deploy_app,
+    describe_deployment,
+    roll_back,
+)
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.revisions import Revision
 from tests.conftest import engine_processes
@@ -65,7 +72,7 @@ def test_the_cluster_of_ray_start_is_found_by_its_record(tmp_path: Path, monkeyp
     (tmp_path / "ray").mkdir()
     write_ray_address("10.0.0.1:6379", str(tmp_path / "ray"))  # what `ray start` calls
     for address in (None, "auto", "10.0.0.2:6379"):
-        with _cluster(address):
+        with _connect_to_cluster(address):
             pass
     assert addresses == ["10.0.0.1:6379", "10.0.0.1:6379", "10.0.0.2:6379"]
 
@@ -93,7 +100,7 @@ def test_what_is_recorded_is_found_from_any_folder(
     again = plan_server(revision.load_config({}), [{"CPU": 8}])
     assert again == found
     (tmp_path / "key").write_text("other")
-    assert again.guard != plan_server(revision.load_config({}), [{"CPU": 8}]).guard
+    assert again.admission != plan_server(revision.load_config({}), [{"CPU": 8}]).admission
     stored["config"]["chat_page"] = False  # stored by another version of raylm
     with pytest.raises(ConfigError, match="unknown key chat_page"):
         revision.load_config({})
@@ -102,9 +109,9 @@ def test_what_is_recorded_is_found_from_any_folder(
 def test_only_one_at_a_time_changes_the_application(ray_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The lock of a driver that has ended is released."""
     with monkeypatch.context() as patched:
-        patched.setattr("raylm.serving.deploy._RELEASE_S", 0.0)
+        patched.setattr("raylm.serving.deploy._LOCK_TIMEOUT_S", 0.0)
         with (
-            _exclusively(),
+            _hold_deploy_lock(),
             pytest.raises(ServingError, match=r"another raylm deploy is changing the application\. Wait until"),
         ):
             delete_deployment()
@@ -112,14 +119,14 @@ def test_only_one_at_a_time_changes_the_application(ray_cluster: Any, monkeypatc
     holds = f"""
 import os, ray
 ray.init({address!r})
-from raylm.serving.deploy import _exclusively
-_exclusively().__enter__()
+from raylm.serving.deploy import _hold_deploy_lock
+_hold_deploy_lock().__enter__()
 os.write(1, b"held")
 os._exit(9)
 """
     done = subprocess.run([sys.executable, "-c", holds], capture_output=True, text=True, timeout=120)
     assert done.stdout == "held", done.stderr
-    with _exclusively(), pytest.raises(ServingError, match="another raylm deploy"), _exclusively():
+    with _hold_deploy_lock(), pytest.raises(ServingError, match="another raylm deploy"), _hold_deploy_lock():
         pass
 
 
@@ -132,15 +139,15 @@ def remembered(ray_cluster: Any, served_model_dir: Path, tmp_path: Path) -> Iter
     for model in (gone, served_model_dir):
         revisions.append(plan(model=str(model), name="m"))
     shutil.rmtree(gone)
-    yield revisions.revisions()
-    revisions.store([])
+    yield revisions.read()
+    revisions.write([])
 
 
 def test_a_rollback_where_nothing_runs_goes_on_from_what_is_remembered(remembered: list[Revision]) -> None:
     for _ in range(2):  # and forgets nothing when it fails
         with pytest.raises(ModelError, match="gone"):
             roll_back()
-    assert revisions.revisions() == remembered
+    assert revisions.read() == remembered
 
 
 def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
@@ -151,7 +158,7 @@ def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
         taken.listen()
         with pytest.raises(ServingError, match="port"):
             deploy_app(ServeConfig(model=str(served_model_dir), port=taken.getsockname()[1]))
-    assert revisions.revisions() == remembered
+    assert revisions.read() == remembered
 
 
 @pytest.mark.parametrize(
@@ -246,7 +253,7 @@ def test_a_model_is_upgraded_and_rolled_back_under_load(ray_cluster: Any, models
             assert second.revision == 2
             two = text_of(first.url, "m")
             assert two != one
-            with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps answering"):
+            with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps serving"):
                 deploy_app(version("broken"))
             assert text_of(first.url, "m") == two
             assert (describe_deployment().revision, describe_deployment().status) == (2, "RUNNING")
@@ -286,7 +293,7 @@ def test_models_come_and_go_behind_a_gateway_while_another_answers(ray_cluster: 
         two = text_of(first.url, "leaving")
         before = engine_processes()
         with Load(first.url, "staying").running() as load:
-            with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps answering"):
+            with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps serving"):
                 deploy_app(of(staying, {"model": str(models["broken"]), "name": "coming"}))
             assert text_of(first.url, "leaving") == two
             coming = {"model": str(models["two"]), "name": "coming"}

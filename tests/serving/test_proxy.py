@@ -13,7 +13,7 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
-from raylm.serving.application import _COMMON, _deployment
+from raylm.serving.application import _COMMON_OPTIONS, _make_model_deployment
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.gateway.ingress import EngineRoute, Gateway
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
@@ -92,7 +92,11 @@ def port(request: pytest.FixtureRequest, ray_cluster: Any, begun: Path) -> Itera
 
     config = load_config(ServeConfig, {"model": "m", "port": free_port(), "proxy": request.param})
     reporting, engine, direct = classes(begun)
-    options: dict[str, Any] = {"ray_actor_options": {"num_cpus": 0}, "graceful_shutdown_timeout_s": 1, **_COMMON}
+    options: dict[str, Any] = {
+        "ray_actor_options": {"num_cpus": 0},
+        "graceful_shutdown_timeout_s": 1,
+        **_COMMON_OPTIONS,
+    }
     with run_proxy(config):
         bound = serve.deployment(engine, name="engine-m", **options).bind()
         gateway = serve.deployment(serve.ingress()(reporting), name="gateway", **options)
@@ -147,7 +151,7 @@ def test_a_replica_that_cannot_start_is_reported_once(port: int, tmp_path: Path)
 
     args = ModelArgs(model="m")
     model = PlannedModel(args=args, deployment=DIRECT_DEPLOYMENT, num_gpus=0, adapters={}, is_alone=True, version="1")
-    plan = ServePlan(config=ServeConfig(model="m"), models=(model,), guard=AdmissionSettings(), has_gateway=False)
+    plan = ServePlan(config=ServeConfig(model="m"), models=(model,), admission=AdmissionSettings(), has_gateway=False)
     with pytest.raises(ServingError, match=r"^m: the engine did not start: no luck$"):
-        run_application(_deployment(Broken, model).bind(), plan, f"http://127.0.0.1:{port}")
+        run_application(_make_model_deployment(Broken, model).bind(), plan, f"http://127.0.0.1:{port}")
     assert started.read_text() == "x"

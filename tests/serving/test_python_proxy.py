@@ -17,7 +17,7 @@ from openai import OpenAI
 
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.serving.application import make_replica_environment
-from raylm.serving.server import serve
+from raylm.serving.server import run_server
 from tests.conftest import engine_processes
 from tests.ports import free_port
 from tests.serving.admission_support import self_signed, wait_until_idle
@@ -39,7 +39,7 @@ def test_the_python_proxy_on_a_ray_that_runs_already(
             "engine": {"max_num_seqs": 4},  # many answers take long and cost little
         }
     )
-    with serve(config) as endpoint:
+    with run_server(config) as endpoint:
         assert endpoint.proxy == "python"
         assert endpoint.url.startswith("https://127.0.0.1:")
         trust = ssl.create_default_context(cafile=certificate)

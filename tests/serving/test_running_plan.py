@@ -11,8 +11,8 @@ import pytest
 from raylm.config.serving import ServeArgs, ServeConfig, load_serve_config
 from raylm.errors import ServingError
 from raylm.serving import build_app, revisions
-from raylm.serving.application import _deployment, build_application
-from raylm.serving.deploy import _replace, deploy_app, describe_deployment, plan_deployment, roll_back
+from raylm.serving.application import _make_model_deployment, build_application
+from raylm.serving.deploy import _replace_application, deploy_app, describe_deployment, plan_deployment, roll_back
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options
@@ -35,7 +35,7 @@ def url(serve_url: str) -> Iterator[str]:
     yield serve_url
     for name in serve.status().applications:
         serve.delete(name)
-    revisions.store([])
+    revisions.write([])
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
     model = str(served_model_dir)
     for _ in range(2):
         revisions.append(plan_server(ServeConfig(model=model, name="m", api_key_file="none")))
-    stored = revisions.revisions()
+    stored = revisions.read()
     models = [{"model": model, "name": "m"}, {"model": model, "name": "other"}]
     start(
         build_app(
@@ -75,7 +75,7 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
         deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
     with pytest.raises(ServingError, match="its API keys"):
         roll_back()
-    assert revisions.revisions() == stored
+    assert revisions.read() == stored
     assert describe_deployment().models == [["m"], ["other"]]
     plan_deployment(load_serve_config(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
 
@@ -85,7 +85,7 @@ def test_after_a_failed_upgrade_the_replicas_that_answer_count(url: str, served_
         """A replica without an engine, which starts only with a key."""
 
         def __init__(self, plan: ServePlan) -> None:
-            assert plan.guard.keys
+            assert plan.admission.keys
             self._plan = plan
 
         def read_plan(self) -> ServePlan:
@@ -95,7 +95,7 @@ def test_after_a_failed_upgrade_the_replicas_that_answer_count(url: str, served_
     keyed = open_server.model_copy(update={"api_key_file": key_file})
     for config, status in ((keyed, "RUNNING"), (open_server, "DEPLOY_FAILED")):
         plan = plan_server(config)
-        start(_deployment(Keyed, plan.models[0]).bind(plan=plan), status)
+        start(_make_model_deployment(Keyed, plan.models[0]).bind(plan=plan), status)
         with pytest.raises(ServingError, match="its API keys"):
             plan_deployment(open_server)
 
@@ -111,8 +111,10 @@ def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, s
     assert before["engine"].items() >= options["engine"].items()
     with pytest.raises(ServingError, match="its API key"):
         plan_deployment(config)
-    with pytest.raises(ServingError, match="did not answer within"):
-        _replace(plan_server(config.model_copy(update={"num_cpus": 98}), may_grow=True), previous, lambda _: None)
+    with pytest.raises(ServingError, match="did not respond within"):
+        _replace_application(
+            plan_server(config.model_copy(update={"num_cpus": 98}), may_grow=True), previous, lambda _: None
+        )
     wait_until(lambda: read_running_options(previous) == before, "Serve has the previous options", interval_s=0.2)
 
 

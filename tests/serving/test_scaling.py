@@ -8,7 +8,7 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.serving.server import serve
+from raylm.serving.server import run_server
 from tests.ports import free_port
 from tests.waiting import wait_until
 
@@ -23,17 +23,17 @@ def ask(url: str, body: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("gateway", ["auto", "always"])
 def test_a_model_without_work_goes_to_sleep_and_wakes(ray_cluster: Any, served_model_dir: Path, gateway: str) -> None:
-    from ray import serve as ray_serve
+    from ray import serve
 
     settings = {"model": str(served_model_dir), "name": "m", "kv_cache_gib": 0.1, "port": free_port()}
     scaled = {"num_replicas": [0, 1], "downscale_delay_s": 2, "gateway": gateway}
     name = "engine" if gateway == "auto" else "engine-m"
 
     def replicas() -> int:
-        deployment = ray_serve.status().applications["raylm"].deployments[name]
+        deployment = serve.status().applications["raylm"].deployments[name]
         return deployment.replica_states.get("RUNNING", 0)  # type: ignore[call-overload,no-any-return]
 
-    with serve(load_config(ServeConfig, {**settings, **scaled})) as server:
+    with run_server(load_config(ServeConfig, {**settings, **scaled})) as server:
         before = ask(server.url, {"prompt": [5, 6, 7], "max_tokens": 4, "temperature": 0})
         wait_until(lambda: replicas() == 0, "the replica has stopped", interval_s=0.5)
         if gateway == "always":  # answers by itself; without a gateway any request wakes the model

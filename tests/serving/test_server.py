@@ -22,7 +22,7 @@ from raylm.data.templates.presets import PRESETS
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import ServingError
-from raylm.serving.server import serve
+from raylm.serving.server import run_server
 from tests.conftest import command_line, is_running
 from tests.data.support import bot, call, chat, result
 from tests.ports import free_port
@@ -115,14 +115,14 @@ def test_every_preset_is_served_as_it_is_trained(server: Running, tokenizer: Any
                 else message
                 for message in conversation["messages"]
             ]
-            body = {"model": "tiny-llama", "messages": messages, "chat_template": template.jinja()}
+            body = {"model": "tiny-llama", "messages": messages, "chat_template": template.to_jinja()}
             body |= {"add_generation_prompt": False, "add_special_tokens": False}
             if "tools" in conversation:
                 body["tools"] = conversation["tools"]
             answer = server.get("/tokenize", "POST", json=body)
             assert answer.status_code == 200, (name, answer.text)
             served = answer.json()["tokens"]
-            if "<|im_end|>" not in template.jinja():  # this tokenizer lacks the end token, so raylm appends its own
+            if "<|im_end|>" not in template.to_jinja():  # this tokenizer lacks the end token, so raylm appends its own
                 assert ids.pop() == tokenizer.eos_token_id
                 served = served[: len(ids)]
             assert served == ids, (name, conversation)
@@ -195,13 +195,13 @@ def test_chatting_in_the_terminal(server: Running) -> None:
     assert before.splitlines()[1:] == after.split(HELP + "\n")[1].splitlines()  # nothing of the first turn is left
     with pytest.raises(ServingError, match="requires an API key"):
         chat_in_terminal(server.url, **options)
-    with pytest.raises(ServingError, match="does not answer"):
+    with pytest.raises(ServingError, match="does not respond"):
         chat_in_terminal(f"http://127.0.0.1:{free_port()}", **options)
 
 
 def test_a_port_in_use_is_refused_before_anything_starts(server: Running, served_model_dir: Path) -> None:
     taken = ServeConfig(model=str(served_model_dir), port=int(server.url.rsplit(":", 1)[1]))
-    with pytest.raises(ServingError, match="Address already in use"), serve(taken):
+    with pytest.raises(ServingError, match="Address already in use"), run_server(taken):
         pass
 
 
@@ -249,6 +249,6 @@ def test_faults_of_certificates_are_found_before_anything_starts(served_model_di
     for file, fault in ((other, "are not a certificate and its key"), (tmp_path / "absent", "cannot be read")):
         with (
             pytest.raises(ServingError, match=fault),
-            serve(ServeConfig.model_validate({**config, "tls_key_file": str(file)})),
+            run_server(ServeConfig.model_validate({**config, "tls_key_file": str(file)})),
         ):
             pass

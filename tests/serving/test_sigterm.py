@@ -22,7 +22,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.utils.cluster import connect_to_ray
 from raylm.serving.status import is_ready
-from raylm.serving.server import Endpoint, _deleted_at_the_end
+from raylm.serving.server import Endpoint, _delete_at_exit
 from raylm.serving.processes import clean_up_processes
 from raylm.serving.proxy import run_proxy
 
@@ -32,14 +32,14 @@ class Idle:
         return "well"
 
 config = load_config(ServeConfig, {"model": "m", "port": int(sys.argv[1]), "proxy": "haproxy"})
-with clean_up_processes(has_own_ray=True) as descendants, connect_to_ray(None, num_cpus=2), run_proxy(config) as proxy:
-    descendants.folder = proxy.scratch
-    with _deleted_at_the_end(descendants):
+with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_cpus=2), run_proxy(config) as proxy:
+    children.temporary_folder = proxy.private_folder
+    with _delete_at_exit(children):
         serve.run(Idle.bind(), name="raylm")
         endpoint = Endpoint(proxy.url, "m", proxy.kind)
         while not is_ready(endpoint.url):
             time.sleep(0.1)
-        print(proxy.scratch, flush=True)
+        print(proxy.private_folder, flush=True)
         endpoint.wait()
 """
 
@@ -68,8 +68,8 @@ import time
 from raylm.utils.cluster import connect_to_ray
 from raylm.serving.processes import clean_up_processes
 
-with clean_up_processes(has_own_ray=True) as descendants, connect_to_ray(None, num_cpus=1) as ray:
-    descendants.folder = sys.argv[1]
+with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_cpus=1) as ray:
+    children.temporary_folder = sys.argv[1]
     print(subprocess.Popen(["sleep", "999"], start_new_session=True).pid, flush=True)
     try:
         time.sleep(999)

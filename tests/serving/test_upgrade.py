@@ -13,8 +13,8 @@ from raylm.config.serving import ServeConfig, load_serve_config
 from raylm.errors import ServingError
 from raylm.serving.application import build_application
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.revisions import with_plan
-from raylm.serving.running_plan import _with_key_of_deployment
+from raylm.serving.revisions import add_revision
+from raylm.serving.running_plan import _add_key_from_environment
 from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
 from raylm.utils.imports import load_function
 from raylm.utils.ray_internals import describe_deployment
@@ -147,7 +147,7 @@ def test_restoring_an_application_of_serve_deploy_restarts_no_replica(overrides:
 def test_a_key_in_the_environment_of_a_deployment_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = plan_of("a")
     info = deployed_by_serve(plan, {"ray_actor_options": {"runtime_env": {"env_vars": {"VLLM_API_KEY": "first"}}}})
-    running = _with_key_of_deployment(plan, describe_deployment(info))
+    running = _add_key_from_environment(plan, describe_deployment(info))
     with pytest.raises(ServingError, match="its API key"):
         upgrade(running, "a")
     monkeypatch.setenv("VLLM_API_KEY", "first")
@@ -167,7 +167,7 @@ def test_each_model_behind_a_gateway_keeps_its_own_filter() -> None:
 
 @pytest.mark.parametrize("overrides", [f"{FILTER} api_key_file=key", "record=none api_key_file=none"])
 def test_only_its_own_settings_let_a_rollback_drop_something(overrides: str) -> None:
-    [revision] = with_plan([], plan_of("a api_key_file=none record=none"))
+    [revision] = add_revision([], plan_of("a api_key_file=none record=none"))
 
     def roll_back(words: list[str]) -> None:
         changes = parse_overrides(ServeConfig, words)

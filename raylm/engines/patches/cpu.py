@@ -1,11 +1,11 @@
 """Three fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
 
-vLLM uses Intel's matrix unit (AMX) for bfloat16 if the processor has it. Linux enables AMX only for a process that
+vLLM uses Intel's matrix unit (AMX) for bfloat16 if the CPU has it. Linux enables AMX only for a process that
 requests it; other processes die of an illegal instruction. oneDNN requests it for its first large matrix product, but
 with a small model the attention kernel uses AMX earlier.
 
 To check drafted tokens, vLLM repeats each request's temperature, top_k and top_p for each of its tokens. Unless the
-values are int64, its CPU kernel writes them to a copy of the output that is discarded. Answers are then sampled with
+values are int64, its CPU kernel writes them to a copy of the output that is discarded. Tokens are then sampled with
 uninitialized temperatures, without an error (vllm/utils/cpu_triton_utils.py, `_expand_kernel_impl`).
 
 A prompt can be split across engine steps. vLLM samples a token in each of them, discards all but the last, and rewinds
@@ -17,9 +17,16 @@ Remove a fix when vLLM passes its part of tests/engines/patches/test_cpu.py with
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import GrammarOutput
+    from vllm.v1.worker.gpu_model_runner import GPUModelRunner
+
+
+Output = TypeVar("Output")
 
 
 class CpuWorkerExtension:
@@ -43,25 +50,25 @@ def enable_amx() -> None:
         raise RuntimeError("the operating system refuses to enable AMX: set dtype=float32")
 
 
-def skip_discarded_draws(sample_tokens: Callable[..., Any]) -> Callable[..., Any]:
+def skip_discarded_draws(sample_tokens: Callable[..., Output]) -> Callable[..., Output]:
     """Returns `GPUModelRunner.sample_tokens` without random draws for discarded tokens.
 
-    A request with a seed then gets the same answer whether or not its prompt is split.
+    A request with a seed then gets the same completion whether or not its prompt is split.
     """
 
-    def run(runner: Any, grammar_output: Any) -> Any:
+    def sample_without_discarded(runner: "GPUModelRunner", grammar_output: "GrammarOutput | None") -> Output:
         generators = runner.input_batch.generators
         is_discarded = runner.discard_request_mask.np
-        kept = {index: generators.pop(index) for index in list(generators) if is_discarded[index]}
+        unused_generators = {index: generators.pop(index) for index in list(generators) if is_discarded[index]}
         try:
             return sample_tokens(runner, grammar_output)
         finally:
-            generators.update(kept)
+            generators.update(unused_generators)
 
-    return run
+    return sample_without_discarded
 
 
-def _apply() -> None:
+def _apply_patches() -> None:
     enable_amx()
     from vllm.v1.sample import rejection_sampler
     from vllm.v1.worker.cpu_model_runner import CPUModelRunner
@@ -71,4 +78,4 @@ def _apply() -> None:
     CPUModelRunner.sample_tokens = skip_discarded_draws(GPUModelRunner.sample_tokens)
 
 
-_apply()
+_apply_patches()

@@ -1,7 +1,7 @@
 """Two fixes for vLLM 0.32's LoRA kernels for CPUs, applied when a worker imports this module.
 
 In a batch with adapters, a token without one has the adapter index -1, which the kernels read as the last slot. So a
-request to the base model would silently be answered with the weights in that slot.
+request to the base model would silently use the weights in that slot.
 
 For the output layer, vLLM passes one adapter index per request. If a request needs prompt log-probabilities, the layer
 gets one row per prompt token. In a batch with other requests the shapes then do not match, and the engine stops. raylm
@@ -12,7 +12,6 @@ compiled model. Remove a fix when `test_vllm_still_needs_the_corrections` fails 
 """
 
 from collections.abc import Callable
-from typing import Any
 
 import torch
 from vllm.lora.punica_wrapper import punica_cpu
@@ -26,27 +25,31 @@ class CpuLoraWorkerExtension:
     """The worker extension, which vLLM makes a base class of its worker. It only has to be imported."""
 
 
-def zero_base_rows(kernel: Kernel, adapter_of_rows: Callable[..., torch.Tensor]) -> Kernel:
+def zero_base_rows(kernel: Kernel, get_adapter_indices: Callable[..., torch.Tensor]) -> Kernel:
     """Returns the kernel of the first LoRA product, with zeros in rows without an adapter.
 
-    adapter_of_rows: returns the adapter index of each row, from the kernel's arguments after the output.
+    get_adapter_indices: returns the adapter index of each row, from the kernel's arguments after the output.
     """
 
-    def run(inputs: torch.Tensor, weights: torch.Tensor, output: torch.Tensor, *rest: Any) -> None:
-        kernel(inputs, weights, output, *rest)
-        output.masked_fill_((adapter_of_rows(*rest) < 0)[:, None], 0)
+    def run_kernel(
+        inputs: torch.Tensor, weights: torch.Tensor, output: torch.Tensor, *args: torch.Tensor | float
+    ) -> None:
+        kernel(inputs, weights, output, *args)
+        output.masked_fill_((get_adapter_indices(*args) < 0)[:, None], 0)
 
-    return run
+    return run_kernel
 
 
-def _of_sequences(_starts: Any, lengths: torch.Tensor, adapters: torch.Tensor, *_: Any) -> torch.Tensor:
+def _get_sgmv_indices(
+    _starts: torch.Tensor, lengths: torch.Tensor, adapters: torch.Tensor, *_: torch.Tensor | float
+) -> torch.Tensor:
     return torch.repeat_interleave(adapters, lengths)
 
 
-def _of_tokens(adapters: torch.Tensor, *_: Any) -> torch.Tensor:
+def _get_bgmv_indices(adapters: torch.Tensor, *_: torch.Tensor | float) -> torch.Tensor:
     return adapters
 
 
-punica_cpu.sgmv_shrink = zero_base_rows(punica_cpu.sgmv_shrink, _of_sequences)
-punica_cpu.bgmv_shrink = zero_base_rows(punica_cpu.bgmv_shrink, _of_tokens)
+punica_cpu.sgmv_shrink = zero_base_rows(punica_cpu.sgmv_shrink, _get_sgmv_indices)
+punica_cpu.bgmv_shrink = zero_base_rows(punica_cpu.bgmv_shrink, _get_bgmv_indices)
 punica_cpu.PunicaWrapperCPU.add_lora_logits = lambda *_, **__: None

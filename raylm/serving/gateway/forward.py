@@ -6,27 +6,35 @@ sends while the previous list is in transit go into one list. The first message 
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, TypedDict
 
 from raylm.config.serving import ModelArgs
-from raylm.serving.middleware.asgi import CONSENT, DISCONNECT, KEY_NAME, App, Message, Send
+from raylm.serving.middleware.asgi import CONSENT, DISCONNECT, KEY_NAME, App, Message, Scope, Send
+from raylm.serving.plan import ServePlan
 from raylm.serving.replica import Replica
 
-_FORWARDED = (
-    *("type", "http_version", "method", "scheme", "path", "raw_path", "query_string", "client", "server"),
-    CONSENT,
-    KEY_NAME,
-)
+if TYPE_CHECKING:
+    from ray.serve.handle import DeploymentHandle
+
+_ASGI_KEYS = ("type", "http_version", "method", "scheme", "path", "raw_path", "query_string", "client", "server")
+_FORWARDED_KEYS = (*_ASGI_KEYS, CONSENT, KEY_NAME)
 
 
-def make_forwarded_request(scope: Message, body: bytes) -> dict[str, Any]:
+class ForwardedRequest(TypedDict):
+    """An HTTP request as the gateway sends it to a replica."""
+
+    scope: Scope
+    body: bytes
+
+
+def make_forwarded_request(scope: Scope, body: bytes) -> ForwardedRequest:
     """Returns the request for the engine: plain values, without the state and extensions of the gateway's server."""
-    request = {key: scope[key] for key in _FORWARDED if key in scope}
-    request["headers"] = [(bytes(name), bytes(value)) for name, value in scope["headers"]]
-    return {"scope": request, "body": body}
+    plain_scope = {key: scope[key] for key in _FORWARDED_KEYS if key in scope}
+    plain_scope["headers"] = [(bytes(name), bytes(value)) for name, value in scope["headers"]]
+    return {"scope": plain_scope, "body": body}
 
 
-async def stream_app_messages(app: App, request: dict[str, Any]) -> AsyncIterator[list[Message]]:
+async def stream_app_messages(app: App, request: ForwardedRequest) -> AsyncIterator[list[Message]]:
     """Runs the request through the app and yields the messages that it sends. Raises the errors of the app.
 
     Closing the iterator cancels the app, and reports a disconnect to tasks that the app has started and not ended.
@@ -67,7 +75,7 @@ class EngineReplica(Replica):
     """A replica behind a gateway. Clients cannot reach it directly, so the gateway can check keys and limits."""
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
-        self, args: ModelArgs, adapters: Mapping[str, str] | None = None, plan: object = None
+        self, args: ModelArgs, adapters: Mapping[str, str] | None = None, plan: ServePlan | None = None
     ) -> None:
         """Starts the engine and the app. Raises ServingError with vLLM's reason if the engine does not start."""
         from uvicorn import Config
@@ -78,12 +86,11 @@ class EngineReplica(Replica):
         self._lifespan = LifespanOn(Config(self._app, lifespan="on", log_config=None))
         await self._lifespan.startup()
 
-    async def handle(self, request: dict[str, Any]) -> AsyncIterator[list[Message]]:
-        """Returns the response to a request of `make_forwarded_request`. Cancelling the call aborts the request in the
-        engine."""
+    async def handle(self, request: ForwardedRequest) -> AsyncIterator[list[Message]]:
+        """Returns the messages of the response. Cancelling the call aborts the request in the engine."""
         return stream_app_messages(self._app, request)
 
-    async def answer(self, request: dict[str, Any]) -> bytes:
+    async def fetch_body(self, request: ForwardedRequest) -> bytes:
         """Returns the body of a short response."""
         batches = [batch async for batch in stream_app_messages(self._app, request)]
         return b"".join(message.get("body", b"") for batch in batches for message in batch)
@@ -94,7 +101,7 @@ class EngineReplica(Replica):
             await self._lifespan.shutdown()
 
 
-async def forward_response(handle: Any, request: dict[str, Any], send: Send) -> None:
+async def forward_response(handle: "DeploymentHandle", request: ForwardedRequest, send: Send) -> None:
     """Forwards the engine's response. If the caller is cancelled, the engine's request is cancelled too.
 
     handle: of `EngineReplica`, with `stream=True`. Raises Ray's errors if the engine's replica is lost.

@@ -9,11 +9,12 @@ import json
 import logging
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qs
 
+from pydantic import JsonValue
 from starlette.applications import Starlette
 from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
@@ -21,31 +22,36 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from raylm.serving.gateway.forward import forward_response, make_forwarded_request
+from raylm.serving.gateway.forward import ForwardedRequest, forward_response, make_forwarded_request
 from raylm.serving.middleware.access_log import open_replica_access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.middleware.asgi import (
     App,
     Message,
     Receive,
+    Scope,
     Send,
     get_route,
     is_preflight,
     make_error_body,
     send_json,
 )
-from raylm.serving.middleware.auth import DEFAULT_KEY_NAME, KEY_VARIABLE, ApiKey, hash_key
 from raylm.serving.middleware.metrics import make_request_counter
+from raylm.serving.plan import ServePlan
 from raylm.serving.recording.completion_ids import parse_id, tag_model
 from raylm.utils.formatting import join_names
 from raylm.utils.ttl_cache import TtlCache
 
+if TYPE_CHECKING:
+    from ray.serve.handle import DeploymentHandle
+
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.5
-_LIST_S = 10.0
-_GRACE_S = 0.25
-_HEALTH_S = 1.0
+_LIST_TIMEOUT_S = 10.0
+_DISCONNECT_GRACE_S = 0.25
+_HEALTH_TTL_S = 1.0
 _FORM_MODEL = re.compile(rb'name="model"\r\n\r\n(.*?)\r\n')
 
 
@@ -56,46 +62,55 @@ class EngineRoute:
     deployment: str
     names: tuple[str, ...]
     """Names that clients send as `model`, with `name` first."""
-    may_sleep: bool = False
+    scales_to_zero: bool = False
     """Whether the model can be scaled down to no replica."""
-    records: bool = False
-    """Whether answers are recorded, so that the engine accepts feedback."""
+    is_recorded: bool = False
+    """Whether chats are recorded, so that the engine accepts feedback."""
+
+
+class RoutedEngine(NamedTuple):
+    """The deployment of one model."""
+
+    route: EngineRoute
+    handle: "DeploymentHandle"
 
 
 class Gateway:
     """Holds the handles of the engines for the life of a Serve replica.
 
-    guard: settings of admission control. Its limits apply to all engines together, because there is only one gateway.
+    admission: its limits apply to all engines together, because there is only one gateway.
     cors: see `GatewayApp`.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
         self,
         routes: list[EngineRoute],
-        engines: Mapping[str, Any],
-        guard: AdmissionSettings,
+        engines: Mapping[str, "DeploymentHandle"],
+        admission: AdmissionSettings,
         cors: Mapping[str, Any],
-        plan: object = None,
+        plan: ServePlan | None = None,
     ) -> None:
         """Returns when every engine is ready. Until then the previous gateway, if there is one, keeps serving."""
         self._plan = plan
         node_key = os.environ.get(KEY_VARIABLE)
-        self._guard = (
-            guard.with_fallback_key(ApiKey(DEFAULT_KEY_NAME, hash_key(node_key), record=True)) if node_key else guard
-        )
-        self._app = GatewayApp([(route, engines[route.deployment]) for route in routes], cors).starlette()
+        if node_key:
+            admission = admission.with_fallback_key(make_single_key(node_key))
+        self._admission = admission
+        self._app = GatewayApp(
+            [RoutedEngine(route, engines[route.deployment]) for route in routes], cors
+        ).build_starlette()
         while not await are_engines_up(routes):
             await asyncio.sleep(_POLL_S)
 
-    async def read_plan(self) -> object:
+    async def read_plan(self) -> ServePlan | None:
         """Returns the ServePlan with which this replica was started (serving/running_plan.py)."""
         return self._plan
 
     async def __serve_build_asgi_app__(self) -> App:
         """Returns the gateway's app behind admission control."""
-        if self._guard.access_log:
+        if self._admission.access_log:
             open_replica_access_log()
-        return AdmissionMiddleware(self._app, self._guard, observe=make_request_counter())
+        return AdmissionMiddleware(self._app, self._admission, observe=make_request_counter())
 
 
 async def are_engines_up(routes: Sequence[EngineRoute]) -> bool:
@@ -104,53 +119,61 @@ async def are_engines_up(routes: Sequence[EngineRoute]) -> bool:
 
     status = await asyncio.to_thread(serve.status)
     deployments = status.applications[serve.get_replica_context().app_name].deployments
-    deployed = [(route, deployments.get(route.deployment)) for route in routes]
-    return all(
-        deployment is not None and (route.may_sleep or deployment.replica_states.get("RUNNING", 0) > 0)
-        for route, deployment in deployed
-    )
+    for route in routes:
+        deployment = deployments.get(route.deployment)
+        if deployment is None:
+            return False
+        if not route.scales_to_zero and not deployment.replica_states.get("RUNNING"):
+            return False
+    return True
 
 
 class GatewayApp:
-    """Forwards requests to the engines, and answers requests that concern all of them.
+    """Forwards requests to the engines, and responds to requests that concern all of them.
 
-    engines: routes with the handle of their deployment. cors: arguments of Starlette's CORSMiddleware. It answers only
-    preflights; other responses have the headers of their engine.
+    cors: arguments of Starlette's CORSMiddleware. It handles only preflights; other responses have the headers of their
+      engine.
     """
 
-    def __init__(self, engines: list[tuple[EngineRoute, Any]], cors: Mapping[str, Any]) -> None:
+    def __init__(self, engines: list[RoutedEngine], cors: Mapping[str, Any]) -> None:
         self._engines = engines
-        self._by_name = {name: engine for engine in engines for name in engine[0].names}
+        self._by_name = {name: engine for engine in engines for name in engine.route.names}
         self._by_tag = {tag_model(name): engine for name, engine in self._by_name.items()}
-        self._default = next((engine for engine in engines if engine[0].records), engines[0])
+        self._default = next((engine for engine in engines if engine.route.is_recorded), engines[0])
         self._cors = CORSMiddleware(self, **cors)
-        self._are_up = TtlCache(self._check, _HEALTH_S)
+        self._are_up = TtlCache(self._check_engines, _HEALTH_TTL_S)
 
-    def starlette(self) -> Starlette:
+    def build_starlette(self) -> Starlette:
         """Returns the app with its routes."""
-        routes = [Route("/health", self._health), Route("/v1/models", self._models), Route("/{path:path}", self)]
+        routes = [
+            Route("/health", self._get_health),
+            Route("/v1/models", self._list_models),
+            Route("/{path:path}", self),
+        ]
         return Starlette(routes=routes)
 
-    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forwards a request to the engine of its model."""
         if is_preflight(scope):  # has no API key, so it must not get model names or reach an engine
             await self._cors.preflight_response(Headers(scope=scope))(scope, receive, send)
             return
         body = await Request(scope, receive).body()
-        content = _parse(body)
-        name = content.get("model") or _form_value(body) or _query_value(scope)  # /metrics?model=NAME
-        engine = self._find(name)
+        content = _parse_json_object(body)
+        name = (
+            content.get("model") or _read_model_from_form(body) or _read_model_from_query(scope)
+        )  # /metrics?model=NAME
+        engine = self._find_engine(name)
         needs_name = scope["method"] == "POST" or get_route(scope) == "/metrics"
         if scope["method"] == "POST" and get_route(scope) == "/v1/feedback":
-            answer_id = parse_id(content.get("id"))
-            # Any other engine than the answer's refuses the id.
-            engine = self._by_tag.get(answer_id.model_tag, self._default) if answer_id else self._default
+            completion_id = parse_id(content.get("id"))
+            # Only the engine that has generated the completion accepts the id.
+            engine = self._by_tag.get(completion_id.model_tag, self._default) if completion_id else self._default
         elif engine is None and not name and not needs_name:
-            engine = self._default  # for routes such as /version, which all engines answer alike
+            engine = self._default  # for routes such as /version, which are the same in all engines
         if engine is not None:
-            await _while_connected(_forward(engine, scope, body, send), receive)
+            await _run_while_connected(_forward(engine, scope, body, send), receive)
             return
-        names = join_names([name for route, _ in self._engines for name in route.names])
+        names = join_names([name for engine in self._engines for name in engine.route.names])
         if name:
             message = f"The model `{name}` does not exist. Use one of {names}, or MODEL:ADAPTER."
             await send_json(send, 404, make_error_body(message, "NotFoundError", 404, "model"))
@@ -158,44 +181,44 @@ class GatewayApp:
             message = f"model is missing. Use one of {names}."
             await send_json(send, 400, make_error_body(message, "BadRequestError", 400, "model"))
 
-    def _find(self, name: Any) -> tuple[EngineRoute, Any] | None:
+    def _find_engine(self, name: JsonValue) -> RoutedEngine | None:
         """Returns the engine for a name, or for MODEL:ADAPTER. A single engine gets all requests."""
         if len(self._engines) == 1:
             return self._engines[0]
         matches = [known_name for known_name in self._by_name if f"{name}:".startswith(f"{known_name}:")]
         return self._by_name[max(matches, key=len)] if matches else None  # names can contain colons
 
-    async def _check(self) -> bool:
-        return await are_engines_up([route for route, _ in self._engines])
+    async def _check_engines(self) -> bool:
+        return await are_engines_up([engine.route for engine in self._engines])
 
-    async def _health(self, _: Request) -> Response:
-        """Answers 200 if each model has a running replica or may have none, else 503."""
+    async def _get_health(self, _: Request) -> Response:
+        """Responds with 200 if each model has a running replica or may have none, else 503."""
         return Response(status_code=200 if await self._are_up() else 503)
 
-    async def _models(self, request: Request) -> Response:
+    async def _list_models(self, request: Request) -> Response:
         """Lists the models of all engines."""
         scope = {**request.scope, "path": "/v1/models", "raw_path": b"/v1/models"}
-        lists = await asyncio.gather(
-            *(_models_of(engine, make_forwarded_request(scope, b"")) for engine in self._engines)
+        cards_by_engine = await asyncio.gather(
+            *(_fetch_model_cards(engine, make_forwarded_request(scope, b"")) for engine in self._engines)
         )
-        return JSONResponse({"object": "list", "data": [card for cards in lists for card in cards]})
+        return JSONResponse({"object": "list", "data": [card for cards in cards_by_engine for card in cards]})
 
 
-async def _models_of(engine: tuple[EngineRoute, Any], request: dict[str, Any]) -> list[Any]:
+async def _fetch_model_cards(engine: RoutedEngine, request: ForwardedRequest) -> list[JsonValue]:
     """Returns the models that an engine lists. For a model without replicas, returns its names and starts none."""
     from ray.exceptions import RayError
     from ray.serve.exceptions import RayServeException
 
     route, handle = engine
     try:
-        answers = await handle.broadcast("answer", request).results_async(timeout_s=_LIST_S)
-        return list(json.loads(answers[0])["data"])
+        bodies = await handle.broadcast("fetch_body", request).results_async(timeout_s=_LIST_TIMEOUT_S)
+        return list(json.loads(bodies[0])["data"])
     except (IndexError, KeyError, ValueError, TimeoutError, RayError, RayServeException):
-        # By the owner, `raylm evaluate` knows that it can ask not to be recorded.
+        # From `owned_by`, `raylm evaluate` knows that it can ask not to be recorded.
         return [{"id": name, "object": "model", "owned_by": "vllm"} for name in route.names]
 
 
-async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes, send: Send) -> None:
+async def _forward(engine: RoutedEngine, scope: Scope, body: bytes, send: Send) -> None:
     """Sends the engine's response. If the replica dies before the response begins, tries another one."""
     from ray.exceptions import RayActorError, RayError
     from ray.serve.exceptions import RayServeException
@@ -210,7 +233,7 @@ async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes,
         has_begun = has_begun or message["type"] == "http.response.start"
         await send(message)
 
-    for is_last in (False, True):
+    for is_last_attempt in (False, True):
         try:
             await forward_response(handle.options(stream=True), request, send_message)
             return
@@ -218,29 +241,29 @@ async def _forward(engine: tuple[EngineRoute, Any], scope: Message, body: bytes,
             logger.warning("a request to %s failed: %s", route.deployment, type(error).__name__)
             if has_begun:
                 raise  # closes the connection in the middle of the response
-            if is_last or not isinstance(error, RayActorError):
+            if is_last_attempt or not isinstance(error, RayActorError):
                 message = make_error_body("The engine has died.", "ServiceUnavailable", 503)
                 await send_json(send, 503, message, [(b"retry-after", b"1")])
                 return
 
 
-async def _while_connected(work: Any, receive: Receive) -> None:
+async def _run_while_connected(work: Awaitable[None], receive: Receive) -> None:
     """Awaits the work, or cancels it if the client disconnects. The request body must have been received."""
     task = asyncio.ensure_future(work)
-    gone = asyncio.ensure_future(receive())
+    disconnect = asyncio.ensure_future(receive())
     try:
-        await asyncio.wait((task, gone), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((task, disconnect), return_when=asyncio.FIRST_COMPLETED)
         # After a complete response, the server reports a disconnect immediately. The work then ends by itself.
-        await asyncio.wait((task,), timeout=_GRACE_S)
+        await asyncio.wait((task,), timeout=_DISCONNECT_GRACE_S)
         if task.done():
             task.result()
     finally:
-        gone.cancel()
+        disconnect.cancel()
         task.cancel()
-        await asyncio.gather(task, gone, return_exceptions=True)
+        await asyncio.gather(task, disconnect, return_exceptions=True)
 
 
-def _parse(body: bytes) -> Mapping[str, Any]:
+def _parse_json_object(body: bytes) -> Mapping[str, Any]:
     """Returns the JSON object in the body, or an empty one if there is none. The engine refuses invalid JSON."""
     try:
         content = json.loads(body)
@@ -249,11 +272,12 @@ def _parse(body: bytes) -> Mapping[str, Any]:
     return content if isinstance(content, dict) else {}
 
 
-def _form_value(body: bytes) -> str | None:
+def _read_model_from_form(body: bytes) -> str | None:
     """Returns `model` from a form with a file, which audio routes accept."""
     match = _FORM_MODEL.search(body)
     return match[1].decode(errors="replace") if match else None
 
 
-def _query_value(scope: Message) -> str | None:
-    return next(iter(parse_qs(scope.get("query_string", b"").decode("latin-1")).get("model", [])), None)
+def _read_model_from_query(scope: Scope) -> str | None:
+    values = parse_qs(scope.get("query_string", b"").decode("latin-1")).get("model")
+    return values[0] if values else None

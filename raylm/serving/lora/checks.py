@@ -26,8 +26,8 @@ logger = logging.getLogger(__name__)
 DEFAULT_RANK = 64
 """Rank that engines reserve memory for if no adapter exists at the start."""
 CPU_LORA_WORKER_EXTENSION = "raylm.engines.patches.cpu_lora.CpuLoraWorkerExtension"
-_READERS = 16
-_ENGINE_KEYS = {
+_NUM_READER_THREADS = 16
+_CONFLICTING_ENGINE_KEYS = {
     "enable_lora": "Remove it: adapter and adapters set it.",
     "max_lora_rank": "Set max_lora_rank instead.",
     "lora_modules": "Put these adapters into the folder of `adapters`.",
@@ -37,18 +37,23 @@ _ENGINE_KEYS = {
 
 @dataclass(frozen=True, slots=True)
 class ResolvedAdapters:
-    """settings: those of ModelArgs that depend on the adapters. accepted: name -> `digest_probe` of each adapter that
-    can be served."""
+    """The result of checking the adapters of a model.
 
-    settings: dict[str, Any]
+    settings: those of ModelArgs that depend on the adapters.
+    accepted: name -> `digest_probe` of each adapter that can be served.
+    """
+
+    settings: dict[str, int]
     accepted: dict[str, str]
 
 
 def open_adapter_store(args: ModelArgs) -> AdapterStore | None:
-    """Returns the configured root of adapters, or None if there is none. Raises ServingError."""
+    """Returns the store of the configured adapters, or None if there are none. Raises ServingError."""
     if args.adapter is not None:
         return AdapterStore(args.adapter, is_single=True)
-    return AdapterStore(args.adapters) if args.adapters is not None else None
+    if args.adapters is not None:
+        return AdapterStore(args.adapters)
+    return None
 
 
 def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
@@ -58,53 +63,52 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     unless none has the shapes of the model. `max_lora_rank` is set to the rank that engines reserve memory for, so
     that all replicas use the same. Raises ConfigError, ModelError and ServingError.
     """
-    root = open_adapter_store(args)
-    if root is None:
+    store = open_adapter_store(args)
+    if store is None:
         return ResolvedAdapters({}, {})
-    for key, remedy in _ENGINE_KEYS.items():
+    for key, remedy in _CONFLICTING_ENGINE_KEYS.items():
         if key in args.engine:
             raise ConfigError(f"engine.{key}", "excludes adapter and adapters.", remedy)
-    check_vllm_lora_support(resolve_model_folder(args.model), args.engine)
-    check_not_merged(args.adapter or "", resolve_model_folder(args.model))
-    linear = read_linear_shapes(resolve_model_folder(args.model))
-    limit = round_up_lora_rank(args.max_lora_rank) if args.max_lora_rank else None
+    folder = resolve_model_folder(args.model)
+    check_vllm_lora_support(folder, args.engine)
+    check_not_merged(args.adapter or "", folder)
+    linear_shapes = read_linear_shapes(folder)
+    max_rank = round_up_lora_rank(args.max_lora_rank) if args.max_lora_rank else None
 
-    def check(name: str, shapes: dict[str, Shape] | None = linear) -> int | ModelError:
+    def get_rank_or_error(name: str, shapes: dict[str, Shape] | None = linear_shapes) -> int | ModelError:
         try:
-            return root.check(name, shapes, limit)
+            return store.check(name, shapes, max_rank)
         except ModelError as error:
             return error
 
-    address = str(args.adapter or args.adapters)
+    where = f"adapters {format_path(str(args.adapter or args.adapters))}"
     try:
-        with ThreadPoolExecutor(_READERS) as pool:
-            names = root.names()
-            results = list(pool.map(check, names))
-            probes = list(pool.map(root.probe, names))
+        with ThreadPoolExecutor(_NUM_READER_THREADS) as pool:
+            names = store.list_names()
+            results = list(pool.map(get_rank_or_error, names))
+            probes = list(pool.map(store.read_probe, names))
     except (OSError, DataError) as error:
         remedy = "Use the folder of a PEFT adapter, or a folder of such folders."
-        raise ServingError(
-            f"adapters {format_path(address)}", f"cannot be read: {describe_io_error(error)}.", remedy
-        ) from None
-    refused = [item for item in results if isinstance(item, ModelError)]
-    if refused and args.adapter is not None:
-        raise ModelError(args.adapter, refused[0].problem, refused[0].remedy)
-    if refused and len(refused) == len(names) and any(isinstance(check(name, None), int) for name in names):
-        problem = f"none of them fits {args.model}: {refused[0].where} {refused[0].problem}"
-        raise ModelError(f"adapters {format_path(address)}", problem, "Serve the model that they were trained on.")
+        raise ServingError(where, f"cannot be read: {describe_io_error(error)}.", remedy) from None
+    errors = [outcome for outcome in results if isinstance(outcome, ModelError)]
+    if errors and args.adapter is not None:
+        raise ModelError(args.adapter, errors[0].problem, errors[0].remedy)
+    if errors and len(errors) == len(names) and any(isinstance(get_rank_or_error(name, None), int) for name in names):
+        problem = f"none of them fits {args.model}: {errors[0].where} {errors[0].problem}"
+        raise ModelError(where, problem, "Serve the model that they were trained on.")
     for name, probe in zip(names, probes, strict=True):
         warn_if_adapter_is_lost(f"adapter {name}", probe, args.dtype)
         if warning := describe_template_mismatch(args, probe, f"adapter {name}"):
             logger.warning("%s", warning)
-    for item in refused:
-        logger.warning("%s Other adapters are served.", item)
-    highest = max((item for item in results if isinstance(item, int)), default=DEFAULT_RANK)
+    for outcome in errors:
+        logger.warning("%s Other adapters are served.", outcome)
+    highest_rank = max((outcome for outcome in results if isinstance(outcome, int)), default=DEFAULT_RANK)
     accepted = {
         name: digest_probe(probe)
         for name, result, probe in zip(names, results, probes, strict=True)
         if isinstance(result, int)
     }
-    return ResolvedAdapters({"max_lora_rank": limit or round_up_lora_rank(highest)}, accepted)
+    return ResolvedAdapters({"max_lora_rank": max_rank or round_up_lora_rank(highest_rank)}, accepted)
 
 
 def make_lora_options(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:
@@ -112,8 +116,14 @@ def make_lora_options(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:
     if args.adapter is None and args.adapters is None:
         return {}
     rank = round_up_lora_rank(args.max_lora_rank or DEFAULT_RANK)
-    count = 1 if args.adapter is not None else args.max_loras
     # A single adapter gets a second slot, because a new version is loaded while requests still use the old one.
-    slots = count + 1 if args.adapter is not None else count
-    settings = {"enable_lora": True, "max_loras": slots, "max_cpu_loras": slots, "max_lora_rank": rank}
-    return settings | ({"worker_extension_cls": CPU_LORA_WORKER_EXTENSION} if on_cpu else {})
+    max_loras = 2 if args.adapter is not None else args.max_loras
+    options: dict[str, Any] = {
+        "enable_lora": True,
+        "max_loras": max_loras,
+        "max_cpu_loras": max_loras,
+        "max_lora_rank": rank,
+    }
+    if on_cpu:
+        options["worker_extension_cls"] = CPU_LORA_WORKER_EXTENSION
+    return options

@@ -5,7 +5,7 @@ blocks always belong to one version, although the engine may unload an adapter a
 change in the meantime. The cost is the copy.
 
 Replicas do not communicate. Each checks the files when a request names the adapter, at most once in
-`AdapterStore.fresh_s` seconds.
+`AdapterStore.cache_ttl_s` seconds.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.engines.vllm_engine import make_lora_request
 from raylm.engines.vllm_errors import is_engine_dead
@@ -26,9 +26,12 @@ from raylm.serving.lora.store import AdapterStore
 from raylm.utils.filesystem import describe_io_error
 from raylm.utils.ttl_cache import TtlCache
 
+if TYPE_CHECKING:
+    from raylm.engines.vllm_types import AsyncLLM, LoRARequest
+
 logger = logging.getLogger(__name__)
 
-KEEP_S = 3600.0
+OLD_VERSION_TTL_S = 3600.0
 """Seconds after which the copy of a replaced version is deleted. Requests that began before may still need it."""
 
 
@@ -39,56 +42,57 @@ class UnknownAdapterError(ServingError):
 class AdapterPool:
     """The adapters of one replica.
 
-    engine: an AsyncLLM. folder: private folder for the copies. linear, max_rank: see `check_servable`. verify:
-    called with the name and the LoRARequest of a loaded adapter; raises ModelError to refuse it.
+    folder: private folder for the copies.
+    linear, max_rank: see `check_servable`.
+    verify: called with the name and the LoRARequest of a loaded adapter; raises ModelError to refuse it.
     """
 
     def __init__(
         self,
-        root: AdapterStore,
-        engine: Any,
+        store: AdapterStore,
+        engine: "AsyncLLM",
         folder: Path,
         *,
         linear: dict[str, Shape] | None,
         max_rank: int,
-        verify: Callable[[str, Any], Awaitable[None]] | None = None,
+        verify: Callable[[str, "LoRARequest"], Awaitable[None]] | None = None,
     ) -> None:
         self._verify = verify
-        self._root = root
+        self._store = store
         self._engine = engine
         self._folder = folder
-        self._check = partial(root.check, linear=linear, max_rank=max_rank)
-        self.names = TtlCache(self._list, root.fresh_s)
-        """Returns the names of all adapters, sorted. Raises ServingError if the root does not answer."""
-        self._latest: dict[str, TtlCache[Any]] = {}
-        self._loaded: dict[str, Any] = {}
+        self._check = partial(store.check, linear=linear, max_rank=max_rank)
+        self.list_names = TtlCache(self._read_names, store.cache_ttl_s)
+        """Returns the names of all adapters, sorted. Raises ServingError if the storage does not respond."""
+        self._latest: dict[str, TtlCache[LoRARequest]] = {}
+        self._loaded: dict[str, LoRARequest] = {}
         """Name -> vLLM's LoRARequest, with a unique name (NAME@VERSION), id and path."""
         self._next_id = 0
 
-    async def get(self, name: str) -> Any:
+    async def get(self, name: str) -> "LoRARequest":
         """Returns the LoRARequest of an adapter, after loading the current version of its files if necessary.
 
         If a newer version is refused or cannot be read, the loaded version stays in use. Raises UnknownAdapterError,
-        ModelError if the adapter is refused, and ServingError if the root does not answer.
+        ModelError if the adapter is refused, and ServingError if the storage does not respond.
         """
-        if name not in self._loaded and name not in await self.names():
+        if name not in self._loaded and name not in await self.list_names():
             raise UnknownAdapterError(f"adapter {name}", "does not exist.")
-        latest = self._latest.setdefault(name, TtlCache(partial(self._refresh, name), self._root.fresh_s))
+        latest = self._latest.setdefault(name, TtlCache(partial(self._refresh, name), self._store.cache_ttl_s))
         return await latest()
 
-    async def _list(self) -> list[str]:
+    async def _read_names(self) -> list[str]:
         try:
-            return await asyncio.to_thread(self._root.names)
+            return await asyncio.to_thread(self._store.list_names)
         except (OSError, DataError) as error:
             raise ServingError(
-                "the root of the adapters", f"does not answer: {describe_io_error(error)}.", "Try again."
+                "the storage of the adapters", f"does not respond: {describe_io_error(error)}.", "Try again."
             ) from None
 
-    async def _refresh(self, name: str) -> Any:
+    async def _refresh(self, name: str) -> "LoRARequest":
         """Returns the adapter in the current version of its files, or the loaded version if that fails."""
         loaded = self._loaded.get(name)
         try:
-            version = await asyncio.to_thread(self._root.version, name)
+            version = await asyncio.to_thread(self._store.read_version, name)
             if version is None:
                 self._loaded.pop(name, None)
                 raise UnknownAdapterError(f"adapter {name}", "does not exist.")
@@ -105,10 +109,10 @@ class AdapterPool:
             logger.warning("%s Still serving version %s.", error, loaded.lora_name)
             return loaded
         if loaded:
-            asyncio.get_running_loop().call_later(KEEP_S, shutil.rmtree, loaded.lora_path, True)
+            asyncio.get_running_loop().call_later(OLD_VERSION_TTL_S, shutil.rmtree, loaded.lora_path, True)
         return self._loaded[name]
 
-    async def _load(self, name: str, version: str) -> Any:
+    async def _load(self, name: str, version: str) -> "LoRARequest":
         """Copies a version and loads it. Raises ModelError, OSError, and ServingError if its files are being
         written."""
         self._folder.mkdir(exist_ok=True)
@@ -116,30 +120,30 @@ class AdapterPool:
         try:
             try:
                 rank = await asyncio.to_thread(self._check, name)
-                await asyncio.to_thread(self._root.copy, name, folder)
+                await asyncio.to_thread(self._store.copy, name, folder)
             finally:
-                if await asyncio.to_thread(self._root.version, name) != version:
+                if await asyncio.to_thread(self._store.read_version, name) != version:
                     raise ServingError(f"adapter {name}", "its files are being written.", "Try again.")
-            request = await self._add(name, version, folder)
+            lora_request = await self._add_to_engine(name, version, folder)
         except BaseException:
             shutil.rmtree(folder, ignore_errors=True)
             raise
         logger.info("adapter %s: version %s, rank %d", name, version, rank)
-        return request
+        return lora_request
 
-    async def _add(self, name: str, version: str, folder: Path) -> Any:
+    async def _add_to_engine(self, name: str, version: str, folder: Path) -> "LoRARequest":
         """Loads a copy into the engine and returns its LoRARequest. Raises ModelError with vLLM's reason."""
         self._next_id += 1
-        request = make_lora_request(f"{name}@{version}", self._next_id, str(folder))
+        lora_request = make_lora_request(f"{name}@{version}", self._next_id, str(folder))
         try:
-            await self._engine.add_lora(request)
+            await self._engine.add_lora(lora_request)
             if self._verify:
-                await self._verify(name, request)
+                await self._verify(name, lora_request)
         except Exception as error:  # vLLM reports the worker's error as a plain Exception with its text
             if is_engine_dead(error):
                 raise
             with suppress(Exception):  # it may be partly loaded
-                await self._engine.remove_lora(request.lora_int_id)
+                await self._engine.remove_lora(lora_request.lora_int_id)
             if isinstance(error, ModelError):
                 raise
             problem = (
@@ -147,4 +151,4 @@ class AdapterPool:
             )
             remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
             raise ModelError(f"adapter {name}", problem, remedy) from None
-        return request
+        return lora_request

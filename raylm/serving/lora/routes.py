@@ -32,19 +32,19 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ray.serve")  # the replica's log
 
 
-async def check_base_models(check: EngineCheck, args: ModelArgs, planned: Mapping[str, str]) -> None:
+async def check_base_models(engine_check: EngineCheck, args: ModelArgs, planned: Mapping[str, str]) -> None:
     """Raises ServingError if a planned adapter was trained on another model, so that an upgrade to it fails.
 
     planned: `PlannedModel.adapters`. Versions that were exported since then are checked only when they are loaded.
     """
-    root = open_adapter_store(args)
-    if root is None:
+    store = open_adapter_store(args)
+    if store is None:
         return
-    probes = await asyncio.gather(*(asyncio.to_thread(root.probe, name) for name in planned))
+    probes = await asyncio.gather(*(asyncio.to_thread(store.read_probe, name) for name in planned))
     try:
         for name, probe in zip(planned, probes, strict=True):
             if not _is_replaced(name, probe, planned):
-                await check.check_base(name, probe)
+                await engine_check.check_base(name, probe)
     except ModelError as error:
         raise ServingError(args.model, f"the engine did not start: {error}") from None
 
@@ -59,27 +59,28 @@ async def serve_adapters(
     engine: "AsyncLLM",
     args: ModelArgs,
     exit_stack: AsyncExitStack,
-    check: EngineCheck,
+    engine_check: EngineCheck,
     planned: Mapping[str, str],
 ) -> Callable[[JsonValue], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
 
-    planned: see `check_base_models`. A single `adapter` is loaded immediately. Raises
-    ServingError if that fails, unless another export has replaced it.
+    A single `adapter` is loaded immediately. Raises ServingError if that fails, unless another export has replaced it.
+
+    planned: see `check_base_models`.
     """
-    root = open_adapter_store(args)
-    if root is None:
+    store = open_adapter_store(args)
+    if store is None:
         return None
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))
     linear = await asyncio.to_thread(read_linear_shapes, resolve_model_folder(args.model))
     max_rank = args.max_lora_rank or DEFAULT_RANK
-    pool = AdapterPool(root, engine, Path(folder), linear=linear, max_rank=max_rank, verify=check.check_adapter)
+    pool = AdapterPool(store, engine, Path(folder), linear=linear, max_rank=max_rank, verify=engine_check.check_adapter)
     if args.adapter is not None:
-        [name] = root.names()
+        [name] = store.list_names()
         try:
             await pool.get(name)
         except RaylmError as error:
-            if not _is_replaced(name, await asyncio.to_thread(root.probe, name), planned):
+            if not _is_replaced(name, await asyncio.to_thread(store.read_probe, name), planned):
                 raise ServingError(args.model, f"the engine did not start: {error}") from None
             logger.warning("%s Only the base model is served until the adapter is replaced again.", error)
     return AdapterResolver(models, pool).resolve
@@ -119,6 +120,6 @@ class AdapterResolver:
     async def _list_adapters(self) -> list[str]:
         """Returns the names of the adapters, without reading their files."""
         try:
-            return await self._pool.names()
+            return await self._pool.list_names()
         except ServingError:  # the base model is served even if the storage does not respond
             return []

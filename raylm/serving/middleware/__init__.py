@@ -1,0 +1,17 @@
+"""The ASGI middleware of a server. A request passes these stages in order:
+
+1. The proxy (../proxy.py): HAProxy, or Serve's Python proxy.
+2. `AdmissionMiddleware` (admission.py): the API key (api_keys.py), the size of the body, rate limits (rate_limit.py)
+   and the queue (queue.py). It also applies the timeout, serves the chat page (chat.html), and reports each request
+   (access_log.py, metrics.py).
+3. Only if the server has a gateway (../gateway/): stage 2 runs there, and the request is forwarded to a replica.
+4. `UsageMiddleware` (usage.py): counts tokens, separates the prefix caches of API keys, and aborts cancelled requests.
+5. `RecordingMiddleware` (../recording/recorder.py): records chat completions.
+6. vLLM's own middleware.
+7. Validation of the JSON body (../request_validation.py), which also loads the requested LoRA adapter (../lora/).
+8. vLLM's route.
+
+The stages share data in three ways. Stage 2 puts the name of the API key and its consent to recording into the ASGI
+scope. Stage 4 sends token counts back to stage 2 as ASGI messages of a custom type (both in asgi.py). Stage 5 reads the
+token ids from a context variable of stage 4.
+"""

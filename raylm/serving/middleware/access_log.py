@@ -23,10 +23,12 @@ NUM_FILES = 5
 
 
 class _PrivateFile(RotatingFileHandler):
-    """A rotating file that only its owner can read. Creating a `LogRecord` for each line would take as long as the rest
-    of admission control, so it gets lines."""
+    """A rotating file that only its owner can read.
 
-    stream: Any
+    It accepts lines, because creating a `LogRecord` for each would take as long as the rest of admission control.
+    """
+
+    stream: Any  # binary, unlike that of the base class
 
     def write(self, line: bytes) -> None:
         """Writes a line, which ends with a line break."""
@@ -46,7 +48,7 @@ def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def encode_json_line(value: Any) -> bytes:
+def encode_json_line(value: Mapping[str, Any]) -> bytes:
     """Returns a value as a line of JSON. The module `json` would need most of the time of admission control."""
     try:
         return msgspec.json.encode(value) + b"\n"
@@ -66,7 +68,7 @@ def open_access_log(file: Path | None) -> None:
 
 
 def log_request(fields: Mapping[str, Any]) -> None:
-    """Writes one line. A full disk does not end the request."""
+    """Writes the line of one request. A full disk does not end the request."""
     try:
         if _file:
             _file.write(encode_json_line(fields))

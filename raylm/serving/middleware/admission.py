@@ -16,6 +16,7 @@ from typing import Any
 from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ServeArgs
 from raylm.serving.middleware.access_log import log_request
+from raylm.serving.middleware.api_keys import ApiKey, authenticate, read_api_keys
 from raylm.serving.middleware.asgi import (
     CONSENT,
     DISCONNECT,
@@ -24,6 +25,7 @@ from raylm.serving.middleware.asgi import (
     App,
     Message,
     Receive,
+    Scope,
     Send,
     get_route,
     is_preflight,
@@ -31,7 +33,6 @@ from raylm.serving.middleware.asgi import (
     send_body,
     send_json,
 )
-from raylm.serving.middleware.auth import ApiKey, find_key, read_api_keys
 from raylm.serving.middleware.queue import RequestQueue
 from raylm.serving.middleware.rate_limit import RateLimiter
 
@@ -64,10 +65,10 @@ def load_admission_settings(args: ServeArgs) -> AdmissionSettings:
 
 
 class AdmissionMiddleware:
-    """ASGI app that applies admission control to another one. Charges its `raylm.usage` messages (usage.py) to the key.
+    """Applies admission control to an ASGI app. Charges the app's `raylm.usage` messages (usage.py) to the API key.
 
-    clock: seconds of a monotonic clock. observe: called after each request, including refused ones, with its fields in
-    the access log.
+    clock: returns the seconds of a monotonic clock.
+    observe: called after each request, including refused ones, with its fields in the access log.
     """
 
     def __init__(
@@ -82,191 +83,196 @@ class AdmissionMiddleware:
         self._settings = settings
         self._clock = clock
         self._observe = observe
-        limits = self._limits = settings.limits
-        self._slots = RequestQueue(limits.max_concurrent, limits.max_waiting) if limits.max_concurrent else None
-        self._allowances = {
-            key.name if key else None: RateLimiter(
-                (key and key.requests_per_minute) or limits.requests_per_minute,
-                (key and key.tokens_per_minute) or limits.tokens_per_minute,
-                clock(),
-            )
-            for key in (None, *settings.keys)
+        limits = settings.limits
+        self._limits = limits
+        self._queue = RequestQueue(limits.max_concurrent, limits.max_waiting) if limits.max_concurrent else None
+        self._rate_limiters: dict[str | None, RateLimiter] = {
+            None: RateLimiter(limits.requests_per_minute, limits.tokens_per_minute, clock())
         }
+        """By the name of the API key. None is for a server without keys."""
+        for key in settings.keys:
+            requests_per_minute = key.requests_per_minute or limits.requests_per_minute
+            tokens_per_minute = key.tokens_per_minute or limits.tokens_per_minute
+            self._rate_limiters[key.name] = RateLimiter(requests_per_minute, tokens_per_minute, clock())
 
-    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
-        exchange = RequestContext(scope, send, self._clock)
+        context = RequestContext(scope, send, self._clock)
         try:
-            await (self._answer_in_time if scope["type"] == "http" else self._connect)(exchange, receive)
+            if scope["type"] == "http":
+                await self._handle_with_timeout(context, receive)
+            else:
+                await self._handle_websocket(context, receive)
         except asyncio.CancelledError:
-            exchange.log["outcome"] = "disconnect"
+            context.log["outcome"] = "disconnect"
             raise
         except BaseException:
-            exchange.log |= {"outcome": "error", "status": exchange.log["status"] or 500}
+            context.log |= {"outcome": "error", "status": context.log["status"] or 500}
             raise
         finally:
-            self._report(exchange)
+            self._report(context)
 
-    def _report(self, exchange: "RequestContext") -> None:
-        """Counts and logs a finished request. Of health checks, only those that fail."""
-        log = exchange.log
-        if exchange.is_health_check and log["status"] == 200:
+    def _report(self, context: "RequestContext") -> None:
+        """Counts and logs a finished request. Skips successful health checks."""
+        log = context.log
+        if context.is_health_check and log["status"] == 200:
             return
         log["status"] = log["status"] or CLIENT_CLOSED_REQUEST
-        log["outcome"] = log["outcome"] or ("complete" if exchange.has_ended else "disconnect")
-        log["seconds"] = exchange.seconds()
+        if not log["outcome"]:
+            log["outcome"] = "complete" if context.has_ended else "disconnect"
+        log["seconds"] = context.measure_elapsed_s()
         self._observe(log)
         if self._settings.access_log:
             log_request(log)
 
-    async def _answer_in_time(self, exchange: "RequestContext", receive: Receive) -> None:
-        """Cancels the request after the time limit, and informs the client. Only POST requests have a time limit."""
+    async def _handle_with_timeout(self, context: "RequestContext", receive: Receive) -> None:
+        """Cancels the request after the timeout, and informs the client. Only POST requests have a timeout."""
         timeout_s = self._limits.request_timeout_s
-        if timeout_s is None or exchange.scope["method"] != "POST":
-            await self._answer(exchange, receive)
+        if timeout_s is None or context.scope["method"] != "POST":
+            await self._handle_http(context, receive)
             return
         try:
             async with asyncio.timeout(timeout_s) as deadline:
-                await self._answer(exchange, receive)
+                await self._handle_http(context, receive)
         except TimeoutError:
             if not deadline.expired():
                 raise  # raised by the app
         if deadline.expired():
-            await exchange.end_late(timeout_s)
+            await context.end_with_timeout(timeout_s)
 
-    async def _answer(self, exchange: "RequestContext", receive: Receive) -> None:
+    async def _handle_http(self, context: "RequestContext", receive: Receive) -> None:
         """Refuses the request or passes it to the app. Only POST requests count against rate limits and queue."""
-        scope = exchange.scope
-        send = exchange.send
-        if exchange.is_health_check or is_preflight(scope):  # have no key, so their body is not buffered
+        scope = context.scope
+        send = context.send
+        if context.is_health_check or is_preflight(scope):  # have no key, so their body is not buffered
             await self._app(scope, receive, send)
             return
-        if exchange.log["path"] == "/" and scope["method"] == "GET":  # the page asks its user for the key
+        if context.log["path"] == "/" and scope["method"] == "GET":  # the page asks its user for the key
             await send_body(send, 200, b"text/html; charset=utf-8", _CHAT_PAGE)
             return
-        if not self._authorize(exchange):
+        if not self._authenticate(context):
             body = make_error_body("A valid API key is required as bearer token.", "Unauthorized", 401)
             await send_json(send, 401, body, [(b"www-authenticate", b"Bearer")])
             return
-        received = await self._receive_body(exchange, receive)
-        if received is None:
+        replay_body = await self._receive_body(context, receive)
+        if replay_body is None:
             return
         if scope["method"] != "POST":
-            await self._app(scope, received, send)
+            await self._app(scope, replay_body, send)
             return
-        refusal = exchange.allowance.admit(self._clock())
+        refusal = context.rate_limiter.admit(self._clock())
         if refusal is not None:
-            await exchange.refuse_for_now(refusal[0], "rate_limit_exceeded", refusal[1])
-        elif self._slots is None:
-            await self._app(scope, received, send)
-        elif await self._enter(self._slots, exchange, receive):
+            reason, retry_after_s = refusal
+            await context.send_429(reason, "rate_limit_exceeded", retry_after_s)
+        elif self._queue is None:
+            await self._app(scope, replay_body, send)
+        elif await self._wait_for_slot(self._queue, context, receive):
             try:
-                await self._app(scope, received, send)
+                await self._app(scope, replay_body, send)
             finally:
-                self._slots.release()
+                self._queue.release()
 
-    def _authorize(self, exchange: "RequestContext") -> bool:
+    def _authenticate(self, context: "RequestContext") -> bool:
         """Assigns the request to its key. Returns False if a key is needed and the request has no valid one."""
-        headers = exchange.headers
-        # Clients of Anthropic's API send the key without a scheme.
-        sent = headers.get(b"authorization") or b"Bearer " + headers.get(b"x-api-key", b"")
-        key = find_key(self._settings.keys, sent)
-        if key is None and self._settings.keys:
-            return False
-        exchange.log["key"] = key.name if key else None
+        key = authenticate(self._settings.keys, context.headers)
         if key is not None:
-            exchange.scope[KEY_NAME] = key.name
-        if key is None or key.record:
-            exchange.scope[CONSENT] = key.name if key else ""
-        exchange.allowance = self._allowances[exchange.log["key"]]
+            context.log["key"] = key.name
+            context.scope[KEY_NAME] = key.name
+            if key.record:
+                context.scope[CONSENT] = key.name
+        elif self._settings.keys:
+            return False
+        else:
+            context.scope[CONSENT] = ""
+        context.rate_limiter = self._rate_limiters[context.log["key"]]
         return True
 
-    async def _receive_body(self, exchange: "RequestContext", receive: Receive) -> Receive | None:
+    async def _receive_body(self, context: "RequestContext", receive: Receive) -> Receive | None:
         """Reads the full body first, so that a slow client does not occupy a slot of the engine.
 
-        Returns a `receive` that repeats the body, or None if the client has disconnected or was refused.
+        Returns a `receive` that replays the body, or None if the client has disconnected or was refused.
         """
         parts = []
         has_more = True
-        limit = self._limits.max_request_bytes
+        max_bytes = self._limits.max_request_bytes
         while has_more:
             try:
                 async with asyncio.timeout(BODY_IDLE_S):
                     message = await receive()
             except TimeoutError:
                 text = f"No part of the request body arrived for {BODY_IDLE_S:g} s."
-                await send_json(exchange.send, 408, make_error_body(text, "timeout_error", "request_timeout"))
+                await send_json(context.send, 408, make_error_body(text, "timeout_error", "request_timeout"))
                 return None
             if message["type"] == "http.disconnect":
                 return None
             parts.append(message.get("body", b""))
-            exchange.log["request_bytes"] += len(parts[-1])
-            if max(exchange.log["request_bytes"], int(exchange.headers.get(b"content-length", 0))) > limit:
+            context.log["request_bytes"] += len(parts[-1])
+            if max(context.log["request_bytes"], int(context.headers.get(b"content-length", 0))) > max_bytes:
                 text = f"The request body is larger than {self._limits.max_request_mib:g} MiB, the server's maximum."
-                await send_json(exchange.send, 413, make_error_body(text, "invalid_request_error", "request_too_large"))
+                await send_json(context.send, 413, make_error_body(text, "invalid_request_error", "request_too_large"))
                 return None
             has_more = message.get("more_body", False)
         body = b"".join(parts)
         if self._settings.log_prompts:
-            exchange.log["request"] = body[:MAX_LOGGED_BODY_BYTES].decode(errors="replace")
+            context.log["request"] = body[:MAX_LOGGED_BODY_BYTES].decode(errors="replace")
         messages = [{"type": "http.request", "body": body, "more_body": False}]
 
-        async def repeat() -> Message:
+        async def replay_body() -> Message:
             try:
                 return messages.pop() if messages else await receive()
             except Exception:  # only a disconnect can follow the body; Serve's proxy may raise any error instead
                 return DISCONNECT
 
-        return repeat
+        return replay_body
 
-    async def _enter(self, slots: RequestQueue, exchange: "RequestContext", receive: Receive) -> bool:
+    async def _wait_for_slot(self, queue: RequestQueue, context: "RequestContext", receive: Receive) -> bool:
         """Waits for a slot of the engine. Returns False if the queue is full or the client disconnects first.
 
         A request that gets no slot does not count against the rate limit.
         """
-        if slots.enter():
+        if queue.try_acquire():
             return True
-        key = exchange.log["key"]
-        has_entered = False
-        slot = slots.wait(key)
-        gone = asyncio.ensure_future(receive())
+        key = context.log["key"]
+        has_slot = False
+        slot = queue.enqueue(key)
+        disconnect = asyncio.ensure_future(receive())
         try:
-            await asyncio.wait((slot, gone), return_when=asyncio.FIRST_COMPLETED)
-            has_entered = slot.done() and slot.result()
-            if slot.done() and not has_entered:
-                await exchange.refuse_for_now("the queue is full", "queue_full", 1)
+            await asyncio.wait((slot, disconnect), return_when=asyncio.FIRST_COMPLETED)
+            has_slot = slot.done() and slot.result()
+            if slot.done() and not has_slot:
+                await context.send_429("the queue is full", "queue_full", 1)
             else:
-                exchange.log["queued_s"] = exchange.seconds()
+                context.log["queued_s"] = context.measure_elapsed_s()
         finally:
-            gone.cancel()
-            if not has_entered:
-                exchange.allowance.spend("requests", -1, self._clock())
-                slots.leave(key, slot)
-        return has_entered
+            disconnect.cancel()
+            if not has_slot:
+                context.rate_limiter.spend("requests", -1, self._clock())
+                queue.cancel(key, slot)
+        return has_slot
 
-    async def _connect(self, exchange: "RequestContext", receive: Receive) -> None:
-        """Accepts a websocket if it has a key. It counts as one request, and has neither queue nor time limit."""
-        if self._authorize(exchange) and exchange.allowance.admit(self._clock()) is None:
-            exchange.log |= {"status": 101, "outcome": "complete"}
-            await self._app(exchange.scope, receive, exchange.send)
+    async def _handle_websocket(self, context: "RequestContext", receive: Receive) -> None:
+        """Accepts a websocket if it has a key. It counts as one request, and has neither queue nor timeout."""
+        if self._authenticate(context) and context.rate_limiter.admit(self._clock()) is None:
+            context.log |= {"status": 101, "outcome": "complete"}
+            await self._app(context.scope, receive, context.send)
             return
-        exchange.log |= {"status": 403, "outcome": "complete"}
-        await receive()  # websocket.connect; closing before accepting is answered with 403
-        await exchange.send({"type": "websocket.close", "code": 1008})
+        context.log |= {"status": 403, "outcome": "complete"}
+        await receive()  # websocket.connect; closing before accepting results in a 403
+        await context.send({"type": "websocket.close", "code": 1008})
 
 
 class RequestContext:
-    """One request and its response: what admission control needs of them."""
+    """The state of one request and its response, with its fields in the access log."""
 
-    def __init__(self, scope: Message, send: Send, clock: Callable[[], float]) -> None:
+    def __init__(self, scope: Scope, send: Send, clock: Callable[[], float]) -> None:
         self.scope = scope
         self._send = send
         self._clock = clock
         self._started_s = clock()
         self.headers = dict(scope["headers"])
-        self.allowance = _UNLIMITED
+        self.rate_limiter = _UNLIMITED
         self.has_ended = False
         self._response_headers: list[tuple[bytes, bytes]] = []
         path = get_route(scope)
@@ -289,42 +295,42 @@ class RequestContext:
             "response_bytes": 0,
         }
 
-    def seconds(self) -> float:
+    def measure_elapsed_s(self) -> float:
         """Returns the seconds since the request arrived."""
         return round(self._clock() - self._started_s, 6)
 
     async def send(self, message: Message) -> None:
         """Forwards a message to the client and updates the log. Ignores messages after the end of the response."""
-        kind = message["type"]
+        message_type = message["type"]
         log = self.log
-        if kind == USAGE:
+        if message_type == USAGE:
             log["model"] = message["model"]
-            for tokens in ("prompt_tokens", "completion_tokens"):
-                log[tokens] += message[tokens]
-                self.allowance.spend("tokens", message[tokens], self._clock())
+            for field_name in ("prompt_tokens", "completion_tokens"):
+                log[field_name] += message[field_name]
+                self.rate_limiter.spend("tokens", message[field_name], self._clock())
             return
         if self.has_ended:
             return
-        if kind == "http.response.start":
+        if message_type == "http.response.start":
             log["status"] = message["status"]
-            self._response_headers = [*message.get("headers", ()), *self.allowance.headers(self._clock())]
+            self._response_headers = [*message.get("headers", ()), *self.rate_limiter.make_headers(self._clock())]
             message = {**message, "headers": self._response_headers}
-        elif kind == "http.response.body":
+        elif message_type == "http.response.body":
             body = message.get("body", b"")
             if body and log["first_byte_s"] is None:
-                log["first_byte_s"] = self.seconds()
+                log["first_byte_s"] = self.measure_elapsed_s()
             log["response_bytes"] += len(body)
             self.has_ended = not message.get("more_body", False)
         await self._send(message)
 
-    async def refuse_for_now(self, reason: str, code: str, retry_after_s: float) -> None:
-        """Answers 429."""
+    async def send_429(self, reason: str, code: str, retry_after_s: float) -> None:
+        """Responds with 429 and the header retry-after."""
         seconds = max(1, math.ceil(retry_after_s))
         body = make_error_body(f"Try again in {seconds} s: {reason}.", "rate_limit_error", code)
         await send_json(self.send, 429, body, [(b"retry-after", str(seconds).encode())])
 
-    async def end_late(self, timeout_s: float) -> None:
-        """Answers 504 if the response has not begun, or ends a stream of events with an error.
+    async def end_with_timeout(self, timeout_s: float) -> None:
+        """Responds with 504 if the response has not begun, or ends a stream of events with an error.
 
         In other cases, the connection closes.
         """

@@ -1,28 +1,29 @@
-"""ASGI in plain types, and OpenAI's error objects as ASGI messages."""
+"""ASGI types, the keys and messages that our middleware adds, and error responses in OpenAI's format."""
 
 import json
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
 
-USAGE = "raylm.usage"
-
+Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
-App = Callable[[Message, Receive, Send], Awaitable[None]]
+App = Callable[[Scope, Receive, Send], Awaitable[None]]
 Headers = Iterable[tuple[bytes, bytes]]
 
 DISCONNECT: Message = {"type": "http.disconnect"}
+USAGE = "raylm.usage"
+"""Type of the messages with token counts (usage.py)."""
 KEY_NAME = "raylm.key"
-"""Key of a scope in which admission control sets the name of the API key, if the server has keys."""
+"""Scope key with the name of the request's API key. Missing if the server has no keys."""
 CONSENT = "raylm.consent"
-"""Key of a scope in which admission control sets the name of the API key, if its answers may be recorded. It is empty
-for a server without keys."""
+"""Scope key that exists only if the request may be recorded. Its value is the name of the API key, or empty if the
+server has no keys."""
 
 
-def make_error_body(message: str, kind: str, code: str | int, param: str | None = None) -> bytes:
-    """Returns OpenAI's error object. kind: the value of `error.type`."""
-    return json.dumps({"error": {"message": message, "type": kind, "param": param, "code": code}}).encode()
+def make_error_body(message: str, error_type: str, code: str | int, param: str | None = None) -> bytes:
+    """Returns OpenAI's error object as JSON."""
+    return json.dumps({"error": {"message": message, "type": error_type, "param": param, "code": code}}).encode()
 
 
 async def send_json(send: Send, status: int, body: bytes, headers: Headers = ()) -> None:
@@ -38,16 +39,16 @@ async def send_body(send: Send, status: int, media_type: bytes, body: bytes, hea
     await send({"type": "http.response.body", "body": body})
 
 
-def is_preflight(scope: Message) -> bool:
+def is_preflight(scope: Scope) -> bool:
     """Returns whether the request is a CORS preflight.
 
     With it, a browser asks whether a page of another origin may send a request. Preflights have no API key. A CORS
-    middleware answers them before any route.
+    middleware responds to them before any route.
     """
-    needed = {b"origin", b"access-control-request-method"}
-    return scope["method"] == "OPTIONS" and needed <= {name for name, _ in scope["headers"]}
+    required_headers = {b"origin", b"access-control-request-method"}
+    return scope["method"] == "OPTIONS" and required_headers <= {name for name, _ in scope["headers"]}
 
 
-def get_route(scope: Message) -> str:
+def get_route(scope: Scope) -> str:
     """Returns the path without the prefix of the application."""
     return str(scope["path"]).removeprefix(scope.get("root_path", ""))

@@ -1,7 +1,7 @@
-"""Server metrics that Ray exports from every node: requests by status, tokens by key and model, and vLLM's metrics.
+"""Server metrics that Ray exports from every node: requests by status, and tokens by key and model.
 
 A scrape of `/metrics` behind a load balancer reaches only one of several replicas. Ray's metrics agents export all of
-them.
+them. engines/engine_hooks.py exports vLLM's own metrics in the same way.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,7 +19,7 @@ def make_request_counter() -> Callable[[Mapping[str, Any]], None]:
         key = request["key"] or ""
         requests.inc(tags={"status": str(request["status"]), "key": key})
         for kind in ("prompt", "completion"):
-            if number := request[f"{kind}_tokens"]:
-                tokens.inc(number, tags={"kind": kind, "key": key, "model": request["model"]})
+            if num_tokens := request[f"{kind}_tokens"]:
+                tokens.inc(num_tokens, tags={"kind": kind, "key": key, "model": request["model"]})
 
     return count

@@ -1,4 +1,4 @@
-"""The queue for the engine: a limited number of slots, which API keys get in turn."""
+"""The request queue: the engine has a limited number of slots, which waiting API keys get in round-robin order."""
 
 import asyncio
 from collections import deque
@@ -7,22 +7,23 @@ from collections import deque
 class RequestQueue:
     """Slots for requests in the engine. If all are taken, requests wait in one queue for each key."""
 
-    def __init__(self, count: int, max_waiting: int) -> None:
-        self._num_free = count
+    def __init__(self, max_concurrent: int, max_waiting: int) -> None:
+        self._num_free = max_concurrent
         self._max_waiting = max_waiting
         self._queues: dict[str | None, deque[asyncio.Future[bool]]] = {}
         """Key -> its waiting requests. The first key gets the next slot."""
 
-    def enter(self) -> bool:
-        """Takes a slot if one is free."""
-        is_free = self._num_free > 0
-        self._num_free -= is_free
-        return is_free
+    def try_acquire(self) -> bool:
+        """Acquires a slot if one is free, and returns whether it has."""
+        if self._num_free <= 0:
+            return False
+        self._num_free -= 1
+        return True
 
-    def wait(self, key: str | None) -> "asyncio.Future[bool]":
+    def enqueue(self, key: str | None) -> "asyncio.Future[bool]":
         """Returns a future for the next slot of this key. Its result is false if the queue is full.
 
-        If another key has more requests in a full queue, its newest one leaves.
+        If the queue is full and another key has more requests in it, the newest request of that key is refused instead.
         """
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if sum(map(len, self._queues.values())) >= self._max_waiting:
@@ -34,7 +35,7 @@ class RequestQueue:
         self._queues.setdefault(key, deque()).append(future)
         return future
 
-    def leave(self, key: str | None, future: "asyncio.Future[bool]") -> None:
+    def cancel(self, key: str | None, future: "asyncio.Future[bool]") -> None:
         """Removes a request that no longer waits. Releases its slot if it has one."""
         if future.done():
             if future.result():

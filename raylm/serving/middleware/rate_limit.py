@@ -16,12 +16,12 @@ class TokenBucket:
     def __init__(self, per_minute: int, now: float) -> None:
         self.per_minute = per_minute
         self._balance = float(per_minute)
-        self._at = now
+        self._updated_at = now
 
     def balance(self, now: float) -> float:
-        """Returns what is left. Negative if more was spent than was left."""
-        self._balance = min(self.per_minute, self._balance + (now - self._at) * self.per_minute / MINUTE_S)
-        self._at = now
+        """Refills the bucket and returns its balance, which is negative if too much was spent."""
+        self._balance = min(self.per_minute, self._balance + (now - self._updated_at) * self.per_minute / MINUTE_S)
+        self._updated_at = now
         return self._balance
 
     def spend(self, amount: float, now: float) -> None:
@@ -34,7 +34,7 @@ class TokenBucket:
 
 
 class RateLimiter:
-    """The buckets of one key. A request needs one request and one token that are left."""
+    """The buckets of one API key. A request is admitted if at least one request and one token are left."""
 
     def __init__(self, requests_per_minute: int | None, tokens_per_minute: int | None, now: float) -> None:
         limits = {"requests": requests_per_minute, "tokens": tokens_per_minute}
@@ -54,12 +54,12 @@ class RateLimiter:
         if unit in self._buckets:
             self._buckets[unit].spend(amount, now)
 
-    def headers(self, now: float) -> list[tuple[bytes, bytes]]:
-        """Returns OpenAI's headers: the limits, what is left of them, and when all of it is available again."""
-        result = []
+    def make_headers(self, now: float) -> list[tuple[bytes, bytes]]:
+        """Returns OpenAI's x-ratelimit headers: each limit, its remainder, and the time until it is fully reset."""
+        headers = []
         for unit, bucket in self._buckets.items():
-            left = max(0, math.floor(bucket.balance(now)))
+            remaining = max(0, math.floor(bucket.balance(now)))
             reset = f"{math.ceil(bucket.seconds_until(bucket.per_minute, now))}s"
-            for name, value in (("limit", bucket.per_minute), ("remaining", left), ("reset", reset)):
-                result.append((f"x-ratelimit-{name}-{unit}".encode(), str(value).encode()))
-        return result
+            for name, value in (("limit", bucket.per_minute), ("remaining", remaining), ("reset", reset)):
+                headers.append((f"x-ratelimit-{name}-{unit}".encode(), str(value).encode()))
+        return headers

@@ -1,8 +1,7 @@
 """Counts the tokens of each HTTP request, salts its prefix cache, and aborts its engine requests if it is cancelled.
 
-vLLM's output processor keeps one state per engine request, with the length of the prompt and the tokens generated so
-far. Reading these states is cheap and counts all processed tokens, whether the response is streamed, complete or
-aborted. The states are internals of vLLM 0.32.
+The counts come from vLLM's state of each engine request (engines/engine_hooks.py). Reading it is cheap and includes all
+processed tokens, whether the response is streamed, complete or aborted.
 """
 
 import asyncio
@@ -12,7 +11,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from raylm.engines.engine_hooks import abort_unfinished, add_request_hooks
-from raylm.serving.middleware.asgi import KEY_NAME, USAGE, App, Message, Receive, Send
+from raylm.serving.middleware.asgi import KEY_NAME, USAGE, App, Message, Receive, Scope, Send
 
 if TYPE_CHECKING:
     from raylm.engines.vllm_types import AsyncLLM, EngineCoreRequest, RequestState
@@ -21,32 +20,36 @@ if TYPE_CHECKING:
 class RequestUsage:
     """The engine requests of one HTTP request, and the tokens reported so far."""
 
-    def __init__(self, send: Send, base: str, key: str | None) -> None:
+    def __init__(self, send: Send, base_name: str, key: str | None) -> None:
         self.states: list[RequestState] = []
         self.key = key
         """Name of the API key; None if the server has no keys."""
         self.is_cancelled = False
         self.first_report: asyncio.Future[None] | None = None
         self._send = send
-        self._base = base
-        self._reported = (0, 0)
+        self._base_name = base_name
+        self._reported_prompt_tokens = 0
+        self._reported_completion_tokens = 0
 
     async def report(self) -> None:
-        """Sends the number of tokens since the last report. The prompt counts once, even with several answers (n)."""
-        prompt = sum(state.prompt_len for state in self.states if state.request_index == 0)
+        """Sends the number of tokens since the last report. The prompt counts once, even with several completions."""
+        prompt_tokens = sum(state.prompt_len for state in self.states if state.request_index == 0)
         # Embeddings have no detokenizer.
-        completion = sum(state.detokenizer.num_output_tokens() for state in self.states if state.detokenizer)
-        before = self._reported
-        self._reported = (prompt, completion)
-        if before != self._reported:
-            tokens = {"prompt_tokens": prompt - before[0], "completion_tokens": completion - before[1]}
-            await self._send({"type": USAGE, "model": self.model, **tokens})
+        completion_tokens = sum(state.detokenizer.num_output_tokens() for state in self.states if state.detokenizer)
+        new_tokens = {
+            "prompt_tokens": prompt_tokens - self._reported_prompt_tokens,
+            "completion_tokens": completion_tokens - self._reported_completion_tokens,
+        }
+        self._reported_prompt_tokens = prompt_tokens
+        self._reported_completion_tokens = completion_tokens
+        if any(new_tokens.values()):
+            await self._send({"type": USAGE, "model": self.model, **new_tokens})
 
     @property
     def model(self) -> str:
-        """Name of the model or adapter that answers. There must be a state."""
+        """Name of the requested model or adapter. Requires at least one engine request."""
         adapter = (self.states[0].lora_name or "").rpartition("@")[0]  # NAME@VERSION (serving/lora/pool.py)
-        return f"{self._base}:{adapter}" if adapter else self._base
+        return f"{self._base_name}:{adapter}" if adapter else self._base_name
 
 
 _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", default=None)
@@ -54,8 +57,8 @@ _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", de
 
 def get_engine_states() -> list["RequestState"]:
     """Returns the states of the engine requests of the current HTTP request, also of those that have ended."""
-    current = _CURRENT.get()
-    return current.states if current else []
+    usage = _CURRENT.get()
+    return usage.states if usage else []
 
 
 def track_engine_requests(engine: "AsyncLLM", *, share_prefix_cache: bool = False) -> None:
@@ -90,7 +93,7 @@ class UsageMiddleware:
 
     The message `{"type": "raylm.usage", "model": name, "prompt_tokens": n, "completion_tokens": m}` is for admission
     control (admission.py), which does not forward it to the client. If a request is cancelled, its engine requests are
-    aborted, because vLLM's non-streaming routes would let the engine finish the answer.
+    aborted, because vLLM's non-streaming routes would let the engine finish the completion.
 
     model: the served name, without an adapter.
     """
@@ -100,24 +103,24 @@ class UsageMiddleware:
         self._engine = engine
         self._model = model
 
-    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
-        current = RequestUsage(send, self._model, scope.get(KEY_NAME))
-        token = _CURRENT.set(current)
+        usage = RequestUsage(send, self._model, scope.get(KEY_NAME))
+        token = _CURRENT.set(usage)
 
         async def report_and_send(message: Message) -> None:
             if message["type"] == "http.response.body":
-                await current.report()
+                await usage.report()
             await send(message)
 
         try:
             await self._app(scope, receive, report_and_send)
         except BaseException:
-            current.is_cancelled = True
-            await abort_unfinished(self._engine, current.states)
+            usage.is_cancelled = True
+            await abort_unfinished(self._engine, usage.states)
             raise
         finally:
             _CURRENT.reset(token)
-            await current.report()
+            await usage.report()

@@ -1,4 +1,4 @@
-"""Reads the answers in a response of /v1/chat/completions, complete or streamed, as the client gets them.
+"""Reads the completions in a response of /v1/chat/completions, complete or streamed, as the client gets them.
 
 The engine knows only the generated text. Thinking and tool calls exist only in the response, after vLLM's parsers.
 """
@@ -13,7 +13,7 @@ import msgspec
 from raylm.data.sources.records import RecordedCompletion
 from raylm.serving.middleware.asgi import Message
 
-_EVENT = b"data: {"
+_EVENT_PREFIX = b"data: {"
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class ChatResponse:
         self._choices = defaultdict[int, _Choice](_Choice)
 
     def add(self, message: Message) -> bool:
-        """Reads a message. Returns whether all answers have ended; a stream names all of them before the first ends."""
+        """Reads a message. Returns whether all completions have ended. A stream names all before the first ends."""
         if message["type"] == "http.response.start":
             self._is_success = message["status"] == 200
             self._is_stream = dict(message["headers"]).get(b"content-type", b"").startswith(b"text/event-stream")
@@ -58,14 +58,14 @@ class ChatResponse:
         if self._is_stream:
             *lines, self._pending = self._pending.split(b"\n")
             for line in lines:
-                if line.startswith(_EVENT):
-                    self._add_event(msgspec.json.decode(line[len(_EVENT) - 1 :]))
+                if line.startswith(_EVENT_PREFIX):
+                    self._add_event(msgspec.json.decode(line[len(_EVENT_PREFIX) - 1 :]))
         elif not message.get("more_body"):
             self._add_event(msgspec.json.decode(self._pending) or {})  # null if the client has disconnected
         return bool(self._choices) and all(choice.finish_reason for choice in self._choices.values())
 
-    def answers(self) -> tuple[RecordedCompletion, ...]:
-        """Returns the answers, without token ids."""
+    def get_completions(self) -> tuple[RecordedCompletion, ...]:
+        """Returns the completions, without token ids."""
         return tuple(
             RecordedCompletion(
                 index,

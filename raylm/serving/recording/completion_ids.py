@@ -1,4 +1,4 @@
-"""The ids of chat completions, which say where an answer belongs and are signed.
+"""The signed ids of chat completions, which name their model, their API key and the file of their record.
 
 A gateway reads the model from an id without a secret. A replica checks the signature with the secret in the folder of
 the records, so all replicas that share the folder accept the same ids, also after a restart.
@@ -12,6 +12,8 @@ import secrets
 import struct
 from dataclasses import astuple, dataclass, replace
 from enum import IntEnum
+
+from pydantic import JsonValue
 
 PREFIX = "chatcmpl-"
 """Beginning of an id, which vLLM adds."""
@@ -33,13 +35,15 @@ class RecordingStatus(IntEnum):
 class CompletionId:
     """The content of an id.
 
-    model_tag, key_tag: digests of the names of the model and the API key. storage: a Storage. day, writer: name the
-    file of the record; day is an ordinal of `datetime.date`.
+    model_tag, key_tag: digests of the names of the model and the API key.
+    status: a RecordingStatus.
+    day, writer: name the file of the record. day is an ordinal of `datetime.date`.
+    nonce: random bytes that make the id unique.
     """
 
     model_tag: bytes
     key_tag: bytes
-    storage: int
+    status: int
     day: int
     writer: bytes
     nonce: bytes
@@ -54,21 +58,26 @@ class CompletionId:
         return hmac.compare_digest(self.signature, _sign(secret, b"id", self._pack()))
 
     def belongs_to(self, key: str, secret: bytes) -> bool:
-        """Returns whether the API key with this name has asked for the answer."""
+        """Returns whether the API key with this name has requested the completion."""
         return hmac.compare_digest(self.key_tag, _tag_key(key, self.nonce, secret))
 
     def _pack(self) -> bytes:
         return _FIELDS.pack(*astuple(self)[:-1])
 
 
-def make_id(model: str, key: str, storage: RecordingStatus, *, day: int, writer: bytes, secret: bytes) -> CompletionId:
-    """Returns a new id. model: the served name, without an adapter. key: name of the API key. writer: 3 bytes."""
+def make_id(model: str, key: str, status: RecordingStatus, *, day: int, writer: bytes, secret: bytes) -> CompletionId:
+    """Returns a new signed id.
+
+    model: the served name, without an adapter.
+    key: name of the API key.
+    writer: 3 bytes.
+    """
     nonce = secrets.token_bytes(6)
-    unsigned = CompletionId(tag_model(model), _tag_key(key, nonce, secret), storage, day, writer, nonce)
+    unsigned = CompletionId(tag_model(model), _tag_key(key, nonce, secret), status, day, writer, nonce)
     return replace(unsigned, signature=_sign(secret, b"id", unsigned._pack()))
 
 
-def parse_id(text: object) -> CompletionId | None:
+def parse_id(text: JsonValue) -> CompletionId | None:
     """Returns the content of an id, without checking its signature. None for any other value."""
     match = _PATTERN.fullmatch(text) if isinstance(text, str) else None
     if match is None:

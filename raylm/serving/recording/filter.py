@@ -1,7 +1,7 @@
 """Applies the operator's `record_filter` to copies of records, and keeps only what it has seen.
 
-The filter gets one mapping for each text of an answer, so a function that cleans `request` and `completion` also cleans
-thinking, tool calls and token ids. If it fails, no content is kept.
+The filter gets one mapping for each text of a completion, so a function that cleans `request` and `completion` also
+cleans thinking, tool calls and token ids. If it fails, no content is kept.
 """
 
 import json
@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
+from pydantic import JsonValue
 
 from raylm.data.schema import as_utf8, parse_if_json
 from raylm.data.sources.records import ChatRecord, FeedbackRecord, RecordedCompletion
@@ -25,7 +26,7 @@ FAILED = "filter_failed"
 TOO_LARGE = "too_large"
 Result = TypeVar("Result")
 _MAX_REPEATED_BYTES = 16 * 2**20
-"""Limit for the copies of a request that the filter gets after the first. All answers of a replica wait for it."""
+"""Limit for the copies of a request that the filter gets after the first. All responses of a replica wait for it."""
 _ESCAPED_CHARACTERS = re.compile(r"(?:\\u(?!00[01]|0022|005[cC])[0-9a-fA-F]{4})+")
 """Escapes of characters that JSON also allows as they are."""
 _PADDED_ESCAPES = {"\\n": "\\n ", "\\r": "\\r ", "\\t": "\\t "}
@@ -54,33 +55,35 @@ class RecordFilter:
     def filter_chat(self, record: ChatRecord, decoded: Mapping[tuple[int, ...], str]) -> ChatRecord:
         """Returns what may be stored of a record. decoded: the text of each sequence of token ids in it."""
         requests: list[dict[str, Any]] = []
-        answers: list[RecordedCompletion] = []
+        completions: list[RecordedCompletion] = []
         reason = ""
         num_calls_left = _count_allowed_calls(record.request)
-        for answer in record.completions:
-            num_calls_left -= max(1, bool(answer.content) + bool(answer.reasoning) + 2 * len(answer.tool_calls))
+        for completion in record.completions:
+            num_calls_left -= max(
+                1, bool(completion.content) + bool(completion.reasoning) + 2 * len(completion.tool_calls)
+            )
             if num_calls_left < 0:
                 reason = TOO_LARGE
                 break
             try:
-                answers.append(self._filter_answer(record, answer, requests))
-            except RecordDroppedError as refusal:
-                reason = refusal.reason
+                completions.append(self._filter_completion(record, completion, requests))
+            except RecordDroppedError as error:
+                reason = error.reason
                 if reason == FAILED:
-                    answers = []
+                    completions = []
                     break
-        if not answers:
+        if not completions:
             num_dropped = len(record.completions)
             return replace(record, request={}, completions=(), prompt_ids=(), num_dropped=num_dropped, dropped=reason)
-        is_unchanged = requests[0] == record.request and tuple(answers) == record.completions
+        is_unchanged = requests[0] == record.request and tuple(completions) == record.completions
         if is_unchanged and record.prompt_ids and self._accepts_tokens(record, decoded):
             return record
         return replace(
             record,
             request=requests[0],
-            completions=tuple(replace(answer, completion_ids=(), generated="") for answer in answers),
+            completions=tuple(replace(completion, completion_ids=(), generated="") for completion in completions),
             prompt_ids=(),
-            num_dropped=len(record.completions) - len(answers),
+            num_dropped=len(record.completions) - len(completions),
             dropped=reason,
         )
 
@@ -89,32 +92,34 @@ class RecordFilter:
         fixed = {"feedback": record.feedback, "key": record.key, "index": record.index, "time": record.time}
         return self._call(record, lambda values: msgspec.convert({**values, **fixed}, FeedbackRecord))
 
-    def _filter_answer(
-        self, record: ChatRecord, answer: RecordedCompletion, requests: list[dict[str, Any]]
+    def _filter_completion(
+        self, record: ChatRecord, completion: RecordedCompletion, requests: list[dict[str, Any]]
     ) -> RecordedCompletion:
-        """Returns an answer with filtered texts. Raises RecordDroppedError.
+        """Returns a completion with filtered texts. Raises RecordDroppedError.
 
-        requests: gets the filtered request of the first answer that is kept. It is stored once for all answers.
+        requests: gets the filtered request of the first completion that is kept. It is stored once for all.
         """
         versions = list(requests)
 
         def clean(text: str) -> str:
-            filtered = self._filter_text(record, answer, record.request, text)
+            filtered = self._filter_text(record, completion, record.request, text)
             if not versions:
                 versions.append(filtered.request)
             elif filtered.request != versions[0]:
-                logger.error("record_filter has changed the request of %s in two ways; an answer is dropped", record.id)
+                logger.error(
+                    "record_filter has changed the request of %s in two ways; a completion is dropped", record.id
+                )
                 raise RecordDroppedError(DROPPED)
             return filtered.completion
 
-        is_content_needed = answer.content or not (answer.reasoning or answer.tool_calls)
+        is_content_needed = completion.content or not (completion.reasoning or completion.tool_calls)
         cleaned = replace(
-            answer,
-            content=clean(answer.content) if is_content_needed else "",
-            reasoning=answer.reasoning and clean(answer.reasoning),
+            completion,
+            content=clean(completion.content) if is_content_needed else "",
+            reasoning=completion.reasoning and clean(completion.reasoning),
             tool_calls=tuple(
                 {**call, "function": {name: clean(text) for name, text in call["function"].items()}}
-                for call in answer.tool_calls
+                for call in completion.tool_calls
             ),
         )
         requests[:] = versions
@@ -125,30 +130,38 @@ class RecordFilter:
         a stop string, hidden thinking, or text that the template or the tokenizer has normalized."""
         request = {**record.request, "messages": [{"role": "user", "content": decoded[record.prompt_ids]}]}
         texts = [
-            (answer, text)
-            for answer in record.completions
-            for text in (decoded[answer.completion_ids], answer.generated)
+            (completion, text)
+            for completion in record.completions
+            for text in (decoded[completion.completion_ids], completion.generated)
             if text
         ]
         try:
             return len(texts) <= _count_allowed_calls(request) and all(
-                self._filter_text(record, answer, request, text) == _FilteredText(request, text)
-                for answer, text in texts
+                self._filter_text(record, completion, request, text) == _FilteredText(request, text)
+                for completion, text in texts
             )
         except RecordDroppedError:
             return False
 
     def _filter_text(
-        self, record: ChatRecord, answer: RecordedCompletion, request: Mapping[str, Any], text: str
+        self, record: ChatRecord, completion: RecordedCompletion, request: Mapping[str, Any], text: str
     ) -> _FilteredText:
-        fixed = {"id": record.id, "index": answer.index, "key": record.key, "model": record.model, "time": record.time}
+        fixed = {
+            "id": record.id,
+            "index": completion.index,
+            "key": record.key,
+            "model": record.model,
+            "time": record.time,
+        }
         return self._call(
-            {**fixed, "request": request, "completion": text, "is_cut": answer.is_cut}, _read_filtered_text
+            {**fixed, "request": request, "completion": text, "is_cut": completion.is_cut}, _read_filtered_text
         )
 
-    def _call(self, values: object, read: Callable[[dict[str, Any]], Result]) -> Result:
-        """Calls the function with a copy of the values. read: validates a copy of its result. Raises
-        RecordDroppedError."""
+    def _call(self, values: Mapping[str, Any] | FeedbackRecord, read: Callable[[dict[str, Any]], Result]) -> Result:
+        """Calls the filter with a copy of the values. Raises RecordDroppedError.
+
+        read: validates a copy of the filter's result.
+        """
         originals: dict[str, str] = {}
 
         def show(text: str) -> str:
@@ -163,7 +176,7 @@ class RecordFilter:
             result = self._function(_map_texts(show, json.loads(msgspec.json.encode(values))))
             if result is not None:
                 copy = msgspec.json.decode(json.dumps(result, allow_nan=False), type=dict[str, Any])
-                return read(_map_texts(restore, copy))
+                return read({key: _map_texts(restore, value) for key, value in copy.items()})
         except (Exception, SystemExit) as error:
             # The message of the error can contain the text that the filter should have removed.
             frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -186,12 +199,14 @@ def _count_allowed_calls(request: Mapping[str, Any]) -> int:
     return 1 + _MAX_REPEATED_BYTES // len(json.dumps(request))
 
 
-def _map_texts(function: Callable[[str], str], value: Any) -> Any:
+def _map_texts(function: Callable[[str], str], value: JsonValue) -> JsonValue:
     if isinstance(value, dict):
         return {key: _map_texts(function, part) for key, part in value.items()}
     if isinstance(value, list):
         return [_map_texts(function, part) for part in value]
-    return function(value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return function(value)
+    return value
 
 
 def _expose_words(text: str) -> str:

@@ -12,10 +12,10 @@ from ray.exceptions import RayActorError
 from raylm.config.limits import LimitsConfig
 from raylm.serving.gateway import ingress as gateway_module
 from raylm.serving.gateway.forward import stream_app_messages
-from raylm.serving.gateway.ingress import EngineRoute, GatewayApp
+from raylm.serving.gateway.ingress import EngineRoute, GatewayApp, RoutedEngine
 from raylm.serving.middleware import access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
-from raylm.serving.middleware.auth import ApiKey, hash_key
+from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from tests.serving.middleware.test_usage import Engine
 from tests.waiting import run_in_virtual_time
@@ -40,7 +40,7 @@ class Handle:
         return Responses(stream_app_messages(self._app, request))
 
     def broadcast(self, method: str, request: Any) -> "Handle":
-        assert method == "answer"
+        assert method == "fetch_body"
         self._request = request
         return self
 
@@ -71,10 +71,10 @@ class Responses:
 
 def gateway(*engines: tuple[str, Any], **cors: Any) -> Any:
     handles = [
-        (EngineRoute(f"engine-{name}", (name,)), app if isinstance(app, Handle) else Handle(app))
+        RoutedEngine(EngineRoute(f"engine-{name}", (name,)), app if isinstance(app, Handle) else Handle(app))
         for name, app in engines
     ]
-    return GatewayApp(handles, cors).starlette()
+    return GatewayApp(handles, cors).build_starlette()
 
 
 class Visit:
@@ -257,12 +257,12 @@ def test_a_preflight_learns_of_no_model_and_reaches_no_engine(origins: list[str]
         raise AssertionError("an engine was asked")
 
     app = gateway(("secret", never), ("other", never), allow_origins=origins, allow_methods=["*"])
-    guard = AdmissionMiddleware(app, AdmissionSettings((KEY,), access_log=False))
+    middleware = AdmissionMiddleware(app, AdmissionSettings((KEY,), access_log=False))
 
     async def steps() -> Visit:
         visit = Visit("/v1/models", b'{"model": "nobody"}', method="OPTIONS", key="none")
         visit.scope["headers"] += [(b"origin", b"http://page"), (b"access-control-request-method", b"POST")]
-        return await visit.made_of(guard)
+        return await visit.made_of(middleware)
 
     visit = asyncio.run(steps())
     assert visit.status == status
@@ -301,13 +301,13 @@ def test_tokens_that_were_received_are_charged(engine: Engine, tmp_path: Path, h
 
     access_log.open_access_log(tmp_path / "access.log")
     limits = LimitsConfig(request_timeout_s=0.5 if how == "late" else None)
-    guard = AdmissionMiddleware(
+    middleware = AdmissionMiddleware(
         gateway(("a", UsageMiddleware(app, engine, "m"))), AdmissionSettings((KEY,), limits), clock=lambda: 0.0
     )
 
     async def steps() -> None:
         visit = Visit("/v1/completions", b'{"model": "a"}')
-        request = asyncio.create_task(guard(visit.scope, visit.receive, visit.send))
+        request = asyncio.create_task(middleware(visit.scope, visit.receive, visit.send))
         await asyncio.sleep(0.2)
         if how == "left":
             visit.over.set()

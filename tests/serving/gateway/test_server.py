@@ -25,7 +25,7 @@ from transformers import AutoTokenizer
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
-from raylm.serving.server import serve
+from raylm.serving.server import run_server
 from tests.conftest import engine_processes
 from tests.ports import free_port
 from tests.serving.admission_support import access_lines, self_signed
@@ -92,7 +92,7 @@ def server(
         certificate, key = self_signed(folder)
         config |= {"tls_cert_file": str(certificate), "tls_key_file": str(key)}
         trust = ssl.create_default_context(cafile=certificate)
-    with serve(load_config(ServeConfig, config)) as endpoint:
+    with run_server(load_config(ServeConfig, config)) as endpoint:
         assert endpoint.proxy == request.param
         yield Running(endpoint.url, request.param, long, served_model_dir, trust)
     assert ray_cluster.is_initialized()
@@ -129,7 +129,7 @@ def test_with_a_certificate_only_https_is_answered(server: Running) -> None:
 
 def test_a_second_server_is_refused(server: Running) -> None:
     config = ServeConfig(model=str(server.embed), port=free_port())
-    with pytest.raises(ServingError, match="already runs an application 'raylm'"), serve(config):
+    with pytest.raises(ServingError, match="already runs an application 'raylm'"), run_server(config):
         pass
 
 

@@ -100,7 +100,7 @@ def pool_of(
 ) -> tuple[AdapterPool, CountingEngine]:
     engine = CountingEngine()
     adapters = AdapterStore(str(root))
-    adapters.fresh_s = fresh_s
+    adapters.cache_ttl_s = fresh_s
     shapes = read_linear_shapes(str(model))
     return AdapterPool(adapters, engine, tmp_path / "copies", linear=shapes, max_rank=max_rank), engine
 

@@ -106,7 +106,7 @@ def test_an_adapter_that_is_taken_away_is_unknown_and_may_come_back(
 def test_copies_of_replaced_versions_are_deleted(
     adapter_root: Path, two_versions: Path, served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool_module, "KEEP_S", 0.0)
+    monkeypatch.setattr(pool_module, "OLD_VERSION_TTL_S", 0.0)
     pool, _ = pool_of(adapter_root, tmp_path, served_model_dir)
 
     async def replace() -> tuple[Any, Any]:
@@ -131,12 +131,12 @@ def test_a_root_that_does_not_answer_leaves_what_is_loaded(
     def unplugged(*_: Any) -> Any:
         raise OSError("Transport endpoint is not connected")
 
-    monkeypatch.setattr(AdapterStore, "version", unplugged)
+    monkeypatch.setattr(AdapterStore, "read_version", unplugged)
     with pytest.raises(ServingError, match="adapter two: cannot be read: Transport endpoint"):
         asyncio.run(pool.get("two"))
-    monkeypatch.setattr(AdapterStore, "names", unplugged)
+    monkeypatch.setattr(AdapterStore, "list_names", unplugged)
     assert asyncio.run(pool.get("one")) is first
-    with pytest.raises(ServingError, match="does not answer: Transport endpoint"):
+    with pytest.raises(ServingError, match="does not respond: Transport endpoint"):
         asyncio.run(pool.get("two"))
 
 
@@ -144,8 +144,8 @@ def test_unknown_names_cost_one_listing_and_no_memory(
     adapter_root: Path, served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listings: list[int] = []
-    names = AdapterStore.names
-    monkeypatch.setattr(AdapterStore, "names", lambda root: listings.append(1) or names(root))
+    names = AdapterStore.list_names
+    monkeypatch.setattr(AdapterStore, "list_names", lambda root: listings.append(1) or names(root))
     pool, _ = pool_of(adapter_root, tmp_path, served_model_dir, fresh_s=60)
     for number in range(200):
         with pytest.raises(UnknownAdapterError):
@@ -165,7 +165,7 @@ def test_the_list_of_models_reads_no_adapter(
     def read(*_: Any) -> Any:
         raise AssertionError("an adapter's file was opened")
 
-    monkeypatch.setattr(AdapterStore, "version", read)
+    monkeypatch.setattr(AdapterStore, "read_version", read)
     pool, _ = pool_of(adapter_root, tmp_path, served_model_dir)
     model_config = AsyncEngineArgs(model=str(served_model_dir)).create_model_config()
     client: Any = SimpleNamespace(model_config=model_config, renderer=None, input_processor=None)

@@ -88,14 +88,14 @@ def test_a_single_adapter_may_be_links(two_versions: Path, tmp_path: Path) -> No
     (tmp_path / "polite").mkdir()
     for file in ("adapter_config.json", "adapter_model.safetensors"):
         (tmp_path / "polite" / file).symlink_to(two_versions / "v1" / file)
-    assert AdapterStore(str(tmp_path / "polite"), is_single=True).version("polite")
+    assert AdapterStore(str(tmp_path / "polite"), is_single=True).read_version("polite")
 
 
 def test_a_bucket_is_a_root(bucket: Any, two_versions: Path, served_model_dir: Path, tmp_path: Path) -> None:
     for file in ("adapter_config.json", "adapter_model.safetensors"):
         bucket.upload_file(str(two_versions / "v1" / file), f"roots/a/one/{file}")
         bucket.upload_file(str(two_versions / "v2" / file), f"roots/secret/{file}")
-    assert AdapterStore("s3://data/roots/a").names() == ["one"]
+    assert AdapterStore("s3://data/roots/a").list_names() == ["one"]
     args = ServeArgs(model=str(served_model_dir), adapters="s3://data/roots/a/")
     assert resolve_adapters(args).settings["max_lora_rank"] == 8
     pool, _ = pool_of("s3://data/roots/a", tmp_path, served_model_dir)

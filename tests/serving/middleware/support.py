@@ -7,7 +7,7 @@ from typing import Any
 
 from raylm.config.limits import LimitsConfig
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
-from raylm.serving.middleware.auth import ApiKey, hash_key
+from raylm.serving.middleware.api_keys import ApiKey, hash_key
 
 KEYS = (
     ApiKey("alice", hash_key("al1ce")),

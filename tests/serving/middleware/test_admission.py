@@ -13,7 +13,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
 from raylm.errors import ConfigError
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
-from raylm.serving.middleware.auth import ApiKey, hash_key
+from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from tests.serving.middleware.support import KEYS, ask, behind, costing, echo, respond
 from tests.waiting import run_in_virtual_time
 

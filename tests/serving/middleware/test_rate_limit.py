@@ -44,29 +44,29 @@ def test_a_bucket_gives_no_more_than_its_minute_and_what_flowed_in(
 @settings(deadline=None)
 @given(costs=st.lists(st.integers(1, 500), min_size=1, max_size=30))
 def test_tokens_are_paid_afterwards_and_a_debt_is_waited_for(costs: list[int]) -> None:
-    allowance = RateLimiter(None, 600, 0.0)
+    limiter = RateLimiter(None, 600, 0.0)
     now = 0.0
     booked = 0
     for cost in costs:
-        refusal = allowance.admit(now)
+        refusal = limiter.admit(now)
         if refusal is not None:
-            assert allowance.admit(now + refusal[1] * 0.99) is not None
+            assert limiter.admit(now + refusal[1] * 0.99) is not None
             now += refusal[1] + 1e-6
-            assert allowance.admit(now) is None
-        allowance.spend("tokens", cost, now)
+            assert limiter.admit(now) is None
+        limiter.spend("tokens", cost, now)
         booked += cost
         assert booked <= 600 + now * 10 + cost  # one request may run into debt, never two
 
 
 def test_a_refused_request_costs_nothing() -> None:
-    allowance = RateLimiter(2, 10, 0.0)
-    assert allowance.admit(0.0) is None
-    allowance.spend("tokens", 100, 0.0)
+    limiter = RateLimiter(2, 10, 0.0)
+    assert limiter.admit(0.0) is None
+    limiter.spend("tokens", 100, 0.0)
     for _ in range(5):
-        refusal = allowance.admit(0.0)
+        refusal = limiter.admit(0.0)
         assert refusal is not None
         assert "10 tokens per minute" in refusal[0]
-    assert dict(allowance.headers(0.0))[b"x-ratelimit-remaining-requests"] == b"1"
+    assert dict(limiter.make_headers(0.0))[b"x-ratelimit-remaining-requests"] == b"1"
 
 
 def test_each_key_has_its_own_requests_and_is_told_when_to_come_back() -> None:
@@ -116,7 +116,7 @@ def test_tokens_of_a_failed_request_count_too() -> None:
         finally:
             await send({"type": "raylm.usage", "model": "m", "prompt_tokens": 100, "completion_tokens": 1})
 
-    guard = behind(app, keys=KEYS, clock=Clock())
+    middleware = behind(app, keys=KEYS, clock=Clock())
     with pytest.raises(RuntimeError, match="broken"):
-        run_in_virtual_time(ask(guard, key="b0b"))
-    assert run_in_virtual_time(ask(guard, key="b0b")).status == 429
+        run_in_virtual_time(ask(middleware, key="b0b"))
+    assert run_in_virtual_time(ask(middleware, key="b0b")).status == 429

@@ -14,7 +14,7 @@ import pytest
 from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ServeArgs
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
-from raylm.serving.middleware.auth import ApiKey, hash_key
+from raylm.serving.middleware.api_keys import ApiKey, hash_key
 
 KEYS = (ApiKey("main", hash_key("s3cret")),)
 MESSAGES = [{"role": "user", "content": "hello"}]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raylm.serving.gateway.ingress import EngineRoute, GatewayApp
+from raylm.serving.gateway.ingress import EngineRoute, GatewayApp, RoutedEngine
 from tests.data.traffic import Traffic
 from tests.serving.admission_support import PRIVACY_FILTER
 from tests.serving.gateway.test_ingress import Handle
@@ -39,7 +39,7 @@ def test_equal_requests_get_their_own_feedback(replica: ScriptedReplica) -> None
         ({}, {"rating": None, "comment": "hm"}, 400, "rating or better is missing"),
         ({}, {"better": " \n"}, 400, "better has no text"),
         ({}, {"better": "\ud800"}, 400, "surrogate"),
-        ({}, {"rating": -1, "better": "yes "}, 422, "equals the answer"),
+        ({}, {"rating": -1, "better": "yes "}, 422, "equals the completion"),
         ({"messages": TWO_SYSTEMS}, {"better": "no"}, 422, "system message after the first"),
         ({"messages": TWO_SYSTEMS}, {"rating": -1}, 422, "system message after the first"),
         ({"documents": [{"text": "a"}]}, {}, 422, "custom_prompt"),
@@ -121,8 +121,11 @@ def test_behind_a_gateway_feedback_reaches_the_filter_and_folder_of_its_model(
         ),
         "plain": ScriptedReplica(None, tokenizer, names=["plain"]),
     }
-    routes = [(EngineRoute(name, (name,), records=name != "plain"), Handle(app)) for name, app in replicas.items()]
-    gateway = GatewayApp(routes, {}).starlette()
+    routes = [
+        RoutedEngine(EngineRoute(name, (name,), is_recorded=name != "plain"), Handle(app))
+        for name, app in replicas.items()
+    ]
+    gateway = GatewayApp(routes, {}).build_starlette()
     feedback = {"id": replicas["second"].chat(), "better": f"ask {MAIL}"}
     for more in ({}, {"model": "first"}):
         assert call(gateway, "/v1/feedback", feedback | more).status_code == 200

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from raylm.errors import ServingError
 from raylm.serving.gateway.forward import make_forwarded_request
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.api_keys import ApiKey, hash_key, read_api_keys
 from raylm.serving.middleware.asgi import CONSENT, KEY_NAME
-from raylm.serving.middleware.auth import ApiKey, hash_key, read_api_keys
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from raylm.serving.recording.recorder import Recorder
 from tests.data.traffic import Traffic

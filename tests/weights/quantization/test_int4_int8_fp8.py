@@ -109,10 +109,10 @@ NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["int8", *(pytest.param(kind, marks=NEEDS_AVX512) for kind in ("int4", "fp8"))])
 @pytest.mark.parametrize("family", ["llama", "smolvlm"])
-def test_vllm_answers_with_each_type_that_a_server_accepts(
+def test_vllm_generates_with_each_type_that_a_server_accepts(
     family: str, kind: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Processors without VNNI add two products of 8 bits in 16 bits. Weights up to 64 are never too large for that."""
+    """CPUs without VNNI add two products of 8 bits in 16 bits. Weights up to 64 are never too large for that."""
     model = tmp_path / "model"
     if family == "llama":
         build_tiny_model(model, hidden_size=128)
@@ -204,7 +204,7 @@ def test_what_cannot_be_quantized_is_refused(
     (tmp_path / "served").mkdir()
     (tmp_path / "served/config.json").write_text(json.dumps({"quantization_config": {"format": "pack-quantized"}}))
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "flags: avx2" if "cpuinfo" in str(path) else _read(path))
-    with pytest.raises(ModelError, match="needs a processor with AVX-512"):
+    with pytest.raises(ModelError, match="needs a CPU with AVX-512"):
         check_quantization("model", str(tmp_path / "served"), use_gpu=False)
     check_quantization("model", str(tmp_path / "served"), use_gpu=True)
 
@@ -226,15 +226,15 @@ def test_4_bit_weights_never_run_in_float32(
     "settings",
     [{"format": "pack-quantized"}, {"format": "float-quantized"}, {"quant_method": "awq"}, {"quant_method": "fp8"}],
 )
-def test_no_engine_starts_with_weights_that_the_processor_cannot_multiply(
+def test_no_engine_starts_with_weights_that_the_device_cannot_multiply(
     settings: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`raylm generate`, `raylm evaluate` and `raylm distill` load their engines with this function."""
     (tmp_path / "config.json").write_text(json.dumps({"quantization_config": settings}))
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "flags: avx2" if "cpuinfo" in str(path) else _read(path))
-    with pytest.raises(ModelError, match="needs a processor with AVX-512"):
+    with pytest.raises(ModelError, match="needs a CPU with AVX-512"):
         check_quantization("model", str(tmp_path), use_gpu=False)
-    with pytest.raises(ModelError, match="needs a processor with AVX-512"):
+    with pytest.raises(ModelError, match="needs a CPU with AVX-512"):
         load_engine(str(tmp_path), dtype="auto", max_model_len=None, seed=0, use_gpu=False)
 
 

@@ -1,19 +1,19 @@
-"""API keys: read on the driver, and compared in the replica or gateway.
+"""Authentication with API keys: the driver reads them, and the replica or gateway checks them for each request.
 
 Only their SHA-256 digests are sent through Ray, so no log, run file, command line or cluster state contains a key.
-vLLM's own check protects only /v1 and leaves /metrics, /tokenize and others open. admission.py protects every route
-except /health.
+vLLM's own check protects only /v1 and leaves /metrics, /tokenize and others open. admission.py calls `authenticate` for
+every route except /health.
 """
 
 import hashlib
 import hmac
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Self
+from typing import Annotated, Self
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, JsonValue, ValidationError, model_validator
 
 from raylm.config.base import BaseConfig
 from raylm.config.limits import Positive
@@ -21,6 +21,7 @@ from raylm.errors import ServingError
 
 KEY_VARIABLE = "VLLM_API_KEY"
 DEFAULT_KEY_NAME = "default"
+"""Name of a key that is not from a YAML list."""
 NO_KEY = "none"
 """Value of `api_key_file` for a server without keys."""
 _REMEDY = "Write a list of entries such as `{name: alice, key: …}` or `{name: bob, sha256: …}`."
@@ -35,12 +36,37 @@ class ApiKey:
     requests_per_minute: int | None = None
     tokens_per_minute: int | None = None
     record: bool = False
-    """Whether a server with `record` records the answers to this key."""
+    """Whether a server with `record` records the chats of this key."""
 
     def __repr__(self) -> str:
         """Returns a text that changes with the key, but shows neither the key nor its digest."""
-        mark = hashlib.sha256(self.digest).hexdigest()[:8]
-        return f"ApiKey({self.name!r}, {mark}, {self.requests_per_minute}, {self.tokens_per_minute}, {self.record})"
+        short_hash = hashlib.sha256(self.digest).hexdigest()[:8]
+        return (
+            f"ApiKey({self.name!r}, {short_hash}, {self.requests_per_minute}, {self.tokens_per_minute}, {self.record})"
+        )
+
+
+def authenticate(keys: Sequence[ApiKey], headers: Mapping[bytes, bytes]) -> ApiKey | None:
+    """Returns the key that a request has sent in its headers, or None if it has sent none of these keys."""
+    # Clients of Anthropic's API send the key without a scheme.
+    authorization = headers.get(b"authorization") or b"Bearer " + headers.get(b"x-api-key", b"")
+    return find_key(keys, authorization)
+
+
+def find_key(keys: Sequence[ApiKey], authorization: bytes) -> ApiKey | None:
+    """Returns the key that matches the bearer token of an `authorization` header, or None.
+
+    All keys are compared, so that the time does not depend on the result.
+    """
+    scheme, _, token = authorization.partition(b" ")
+    if scheme.lower() != b"bearer":
+        return None
+    token_digest = hashlib.sha256(token.strip()).digest()
+    match = None
+    for key in keys:
+        if hmac.compare_digest(key.digest, token_digest):
+            match = key
+    return match
 
 
 def read_api_key(file: str | None) -> str | None:
@@ -48,8 +74,10 @@ def read_api_key(file: str | None) -> str | None:
 
     Raises ServingError if the file cannot be read, its first line is empty, or it is a YAML list of keys.
     """
-    if file in (None, NO_KEY):
-        return None if file else os.environ.get(KEY_VARIABLE) or None
+    if file is None:
+        return os.environ.get(KEY_VARIABLE) or None
+    if file == NO_KEY:
+        return None
     if _is_yaml(file):
         raise ServingError(f"api_key_file {file}", "is a server's list of keys.", "Use a text file with a single key.")
     lines = _read_text(file).splitlines()
@@ -65,23 +93,30 @@ def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
     Raises ServingError. Its message names the file and the entry, but contains no key.
     """
     if file is None or not _is_yaml(file):
-        only = read_api_key(file)
-        return (ApiKey(DEFAULT_KEY_NAME, hash_key(only), record=True),) if only else ()
+        single_key = read_api_key(file)
+        return (make_single_key(single_key),) if single_key else ()
     keys: list[ApiKey] = []
-    for number, entry in enumerate(_read_list(file), start=1):
+    for number, entry in enumerate(_read_yaml_list(file), start=1):
         name = entry.get("name") if isinstance(entry, dict) else None
-        where = f"entry {number} ({name})" if isinstance(name, str) and name.isprintable() else f"entry {number}"
+        where = f"entry {number}"
+        if isinstance(name, str) and name.isprintable():
+            where += f" ({name})"
         try:
-            key = _Entry.model_validate(entry).api_key()
+            key = _KeyEntry.model_validate(entry).to_api_key()
         except ValidationError as error:
-            raise ServingError(f"api_key_file {file}", f"{where} {_describe(error)}.", _REMEDY) from None
-        for other, known in enumerate(keys, start=1):
-            if key.name == known.name or key.digest == known.digest:
-                what = "name" if key.name == known.name else "key"
-                problem = f"{where} has the {what} of entry {other} ({known.name})."
+            raise ServingError(f"api_key_file {file}", f"{where} {_describe_first_error(error)}.", _REMEDY) from None
+        for earlier_number, earlier in enumerate(keys, start=1):
+            if key.name == earlier.name or key.digest == earlier.digest:
+                repeated_field = "name" if key.name == earlier.name else "key"
+                problem = f"{where} has the {repeated_field} of entry {earlier_number} ({earlier.name})."
                 raise ServingError(f"api_key_file {file}", problem, _REMEDY)
         keys.append(key)
     return tuple(keys)
+
+
+def make_single_key(key: str) -> ApiKey:
+    """Returns the only key of a server, from a text file or the environment. Its chats may be recorded."""
+    return ApiKey(DEFAULT_KEY_NAME, hash_key(key), record=True)
 
 
 def hash_key(key: str) -> bytes:
@@ -89,23 +124,7 @@ def hash_key(key: str) -> bytes:
     return hashlib.sha256(key.encode()).digest()
 
 
-def find_key(keys: Sequence[ApiKey], authorization: bytes) -> ApiKey | None:
-    """Returns the key that matches the bearer token of an `authorization` header, or None.
-
-    All keys are compared, so that the time does not depend on the result.
-    """
-    scheme, _, token = authorization.partition(b" ")
-    if scheme.lower() != b"bearer":
-        return None
-    sent = hashlib.sha256(token.strip()).digest()
-    match = None
-    for key in keys:
-        if hmac.compare_digest(key.digest, sent):
-            match = key
-    return match
-
-
-class _Entry(BaseConfig):
+class _KeyEntry(BaseConfig):
     """One entry of the YAML list."""
 
     name: str = Field(min_length=1, max_length=64, pattern=r"^[\w.@:+-]+$")
@@ -116,31 +135,31 @@ class _Entry(BaseConfig):
     record: bool = False
 
     @model_validator(mode="after")
-    def the_key_or_its_digest(self) -> Self:
+    def check_key_or_digest(self) -> Self:
         if (self.key is None) == (self.sha256 is None):
             raise ValueError("needs `key` or `sha256`, and not both")
         if self.key is not None and self.key.split() != [self.key]:
             raise ValueError("key is empty or has white space")
         return self
 
-    def api_key(self) -> ApiKey:
+    def to_api_key(self) -> ApiKey:
         """Returns the name, digest and limits of the entry."""
-        value = bytes.fromhex(self.sha256) if self.sha256 else hash_key(self.key or "")
-        return ApiKey(self.name, value, self.requests_per_minute, self.tokens_per_minute, self.record)
+        digest = bytes.fromhex(self.sha256) if self.sha256 else hash_key(self.key or "")
+        return ApiKey(self.name, digest, self.requests_per_minute, self.tokens_per_minute, self.record)
 
 
-def _describe(error: ValidationError) -> str:
+def _describe_first_error(error: ValidationError) -> str:
     """Describes the first error, without values and names of unknown fields, because these may be keys."""
-    fault = error.errors(include_url=False, include_input=False)[0]
-    if fault["type"] == "value_error":
-        return str(fault["ctx"]["error"])
-    if fault["type"] == "extra_forbidden":
-        return f"has an unknown field. Choose one of {', '.join(_Entry.model_fields)}"
-    message = f"{fault['msg'][0].lower()}{fault['msg'][1:]}"
-    return f"{fault['loc'][0]}: {message}" if fault["loc"] else f"is not a mapping: {message}"
+    details = error.errors(include_url=False, include_input=False)[0]
+    if details["type"] == "value_error":
+        return str(details["ctx"]["error"])
+    if details["type"] == "extra_forbidden":
+        return f"has an unknown field. Choose one of {', '.join(_KeyEntry.model_fields)}"
+    message = f"{details['msg'][0].lower()}{details['msg'][1:]}"
+    return f"{details['loc'][0]}: {message}" if details["loc"] else f"is not a mapping: {message}"
 
 
-def _read_list(file: str) -> list[Any]:
+def _read_yaml_list(file: str) -> list[JsonValue]:
     import yaml
 
     from raylm.config.load import UniqueKeyLoader

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raylm.errors import ServingError
-from raylm.serving.middleware.auth import ApiKey, find_key, hash_key, read_api_key, read_api_keys
+from raylm.serving.middleware.api_keys import ApiKey, find_key, hash_key, read_api_key, read_api_keys
 
 
 def test_the_key_is_the_first_line_of_the_file(tmp_path: Path) -> None:
