@@ -164,7 +164,7 @@ GIVEN = {"speculative_config": {"method": "ngram", "num_speculative_tokens": 2}}
         (None, {**GIVEN, "worker_extension_cls": "a.B"}, True, False),
     ],
 )
-def test_without_gpu_the_repair_is_there_unless_another_extension_is(
+def test_on_a_cpu_the_worker_extension_is_set_unless_the_user_sets_another(
     tiny_model_dir: Path, section: SpeculationConfig | None, engine: dict[str, Any], use_gpu: bool, repaired: bool
 ) -> None:
     found = make_speculation_options(section, str(tiny_model_dir), use_gpu=use_gpu, engine=engine)

@@ -65,7 +65,7 @@ def test_the_limit_of_a_model_is_that_of_vllm(tmp_path: Path, config: dict[str, 
         plan(model=model, max_model_len=limit + 1)
 
 
-def test_what_will_surprise_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_surprising_settings_log_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Python code of the model runs only if it is enabled."""
     model = write_model(tmp_path / "m")
     mute = write_model(tmp_path / "mute", template=False)
@@ -193,9 +193,7 @@ def test_an_engine_on_a_cpu_compiles_nothing_unless_asked_to() -> None:
         ("python", "127.0.0.1", 1, "python"),
     ],
 )
-def test_haproxy_stands_in_front_where_it_reaches_the_replicas(
-    proxy: str, host: str, num_nodes: int, expected: str
-) -> None:
+def test_haproxy_is_chosen_if_it_can_reach_the_replicas(proxy: str, host: str, num_nodes: int, expected: str) -> None:
     config = ServeConfig.model_validate({"model": "m", "proxy": proxy, "host": host})
     assert choose_proxy(config, num_nodes=num_nodes) == expected
 

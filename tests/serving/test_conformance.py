@@ -38,7 +38,7 @@ def send(url: str, request: Request, *, key: str | None = None, stream: bool = F
 
 
 @pytest.mark.slow
-def test_every_answer_is_that_of_bare_vllm(server: Running, bare: str) -> None:
+def test_every_response_equals_that_of_vllms_own_server(server: Running, bare: str) -> None:
     """The test shows all differences at once."""
     differences = []
     for name, request in ALL.items():

@@ -143,7 +143,7 @@ def remembered(ray_cluster: Any, served_model_dir: Path, tmp_path: Path) -> Iter
     revisions.write([])
 
 
-def test_a_rollback_where_nothing_runs_goes_on_from_what_is_remembered(remembered: list[Revision]) -> None:
+def test_a_rollback_where_nothing_runs_uses_the_stored_revisions(remembered: list[Revision]) -> None:
     for _ in range(2):  # and forgets nothing when it fails
         with pytest.raises(ModelError, match="gone"):
             roll_back()
@@ -280,7 +280,9 @@ def test_a_model_is_upgraded_and_rolled_back_under_load(ray_cluster: Any, models
 
 
 @pytest.mark.slow
-def test_models_come_and_go_behind_a_gateway_while_another_answers(ray_cluster: Any, models: dict[str, Path]) -> None:
+def test_models_are_added_and_removed_behind_a_gateway_while_another_serves(
+    ray_cluster: Any, models: dict[str, Path]
+) -> None:
     config = {"kv_cache_gib": 0.1, "port": free_port(), "start_timeout_s": 240, "gateway": "always"}
 
     def of(*entries: dict[str, Any]) -> ServeConfig:

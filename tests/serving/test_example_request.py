@@ -67,7 +67,7 @@ def test_of_a_reward_model_it_asks_for_a_score(tmp_path: Path) -> None:
     assert [message["role"] for message in json.loads(body)["messages"]] == ["user", "assistant"]
 
 
-def test_the_example_has_the_system_text_of_the_run(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_the_example_has_the_system_prompt_of_the_run(tiny_model_dir: Path, tmp_path: Path) -> None:
     shutil.copytree(tiny_model_dir, tmp_path / "export")
     (tmp_path / "config.yaml").write_text("data: {system: Be short.}")
     assert '{"role": "system", "content": "Be short."}' in make_curl_command(

@@ -42,9 +42,7 @@ def behind_a_gateway(served_model_dir: Path, tmp_path_factory: pytest.TempPathFa
 @pytest.mark.slow
 @pytest.mark.usefixtures("shared_server")  # for the group of this file; it starts nothing
 @pytest.mark.parametrize("which", ["server", "behind_a_gateway"])
-def test_no_request_of_the_schema_is_answered_5xx_or_ends_the_engine(
-    which: str, request: pytest.FixtureRequest
-) -> None:
+def test_no_request_of_the_schema_gets_5xx_or_ends_the_engine(which: str, request: pytest.FixtureRequest) -> None:
     server: Running = request.getfixturevalue(which)
     engine = engine_of(server)
     raw = server.get("/openapi.json").json()

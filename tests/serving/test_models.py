@@ -35,7 +35,7 @@ def test_a_run_is_served_as_its_exported_model_under_the_name_of_the_run(tiny_mo
         assert (model.model, model.name) == (str(run / "export"), "support")
 
 
-def test_keys_beside_the_list_are_defaults_of_its_entries() -> None:
+def test_keys_next_to_the_list_are_defaults_of_its_entries() -> None:
     own = {"model": "b", "kv_cache_gib": 3, "engine": {"seed": 2}}
     shared: dict[str, Any] = {"kv_cache_gib": 2, "engine": {"seed": 1, "stream_interval": 4}}
     first, second = split_models(args({"model": "a"}, own, **shared))

@@ -110,7 +110,7 @@ def port(request: pytest.FixtureRequest, ray_cluster: Any, begun: Path) -> Itera
 
 @pytest.mark.parametrize("path", ["/v1/completions", "/direct/v1/completions"])
 @pytest.mark.parametrize("apart", [True, False])
-def test_a_client_that_leaves_before_a_whole_answer_ends_its_request(
+def test_a_disconnect_before_a_complete_response_ends_the_request(
     port: int, begun: Path, path: str, apart: bool
 ) -> None:
     """apart: send head and body in separate packets, like most HTTP libraries."""

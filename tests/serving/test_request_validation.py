@@ -26,7 +26,7 @@ def test_more_prompts_than_a_request_may_have(value: Any, found: bool) -> None:
 
 
 @pytest.mark.parametrize(("prompts", "found"), [(["x"] * 17, True), (["x"] * 16, False), ([1] * 17, False)])
-def test_answers_to_all_prompts_are_limited(prompts: list[Any], found: bool) -> None:
+def test_the_completions_of_all_prompts_are_limited(prompts: list[Any], found: bool) -> None:
     assert (find_too_many_entries({"prompt": prompts, "n": 128}) is not None) == found
 
 

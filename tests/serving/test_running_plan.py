@@ -80,7 +80,7 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
     plan_deployment(load_serve_config(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
 
 
-def test_after_a_failed_upgrade_the_replicas_that_answer_count(url: str, served_model_dir: Path, key_file: str) -> None:
+def test_after_a_failed_upgrade_the_serving_replicas_count(url: str, served_model_dir: Path, key_file: str) -> None:
     class Keyed:
         """A replica without an engine, which starts only with a key."""
 

@@ -22,7 +22,7 @@ def ask(url: str, body: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("gateway", ["auto", "always"])
-def test_a_model_without_work_goes_to_sleep_and_wakes(ray_cluster: Any, served_model_dir: Path, gateway: str) -> None:
+def test_an_idle_model_scales_to_zero_and_back(ray_cluster: Any, served_model_dir: Path, gateway: str) -> None:
     from ray import serve
 
     settings = {"model": str(served_model_dir), "name": "m", "kv_cache_gib": 0.1, "port": free_port()}

@@ -59,7 +59,7 @@ def test_the_model_is_listed_under_the_last_part_of_its_path(server: Running) ->
     assert [model.id for model in server.client().models.list()] == ["tiny-llama"]
 
 
-def test_a_streamed_answer_is_the_same_text(server: Running, tokenizer: Any) -> None:
+def test_a_streamed_response_has_the_same_text(server: Running, tokenizer: Any) -> None:
     whole = greedy_chat(server.client(), "tiny-llama", tokenizer, stream=False)
     assert len(whole) >= 24
     assert greedy_chat(server.client(), "tiny-llama", tokenizer, stream=True) == whole
@@ -141,7 +141,9 @@ OFFICIAL = (
 
 
 @pytest.mark.skipif("RAYLM_SHARED" not in os.environ, reason="RAYLM_SHARED names no folder of real data")
-def test_answers_are_trained_after_the_ids_that_vllm_makes_of_their_prompt(server: Running, tokenizer: Any) -> None:
+def test_assistant_turns_are_trained_after_the_ids_that_vllm_makes_of_their_prompt(
+    server: Running, tokenizer: Any
+) -> None:
     """With the official templates of six models, also if the prompt begins a thinking block."""
     messages = chat("hello", "yes", "who are you? ✓", "the answer")["messages"]
     for name in OFFICIAL:

@@ -72,7 +72,7 @@ def test_on_a_gpu_nothing_is_added() -> None:
     assert words[6:] == ["--allowed-media-domains", NO_DOMAIN]
 
 
-def test_bfloat16_is_the_default_where_the_processor_multiplies_it() -> None:
+def test_bfloat16_is_the_default_if_the_cpu_supports_it_natively() -> None:
     words = build_vllm_argv(ServeArgs(model="a/b"), "a/b", on_cpu=True, native_bf16=True)
     assert words[words.index("--dtype") + 1] == "bfloat16"
 
@@ -144,7 +144,7 @@ def test_speculation_becomes_vllms_own_setting_once() -> None:
             check_speculation_conflicts(args.speculation, {key: value})
 
 
-def test_speculation_without_gpu_brings_the_repair_of_its_sampling() -> None:
+def test_speculation_on_a_cpu_sets_the_worker_extension() -> None:
     args = ServeArgs.model_validate({"model": "a/b", "speculation": {"method": "ngram"}})
     assert "raylm.engines.patches.cpu.CpuWorkerExtension" in build_vllm_argv(
         args, "a/b", on_cpu=True, native_bf16=False

@@ -141,7 +141,7 @@ SPECULATED = ("ngram", "draft")
 
 
 @pytest.mark.parametrize("name", SPECULATED)
-def test_greedy_answers_are_those_without_speculation(answers: dict[str, Any], name: str) -> None:
+def test_greedy_completions_are_those_without_speculation(answers: dict[str, Any], name: str) -> None:
     """With log-probabilities, penalties, a JSON schema, forbidden words and stops too."""
     expected = answers["none"]
     assert_same(answers[name][: len(expected)], expected)
@@ -170,7 +170,7 @@ def test_log_probabilities_are_those_of_transformers(answers: dict[str, Any], ta
 
 
 @pytest.mark.parametrize("name", SPECULATED)
-def test_nothing_is_guessed_above_the_limit(answers: dict[str, Any], name: str) -> None:
+def test_nothing_is_drafted_above_the_limit(answers: dict[str, Any], name: str) -> None:
     """Speculation is used for 12 requests at a time. Of 48 requests with 16 at a time, it is used only for the last
     ones."""
     few = answers[name][0]["counters"]
@@ -186,7 +186,7 @@ def test_what_vllm_cannot_speculate_with_is_refused_not_ignored(answers: dict[st
         assert "not yet supported with speculative decoding" in found["error"]
 
 
-def test_a_seed_decides_the_answer_also_when_the_prompt_is_split(answers: dict[str, Any]) -> None:
+def test_a_seed_decides_the_completion_also_with_chunked_prefill(answers: dict[str, Any]) -> None:
     """Six prompts together exceed the number of tokens in a step, a single one does not."""
     together, *alone, _ = answers["split"]
     assert together["ids"] == [found["ids"][0] for found in alone]
@@ -257,7 +257,7 @@ def eagle3_head(target: Path, folder: Path) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1500)  # seven engines
-def test_every_method_gives_the_same_200_answers(
+def test_every_method_gives_the_same_200_completions(
     vllm: VllmPrograms, target: Path, vocabulary: int, tmp_path: Path
 ) -> None:
     """N-grams, draft models with the same and with padded vocabularies, EAGLE and EAGLE-3."""
@@ -293,7 +293,7 @@ def test_every_method_gives_the_same_200_answers(
 
 
 @pytest.mark.slow
-def test_an_adapter_on_the_target_keeps_its_answers(
+def test_an_adapter_on_the_target_keeps_its_completions(
     vllm: VllmPrograms, target: Path, vocabulary: int, tmp_path: Path
 ) -> None:
     """The draft proposes tokens without the adapter, and the answers are those of the adapted model."""
@@ -372,7 +372,7 @@ def p_value(ids: list[list[int]], probabilities: torch.Tensor, vocabulary: int) 
 
 
 @pytest.mark.slow
-def test_sampled_answers_have_the_models_distribution(vllm: VllmPrograms, tmp_path: Path) -> None:
+def test_sampled_completions_have_the_models_distribution(vllm: VllmPrograms, tmp_path: Path) -> None:
     """Four tokens with a vocabulary of five: all 625 continuations, compared with their exact probabilities."""
     words = 5
     length = 4

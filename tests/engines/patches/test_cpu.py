@@ -49,7 +49,7 @@ print(before, allowed())
 
 @pytest.mark.skipif(not torch.cpu._is_amx_tile_supported(), reason="the processor has no AMX")
 @pytest.mark.integration
-def test_a_process_that_loads_the_repair_may_use_the_matrix_unit() -> None:
+def test_a_process_that_imports_the_patches_may_use_amx() -> None:
     done = subprocess.run([sys.executable, "-c", AMX], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-2000:]
     assert done.stdout.splitlines()[-1] == "False True"
@@ -63,7 +63,7 @@ import raylm.engines.patches.cpu
 
 
 @pytest.mark.integration
-def test_a_system_that_lends_no_matrix_unit_is_named_with_the_remedy() -> None:
+def test_a_system_that_refuses_amx_is_reported_with_the_remedy() -> None:
     done = subprocess.run([sys.executable, "-c", REFUSED], capture_output=True, text=True)
     assert done.returncode == 1
     assert "refuses to enable AMX: set dtype=float32" in done.stderr

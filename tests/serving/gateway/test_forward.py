@@ -30,7 +30,7 @@ async def collected(app: Any, content: bytes = b"") -> list[list[Message]]:
     return [batch async for batch in stream_app_messages(app, make_forwarded_request(SCOPE, content))]
 
 
-def test_only_plain_values_travel() -> None:
+def test_only_plain_values_are_forwarded() -> None:
     request = make_forwarded_request(SCOPE, b"text")
     assert request == {
         "scope": {
@@ -44,7 +44,7 @@ def test_only_plain_values_travel() -> None:
     }
 
 
-def test_the_app_gets_the_request_and_the_caller_its_answer() -> None:
+def test_the_app_gets_the_request_and_the_caller_its_response() -> None:
     async def app(scope: Message, receive: Receive, send: Send) -> None:
         message = await receive()
         assert (scope["path"], message["more_body"]) == ("/v1/completions", False)

@@ -160,7 +160,7 @@ def test_requests_whose_body_names_no_model(method: str, path: str, query: bytes
 
 
 @pytest.mark.parametrize(("losses", "begins", "status"), [(1, False, 200), (2, False, 503), (1, True, None)])
-def test_what_a_replica_has_lost_another_is_asked(losses: int, begins: bool, status: int | None) -> None:
+def test_a_request_of_a_lost_replica_is_retried_with_another(losses: int, begins: bool, status: int | None) -> None:
     """Only once, and only if the response has not begun. Otherwise, the connection closes."""
     asked = 0
 
@@ -222,7 +222,7 @@ def test_the_model_of_a_form_with_a_file() -> None:
 
 
 @pytest.mark.parametrize(("up", "status"), [(["a", "b"], 200), (["a"], 503)])
-def test_the_address_is_healthy_while_each_model_has_a_replica(
+def test_the_gateway_is_healthy_while_each_model_has_a_replica(
     up: list[str], status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The route needs no key, so Serve is queried at most once per second."""

@@ -118,7 +118,7 @@ def test_every_model_is_listed_with_its_own_cards(server: Running) -> None:
     assert [card.max_model_len for card in cards] == [32768, 32768, 32768, 256]  # type: ignore[attr-defined]
 
 
-def test_with_a_certificate_only_https_is_answered(server: Running) -> None:
+def test_with_a_certificate_only_https_works(server: Running) -> None:
     if server.proxy == "haproxy":
         pytest.skip("Ray's HAProxy has no TLS")
     assert server.url.startswith("https://127.0.0.1:")
@@ -144,7 +144,7 @@ def test_a_name_leads_to_its_model(server: Running, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["org/long", "gpt-4o"])
-def test_a_stream_is_the_same_text_as_a_whole_answer(server: Running, name: str) -> None:
+def test_a_stream_has_the_same_text_as_a_complete_response(server: Running, name: str) -> None:
     request: dict[str, Any] = {"model": name, "messages": MESSAGES, "max_tokens": 16, "temperature": 0}
     whole = server.client().chat.completions.create(**request)
     chunks = list(

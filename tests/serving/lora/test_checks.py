@@ -26,7 +26,7 @@ from raylm.serving.lora.routes import serve_adapters
 from tests.serving.lora.support import edit_config
 
 
-def test_room_is_made_for_the_highest_rank_that_is_there(adapter_root: Path, served_model_dir: Path) -> None:
+def test_max_lora_rank_defaults_to_the_highest_rank_of_the_adapters(adapter_root: Path, served_model_dir: Path) -> None:
     args = ServeArgs(model=str(served_model_dir), adapters=str(adapter_root))
     assert resolve_adapters(args).settings == {"max_lora_rank": 16}
     shutil.rmtree(adapter_root / "two")
@@ -36,7 +36,7 @@ def test_room_is_made_for_the_highest_rank_that_is_there(adapter_root: Path, ser
     assert [round_up_lora_rank(rank) for rank in (1, 2, 65, 512, 513)] == [1, 8, 128, 512, None]
 
 
-def test_a_refused_adapter_is_a_warning_and_the_others_go_on(
+def test_a_refused_adapter_is_a_warning_and_the_others_are_served(
     adapter_root: Path, served_model_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     edit_config(use_dora=True)(adapter_root / "one")
@@ -67,7 +67,7 @@ def test_a_later_export_of_the_single_adapter_does_not_prevent_a_restart(
     asyncio.run(start())
 
 
-def test_the_engine_is_told_ranks_and_numbers(served_model_dir: Path) -> None:
+def test_the_engine_gets_max_lora_rank_and_max_loras(served_model_dir: Path) -> None:
     args = ServeArgs(model="/m", adapters="/a", max_loras=3, max_lora_rank=12)
     settings = {"enable_lora": True, "max_loras": 3, "max_cpu_loras": 3, "max_lora_rank": 16}
     assert make_lora_options(args, on_cpu=False) == settings
@@ -139,6 +139,6 @@ def test_the_classes_without_lora_are_those_of_vllm() -> None:
     assert [name for name in sorted(modules) if "SupportsLoRA" in (folder / f"{name}.py").read_text()] == []
 
 
-def test_one_adapter_or_a_root() -> None:
+def test_adapter_excludes_adapters() -> None:
     with pytest.raises(ValueError, match="adapter excludes adapters"):
         ServeArgs(model="m", adapter="/a", adapters="/b")

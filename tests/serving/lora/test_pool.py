@@ -122,7 +122,7 @@ def test_copies_of_replaced_versions_are_deleted(
     assert Path(asyncio.run(pool.get("one")).lora_path, WEIGHTS).exists()
 
 
-def test_a_root_that_does_not_answer_leaves_what_is_loaded(
+def test_loaded_adapters_are_served_while_the_storage_is_down(
     adapter_root: Path, served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pool, _ = pool_of(adapter_root, tmp_path, served_model_dir)

@@ -118,12 +118,12 @@ def agree(found: Answer, wanted: Answer) -> bool:
     return found[0] == wanted[0] and found[1] == pytest.approx(wanted[1], abs=2e-3)
 
 
-def test_the_adapters_change_the_answers(expected: Callable[..., Answer]) -> None:
+def test_the_adapters_change_the_completions(expected: Callable[..., Answer]) -> None:
     """The other tests of this module depend on it."""
     assert len({tuple(expected(name)[0]) for name in (None, "one", "two", "three", "one-v2", "one-v3")}) == 6
 
 
-def test_an_adapter_answers_as_the_merged_model(
+def test_an_adapter_generates_like_the_merged_model(
     server: Running, made: Path, base: Path, expected: Callable[..., Answer], tmp_path: Path
 ) -> None:
     for name in ("one", "two"):
@@ -178,7 +178,7 @@ def test_three_adapters_are_served_by_an_engine_that_holds_two(
         ("one\0", 404, "does not exist"),
     ],
 )
-def test_what_is_not_served_is_said_with_the_reason(server: Running, model: str, status: int, message: str) -> None:
+def test_a_refused_adapter_is_reported_with_the_reason(server: Running, model: str, status: int, message: str) -> None:
     """On every route, a request for a wrong adapter gets a 4xx, and others are not affected."""
     for path, body in (
         ("/v1/completions", {"prompt": "x", "max_tokens": 1}),
@@ -297,7 +297,7 @@ def test_a_bucket_of_adapters_behind_the_python_proxy(
 
 
 @pytest.mark.slow
-def test_generation_answers_with_an_adapter(base: Path, made: Path, tmp_path: Path, ray_cluster: Any) -> None:
+def test_batch_inference_uses_an_adapter(base: Path, made: Path, tmp_path: Path, ray_cluster: Any) -> None:
 
     tokenizer = AutoTokenizer.from_pretrained(base)
     ends = {tokenizer.eos_token_id, tokenizer.pad_token_id}  # the second is the model's

@@ -48,7 +48,9 @@ def guarded(two_versions: Path, tmp_path_factory: pytest.TempPathFactory) -> Pat
 
 
 @pytest.mark.parametrize("name", [*HOSTILE, "secret", "weights-out"])
-def test_no_request_loads_what_lies_outside(guarded: Path, served_model_dir: Path, tmp_path: Path, name: str) -> None:
+def test_no_request_loads_files_outside_of_the_folder(
+    guarded: Path, served_model_dir: Path, tmp_path: Path, name: str
+) -> None:
     pool, engine = pool_of(guarded / "root", tmp_path, served_model_dir)
     with pytest.raises((UnknownAdapterError, ModelError)):
         asyncio.run(pool.get(name))
@@ -91,7 +93,9 @@ def test_a_single_adapter_may_be_links(two_versions: Path, tmp_path: Path) -> No
     assert AdapterStore(str(tmp_path / "polite"), is_single=True).read_version("polite")
 
 
-def test_a_bucket_is_a_root(bucket: Any, two_versions: Path, served_model_dir: Path, tmp_path: Path) -> None:
+def test_adapters_are_read_from_a_bucket(
+    bucket: Any, two_versions: Path, served_model_dir: Path, tmp_path: Path
+) -> None:
     for file in ("adapter_config.json", "adapter_model.safetensors"):
         bucket.upload_file(str(two_versions / "v1" / file), f"roots/a/one/{file}")
         bucket.upload_file(str(two_versions / "v2" / file), f"roots/secret/{file}")

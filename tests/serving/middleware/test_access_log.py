@@ -124,7 +124,7 @@ def test_the_log_says_how_a_request_ended(log_file: Path) -> None:
     ]
 
 
-def test_a_server_that_raises_instead_of_telling_has_lost_its_client(log_file: Path) -> None:
+def test_an_error_of_receive_is_logged_as_a_disconnect(log_file: Path) -> None:
     """Serve's Python proxy sometimes raises Ray's TaskCancelledError when a client disconnects."""
 
     async def app(_scope: Any, receive: Any, send: Any) -> None:

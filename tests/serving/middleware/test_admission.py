@@ -97,7 +97,7 @@ def test_a_websocket_counts_as_a_request(keys: Any) -> None:
     assert sent == ["websocket.accept", "websocket.accept", "websocket.close"]
 
 
-def test_the_settings_of_a_server_travel_without_keys(tmp_path: Path) -> None:
+def test_the_pickled_settings_contain_no_keys(tmp_path: Path) -> None:
     (tmp_path / "keys.yaml").write_text("- {name: alice, key: al1ce, requests_per_minute: 3}")
     args = ServeArgs.model_validate(
         {
@@ -177,7 +177,7 @@ def test_limits_without_meaning_are_refused(limits: dict[str, Any], message: str
         load_config(ServeArgs, {"model": "m", "limits": limits})
 
 
-def test_the_queue_is_as_long_as_what_runs_unless_told_otherwise() -> None:
+def test_max_queue_defaults_to_max_concurrent() -> None:
     assert LimitsConfig().max_waiting == 0
     assert LimitsConfig(max_concurrent=3).max_waiting == 3
     assert LimitsConfig(max_concurrent=3, max_queue=0).max_waiting == 0

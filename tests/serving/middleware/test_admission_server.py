@@ -127,7 +127,7 @@ def test_a_body_that_is_too_large_is_413(server: Running) -> None:
     assert (answer.status_code, answer.json()["error"]["code"]) == (413, "request_too_large")
 
 
-def test_a_request_for_too_many_answers_is_400(server: Running) -> None:
+def test_a_request_for_too_many_completions_is_400(server: Running) -> None:
     body = {"model": "tiny-llama", "prompt": "hello", "max_tokens": 1, "temperature": 1}
     answer = server.get("/v1/completions", "POST", json={**body, "n": 129})
     assert answer.status_code == 400

@@ -109,7 +109,7 @@ def test_a_client_cannot_send_a_list_of_keys(tmp_path: Path) -> None:
         read_api_key(str(file))
 
 
-def test_what_travels_does_not_hold_the_key() -> None:
+def test_a_pickled_api_key_does_not_contain_the_key() -> None:
     key = ApiKey("a", hash_key("s3cret"))
     assert b"s3cret" not in pickle.dumps(key)
     assert pickle.loads(pickle.dumps(key)) == key  # noqa: S301

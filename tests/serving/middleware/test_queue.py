@@ -32,7 +32,7 @@ def test_more_than_the_queue_holds_is_429_at_once() -> None:
     run_in_virtual_time(test())
 
 
-def test_keys_take_turns_in_the_queue_and_a_full_one_has_a_place_for_each() -> None:
+def test_the_queue_is_fair_among_keys_also_when_full() -> None:
     async def test() -> None:
         slow = Slow()
         app = behind(slow, keys=KEYS, max_concurrent=1, max_queue=4)
@@ -48,7 +48,7 @@ def test_keys_take_turns_in_the_queue_and_a_full_one_has_a_place_for_each() -> N
     run_in_virtual_time(test())
 
 
-def test_listing_is_not_held_by_a_full_server() -> None:
+def test_get_requests_bypass_a_full_queue() -> None:
     async def test() -> None:
         slow = Slow()
 
@@ -67,7 +67,7 @@ def test_listing_is_not_held_by_a_full_server() -> None:
 
 
 @pytest.mark.parametrize("how", ["disconnect", "cancel"])
-def test_who_goes_while_waiting_frees_the_place(how: str) -> None:
+def test_a_disconnect_while_waiting_leaves_the_queue(how: str) -> None:
     """A server reports a disconnect with a message, Serve cancels the request."""
 
     async def test() -> None:
@@ -91,7 +91,7 @@ def test_who_goes_while_waiting_frees_the_place(how: str) -> None:
     run_in_virtual_time(test())
 
 
-def test_a_client_that_goes_after_waiting_is_noticed_by_the_app() -> None:
+def test_a_disconnect_after_waiting_reaches_the_app() -> None:
     async def test() -> None:
         noticed = asyncio.Event()
         slow = Slow()
@@ -120,7 +120,7 @@ def test_a_client_that_goes_after_waiting_is_noticed_by_the_app() -> None:
     run_in_virtual_time(test())
 
 
-def test_clients_that_send_no_body_take_no_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_that_send_no_body_take_no_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, they could block all other clients."""
     monkeypatch.setattr("raylm.serving.middleware.admission.BODY_IDLE_S", 0.05)
 
@@ -136,7 +136,7 @@ def test_clients_that_send_no_body_take_no_place(monkeypatch: pytest.MonkeyPatch
     run_in_virtual_time(test())
 
 
-def test_a_request_that_gets_no_place_does_not_count_against_the_rate_limit() -> None:
+def test_a_request_that_gets_no_slot_does_not_count_against_the_rate_limit() -> None:
     async def test() -> None:
         slow = Slow()
         guard = behind(slow, max_concurrent=1, max_queue=1, requests_per_minute=3)

@@ -16,7 +16,7 @@ from tests.waiting import run_in_virtual_time
     per_minute=st.integers(1, 5000),
     steps=st.lists(st.tuples(st.floats(0, 90), st.integers(1, 300)), min_size=1, max_size=60),
 )
-def test_a_bucket_gives_no_more_than_its_minute_and_what_flowed_in(
+def test_a_token_bucket_admits_at_most_its_capacity_and_its_refill(
     per_minute: int, steps: list[tuple[float, int]]
 ) -> None:
     """In every interval, the amount spent is at most capacity + rate x time. The suggested wait is long enough."""
@@ -69,7 +69,7 @@ def test_a_refused_request_costs_nothing() -> None:
     assert dict(limiter.make_headers(0.0))[b"x-ratelimit-remaining-requests"] == b"1"
 
 
-def test_each_key_has_its_own_requests_and_is_told_when_to_come_back() -> None:
+def test_each_key_has_its_own_request_limit_and_gets_retry_after() -> None:
     clock = Clock()
     app = behind(echo, keys=KEYS, clock=clock, requests_per_minute=1)
     first, second, third = (run_in_virtual_time(ask(app, key="b0b")) for _ in range(3))
@@ -90,7 +90,7 @@ def test_each_key_has_its_own_requests_and_is_told_when_to_come_back() -> None:
     assert run_in_virtual_time(ask(app, key="b0b")).status == 200
 
 
-def test_tokens_are_booked_on_the_key_that_used_them() -> None:
+def test_tokens_are_charged_to_the_key_that_used_them() -> None:
     clock = Clock()
     app = behind(costing(30, 90), keys=KEYS, clock=clock)
     first = run_in_virtual_time(ask(app, key="b0b"))
@@ -104,7 +104,7 @@ def test_tokens_are_booked_on_the_key_that_used_them() -> None:
     assert run_in_virtual_time(ask(app, key="b0b")).status == 200
 
 
-def test_without_keys_the_rates_hold_for_all_clients_together() -> None:
+def test_without_keys_all_clients_share_the_rate_limits() -> None:
     app = behind(echo, clock=Clock(), requests_per_minute=2)
     assert [run_in_virtual_time(ask(app)).status for _ in range(3)] == [200, 200, 429]
 

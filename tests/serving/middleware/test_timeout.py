@@ -11,7 +11,7 @@ from tests.waiting import run_in_virtual_time
 
 
 @pytest.mark.parametrize("waiting", [False, True])
-def test_a_late_request_is_504_and_its_work_cancelled(waiting: bool) -> None:
+def test_a_timeout_is_504_and_cancels_the_work(waiting: bool) -> None:
     async def test() -> None:
         slow = Slow()
         app = behind(slow, request_timeout_s=0.2, max_concurrent=1 if waiting else None)
@@ -30,7 +30,7 @@ def test_a_late_request_is_504_and_its_work_cancelled(waiting: bool) -> None:
 
 
 @pytest.mark.parametrize("kind", [b"text/event-stream; charset=utf-8", b"text/plain"])
-def test_a_late_stream_ends_with_an_error_event(kind: bytes) -> None:
+def test_a_timeout_ends_a_stream_with_an_error_event(kind: bytes) -> None:
     ended = []
 
     async def app(_scope: Any, _receive: Any, send: Any) -> None:
@@ -55,7 +55,7 @@ def test_a_late_stream_ends_with_an_error_event(kind: bytes) -> None:
 
 
 @pytest.mark.parametrize("waiting", [False, True])
-def test_what_a_late_request_leaves_behind_hears_of_the_end(waiting: bool) -> None:
+def test_tasks_that_outlive_a_timeout_get_a_disconnect(waiting: bool) -> None:
     """vLLM's routes have a separate task that waits for a disconnect. It is not cancelled with the route."""
 
     async def test() -> None:
@@ -76,7 +76,7 @@ def test_what_a_late_request_leaves_behind_hears_of_the_end(waiting: bool) -> No
     run_in_virtual_time(test())
 
 
-def test_an_app_that_ignores_being_cancelled_is_late_all_the_same() -> None:
+def test_an_app_that_ignores_cancellation_still_times_out() -> None:
     async def app(_scope: Any, _receive: Any, _send: Any) -> None:
         with pytest.raises(asyncio.CancelledError):
             await asyncio.sleep(60)

@@ -185,7 +185,7 @@ def test_a_route_of_vllm_that_ends_early_ends_in_the_engine(engine: Engine, how:
         assert engine.output_processor.request_states == {}
 
 
-def test_requests_beside_each_other_are_counted_apart(engine: Engine) -> None:
+def test_concurrent_requests_are_counted_separately(engine: Engine) -> None:
     async def app(scope: Any, _receive: Any, _send: Any) -> None:
         name = scope["name"]
         tokens = scope["tokens"]
@@ -229,7 +229,7 @@ def test_usage_names_the_model_as_clients_do(engine: Engine, lora: str | None, m
     assert sent == [{"type": "raylm.usage", "model": model, "prompt_tokens": 3, "completion_tokens": 4}]
 
 
-def test_what_has_no_tokens_says_nothing(engine: Engine) -> None:
+def test_a_request_without_tokens_reports_no_usage(engine: Engine) -> None:
     sent: list[Any] = []
 
     async def app(_scope: Any, _receive: Any, _send: Any) -> None:

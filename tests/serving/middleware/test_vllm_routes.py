@@ -110,7 +110,7 @@ def test_templates_of_requests_are_refused_unless_trusted(served_model_dir: Path
 
 
 @pytest.mark.parametrize("origins", [None, ["http://page.example"], "http://page.example"])
-def test_pages_of_other_origins_are_let_in_by_name(served_model_dir: Path, origins: Any) -> None:
+def test_cors_allows_only_the_listed_origins(served_model_dir: Path, origins: Any) -> None:
     async def test(client: httpx.AsyncClient) -> None:
         for origin in ("http://page.example", "http://other.example"):
             allowed = origin if origins and origin == "http://page.example" else None
@@ -125,7 +125,7 @@ def test_pages_of_other_origins_are_let_in_by_name(served_model_dir: Path, origi
     ask_renderer(served_model_dir, test, **({"allowed_origins": origins} if origins else {}))
 
 
-def test_what_fastapi_makes_of_a_body_that_is_cut_off_is_not_heard(served_model_dir: Path) -> None:
+def test_a_body_over_the_limit_is_413_on_vllms_routes(served_model_dir: Path) -> None:
     async def test(client: httpx.AsyncClient) -> None:
         async def chunks() -> Any:
             for _ in range(3):

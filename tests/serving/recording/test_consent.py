@@ -147,7 +147,7 @@ def test_beam_search_is_recorded_as_text(server: Running) -> None:
     assert rate(server, response["id"], index=1, better="other") == 200
 
 
-def test_the_filter_removes_its_text_from_all_answers_of_a_request(server: Running, tokenizer: Any) -> None:
+def test_the_filter_removes_its_text_from_all_completions_of_a_request(server: Running, tokenizer: Any) -> None:
     chat(server, messages=[{"role": "user", "content": f"write to {MAIL}"}], n=3, max_tokens=2, temperature=1)
     text = stored_text(folder_of(server), tokenizer)
     assert "write to [mail]" in text
@@ -172,7 +172,7 @@ def test_keys_do_not_share_a_prefix_cache(server: Running, route: str) -> None:
     assert count_hits(KEY) > hits
 
 
-def test_whatever_the_server_answers_becomes_a_row_or_a_reason(
+def test_every_response_of_the_server_becomes_a_row_or_a_reason(
     server: Running, served_model_dir: Path, tokenizer: Any, tmp_path: Path
 ) -> None:
     """With vLLM's own validation, template and parsers; test_recorder.py has the same test with scripted answers."""

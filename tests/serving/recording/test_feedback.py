@@ -72,7 +72,7 @@ def test_similar_feedback_becomes_a_row(replica: ScriptedReplica, request_option
     assert isinstance(row, dict)
 
 
-def test_the_rating_of_a_cut_answer_selects_its_question(replica: ScriptedReplica) -> None:
+def test_the_rating_of_a_truncated_completion_selects_its_prompt(replica: ScriptedReplica) -> None:
     assert replica.rate(replica.chat(finish_reason="length"), rating=-1)[0] == 200
     assert Traffic(replica.folder).rows("auto", rating=-1) == [{"messages": [{"role": "user", "content": "hello"}]}]
 
@@ -90,7 +90,7 @@ def test_other_replicas_and_later_versions_accept_an_id(replica: ScriptedReplica
         assert ScriptedReplica(replica.folder, tokenizer, names=names).rate(answer_id)[0] == status
 
 
-def test_answers_from_before_the_recording_or_the_consent(replica: ScriptedReplica, tokenizer: Any) -> None:
+def test_completions_from_before_the_recording_or_the_consent(replica: ScriptedReplica, tokenizer: Any) -> None:
     status, message = replica.rate(ScriptedReplica(None, tokenizer).chat())
     assert (status, "no setting `record`" in message) == (409, True)
     answer_id = replica.chat(key="private")

@@ -103,7 +103,7 @@ def test_if_the_filter_drops_or_fails_only_the_reason_is_stored(
     assert reason in message
 
 
-def test_answers_with_another_filtered_request_are_dropped(tokenizer: Any, tmp_path: Path) -> None:
+def test_completions_with_another_filtered_request_are_dropped(tokenizer: Any, tmp_path: Path) -> None:
     """The request is stored once, and each answer must fit it."""
     code = "    record.get('request', {})['user'] = record.get('completion')\n    return record"
     replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, code))
@@ -257,7 +257,7 @@ def test_a_response_is_on_disk_before_the_client_has_its_end(tokenizer: Any, tmp
     assert replica.rate(aborted_id)[0] == 410
 
 
-def test_whatever_is_answered_becomes_a_row_or_a_reason(tokenizer: Any, tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_every_completion_becomes_a_row_or_a_reason(tokenizer: Any, tiny_model_dir: Path, tmp_path: Path) -> None:
     """test_consent.py has the same test with a real engine."""
     replica = ScriptedReplica(tmp_path, tokenizer, PRIVACY_FILTER)
     calls = st.builds(lambda text: [{**CALL, "function": {"name": "f", "arguments": text}}], TEXTS) | st.just([CALL])
@@ -314,7 +314,7 @@ def test_a_folder_that_cannot_be_written_is_refused(tmp_path: Path) -> None:
         ((ApiKey("alice", hash_key("one")),), "one", None),
     ],
 )
-def test_admission_control_says_whose_answers_may_be_recorded(
+def test_admission_control_says_whose_chats_may_be_recorded(
     keys: tuple[ApiKey, ...], sent: str | None, consent: str | None
 ) -> None:
     """Also behind a gateway, which forwards the scope."""
