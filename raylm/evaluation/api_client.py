@@ -1,7 +1,7 @@
 """Requests to a server with OpenAI's API: a judge, or a model to evaluate.
 
 An error that concerns one request becomes the result of its row, as with a local model. Any other error stops the
-command. The password and the query of an address are sent, but they are in no message and no file.
+command. The password and the query of a URL are sent, but they are in no message and no file.
 """
 
 import base64
@@ -11,14 +11,17 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raylm.config.engine import check_no_secrets
 from raylm.errors import ConfigError, ServingError, first_line
-from raylm.inference.result_log import ResultLog
+from raylm.inference.result_log import Line, ResultLog
 
-Line = dict[str, Any]
+if TYPE_CHECKING:
+    from openai import APIError
+    from openai.types import CompletionChoice, Model
+    from openai.types.chat.chat_completion import Choice
 
 BATCH_ROWS = 16
 """Rows that are sent and stored at once."""
@@ -43,17 +46,20 @@ class RowRefused(Exception):
 
 
 class ApiClient:
-    """A connection to a server. url: its address without password, query and model name."""
+    """A connection to a server. Its `url` has no password, query or model name."""
 
-    def __init__(self, address: str, api_key_env: str, options_setting: str = "request_options") -> None:
-        """api_key_env: environment variable with the API key. options_setting: name of the setting with the parameters
-        of the requests, for messages. Raises ConfigError for an invalid address."""
+    def __init__(self, url: str, api_key_env: str, options_setting: str = "request_options") -> None:
+        """Raises ConfigError for an invalid URL.
+
+        api_key_env: environment variable with the API key.
+        options_setting: name of the setting with the parameters of the requests, for messages.
+        """
         import openai
 
-        self.url = strip_url_secrets(address).partition("#")[0]
+        self.url = strip_url_secrets(url).partition("#")[0]
         self._api_key_env = api_key_env
         self._options_setting = options_setting
-        parts = urlsplit(address)
+        parts = urlsplit(url)
         api_key = os.environ.get(api_key_env) or "none"
         query = dict(parse_qsl(parts.query))
         self._secrets = [api_key, *query.values()]
@@ -75,7 +81,7 @@ class ApiClient:
         try:
             return [model.id for model in self._request_models()]
         except openai.APIError as error:
-            raise self._explain(error) from None
+            raise self._explain_error(error) from None
 
     @functools.cached_property
     def is_vllm(self) -> bool:
@@ -88,84 +94,96 @@ class ApiClient:
         except (openai.APIConnectionError, openai.RateLimitError, openai.InternalServerError) as error:
             if getattr(error, "status_code", None) == HTTPStatus.NOT_IMPLEMENTED:
                 return False
-            raise self._explain(error) from None
+            raise self._explain_error(error) from None
         except (openai.APIError, ServingError):  # not every server lists its models
             return False
 
-    def complete(self, model: str, prompt: str | list[Any], options: Mapping[str, Any]) -> Any:
+    def complete(
+        self, model: str, prompt: str | list[dict[str, Any]], options: Mapping[str, Any]
+    ) -> "CompletionChoice | Choice":
         """Returns the first choice of a completion, or of a chat completion if the prompt is a list of messages.
 
-        options: parameters of the request, also those that only some servers know. None omits a parameter. Raises
-        RowRefused, and ServingError for errors that do not depend on the prompt.
+        options: parameters of the request, also those that only some servers know. None omits a parameter.
+        Raises RowRefused, and ServingError for errors that do not depend on the prompt.
         """
         import openai
 
         # raylm's server would record the questions of a test, and a later run could train on them.
-        body: dict[str, Any] = {"store": False} if self.is_vllm and not isinstance(prompt, str) else {}
+        body: dict[str, Any] = {}
+        if self.is_vllm and not isinstance(prompt, str):
+            body["store"] = False
         body |= {**options, **(options.get("extra_body") or {}), "extra_body": None}
         arguments = {key: body.pop(key) for key in _CLIENT_OPTIONS if key in body}
         arguments["extra_body"] = {key: value for key, value in body.items() if value is not None}
         try:
             if isinstance(prompt, str):
-                response: Any = self._openai.completions.create(model=model, prompt=prompt, **arguments)
+                response = self._openai.completions.create(model=model, prompt=prompt, **arguments)
             else:
                 response = self._openai.chat.completions.create(model=model, messages=prompt, **arguments)
         except openai.APIError as error:
-            raise self._refusal(error) or self._explain(error) from None
+            raise self._build_refusal(error) or self._explain_error(error) from None
         except ValueError:  # the response is not JSON
             response = None
         choices = getattr(response, "choices", None)
-        if not choices or getattr(choices[0], "text" if isinstance(prompt, str) else "message", None) is None:
-            raise ServingError(self.url, "its response has no answer.", "Check the address, which usually ends in /v1.")
+        content_field = "text" if isinstance(prompt, str) else "message"
+        if not choices or getattr(choices[0], content_field, None) is None:
+            raise ServingError(self.url, "its response has no completion.", "Check the URL, which usually ends in /v1.")
         if choices[0].finish_reason in ("content_filter", "abort", "error"):
-            raise RowRefused("refused", f"the server has stopped the answer: {choices[0].finish_reason}.")
+            raise RowRefused("refused", f"the server has stopped the completion: {choices[0].finish_reason}.")
         return choices[0]
 
-    def ask_all(
-        self, rows: Sequence[Line], ask: Callable[[Line], Line], answers: ResultLog, num_requests: int = _NUM_REQUESTS
+    def request_all(
+        self,
+        rows: Sequence[Line],
+        request: Callable[[Line], Line],
+        result_log: ResultLog,
+        num_requests: int = _NUM_REQUESTS,
     ) -> None:
-        """Calls `ask` for each row without a result, and stores the results. Raises ServingError."""
+        """Calls `request` for each row without a result, in several threads, and logs the results. Raises
+        ServingError."""
         with ThreadPoolExecutor(num_requests) as pool:
-            for start in answers.missing(len(rows), BATCH_ROWS):
-                lines = list(pool.map(ask, rows[start : start + BATCH_ROWS]))
+            for start in result_log.list_missing_batches(len(rows), BATCH_ROWS):
+                lines = list(pool.map(request, rows[start : start + BATCH_ROWS]))
                 if start == 0:
                     self.check_refusals(lines)
-                answers.add_lines(start, lines, len(rows))
+                result_log.add_lines(start, lines, len(rows))
 
     def check_refusals(self, lines: Sequence[Line]) -> None:
         """Raises ServingError if the server has refused all these rows, which shows that the rows are not the cause."""
         if all(line.get("error_kind") == "refused" for line in lines):
             remedy = f"Check the model and the settings, such as {self._options_setting}."
-            raise ServingError(self.url, f"answers none of the first rows: {lines[0]['error']}", remedy)
+            raise ServingError(self.url, f"refuses all of the first rows: {lines[0]['error']}", remedy)
 
-    def _request_models(self) -> list[Any]:
+    def _request_models(self) -> list["Model"]:
         try:
             return list(self._openai.with_options(max_retries=0).models.list())
         except (ValueError, AttributeError):  # such as a web page
-            raise ServingError(self.url, "lists no models.", "Check the address, which usually ends in /v1.") from None
+            raise ServingError(self.url, "lists no models.", "Check the URL, which usually ends in /v1.") from None
 
-    def _refusal(self, error: Any) -> RowRefused | None:
+    def _build_refusal(self, error: "APIError") -> RowRefused | None:
         """Returns the error of a row, or None if the server gives no reason that can depend on the row."""
         status = getattr(error, "status_code", None)
         if status not in (400, 413, 422):
             return None
-        problem = f"the server refuses it ({self._reason(error)})."
+        problem = f"the server refuses it ({self._format_reason(error)})."
         if status == 413 or _TOO_LONG.search(f"{error.code} {problem}"):
             return RowRefused("too_long", problem)
-        return RowRefused("refused", problem) if _message_of(error) else None
+        if _get_error_message(error):
+            return RowRefused("refused", problem)
+        return None
 
-    def _explain(self, error: Any) -> ServingError:
+    def _explain_error(self, error: "APIError") -> ServingError:
         status = getattr(error, "status_code", None)
         if status is None:
-            problem = "does not answer"
-            remedy = "Check the address, and that the server is running."
+            problem = "does not respond"
+            remedy = "Check the URL, and that the server is running."
         elif status in (401, 403):
             problem = "refuses the API key"
             remedy = f"Set the environment variable {self._api_key_env}, or name another one with api_key_env."
         elif status in (404, 405, 501):
             problem = "has no such model or route"
-            remedy = "Check the name of the model, and the address, which usually ends in /v1. "
-            remedy += "An embedding model or a reward model cannot write answers."
+            remedy = "Check the name of the model, and the URL, which usually ends in /v1. "
+            remedy += "An embedding model or a reward model cannot generate text."
         elif status == 429:
             problem = "limits the requests"
             remedy = "Raise the rate limit or the quota, and run the same command again."
@@ -175,12 +193,12 @@ class ApiClient:
         else:
             problem = "refuses the request"
             remedy = f"Check {self._options_setting}, and run the same command again."
-        return ServingError(self.url, f"{problem} ({self._reason(error)}).", remedy)
+        return ServingError(self.url, f"{problem} ({self._format_reason(error)}).", remedy)
 
-    def _reason(self, error: Any) -> str:
+    def _format_reason(self, error: "APIError") -> str:
         """Returns the status and the message of an error, without secrets that the server repeats."""
         status = getattr(error, "status_code", None)
-        reason = first_line(error.__cause__ or error) if status is None else f"{status} {_message_of(error)}"
+        reason = first_line(error.__cause__ or error) if status is None else f"{status} {_get_error_message(error)}"
         for secret in self._secrets:
             if len(secret) >= _MIN_SECRET_CHARS:
                 reason = reason.replace(secret, "REMOVED")
@@ -188,13 +206,13 @@ class ApiClient:
 
 
 def is_server_url(model: str) -> bool:
-    """Returns whether a model is the address of a server."""
+    """Returns whether a model is the URL of a server."""
     return model.lower().startswith(("http://", "https://"))
 
 
 def strip_url_secrets(model: str) -> str:
-    """Returns an address without its user, password and query, and other models unchanged. Raises ConfigError for an
-    invalid address, without showing it."""
+    """Returns a URL without its user, password and query, and other models unchanged. Raises ConfigError for an
+    invalid URL, without showing it."""
     if not is_server_url(model):
         return model
     try:
@@ -204,7 +222,7 @@ def strip_url_secrets(model: str) -> str:
         is_valid = False
     if not is_valid:
         remedy = "Write http://HOST:PORT/v1#NAME. In a password, write # as %23, / as %2F and ? as %3F."
-        raise ConfigError("the address of the server", "is not valid.", remedy)
+        raise ConfigError("the URL of the server", "is not valid.", remedy)
     return parts._replace(netloc=parts.netloc.rpartition("@")[2], query="").geturl()
 
 
@@ -213,11 +231,13 @@ def check_request_options(options: Mapping[str, Any], setting: str) -> None:
     check_no_secrets(options, setting)
     for key in [*options, *(options.get("extra_body") or ())]:
         if key in _RESERVED_OPTIONS:
-            raise ConfigError(f"{setting}.{key}", "cannot be set: each request asks for one answer.", "Remove it.")
+            raise ConfigError(f"{setting}.{key}", "cannot be set: each request asks for one completion.", "Remove it.")
 
 
-def _message_of(error: Any) -> str:
+def _get_error_message(error: "APIError") -> str:
     """Returns the message in the body of an error response. Empty if it has none, as for a web page."""
     if isinstance(error.body, Mapping):
         return str(error.body.get("message") or error.body.get("detail") or "")
-    return error.body if isinstance(error.body, str) and not error.body.startswith("<") else ""
+    if isinstance(error.body, str) and not error.body.startswith("<"):
+        return error.body
+    return ""

@@ -1,8 +1,9 @@
-"""Runs programs that a model has written, in a process with limits and with the isolation that the system allows.
+"""Runs generated code in a sandbox: a process with limits, and with the isolation that the system allows.
 
-A program succeeds only if its last line has run (code_runner.py). An exit code would not show this, because
-`exit()` before the tests gives 0. The answer and its tests share a process, so an answer that attacks the tests on
-purpose can still pass. docs/evaluation.md lists the limits.
+A program is the generated code together with the tests of its task. It succeeds only if its last line has run
+(code_runner.py). An exit code would not show this, because `exit()` before the tests gives 0. The generated code and
+its tests share a process, so code that attacks the tests on purpose can still pass. docs/evaluation.md lists the
+limits.
 """
 
 import ast
@@ -31,7 +32,11 @@ _EXITS = ("exit", "quit", "sys.exit", "os._exit", "SystemExit")
 
 @dataclass(frozen=True, slots=True)
 class Isolation:
-    """How a program is separated from the system. description: for the log. namespaces: options of `unshare`."""
+    """How a program is separated from the system.
+
+    description: what generated code can and cannot do, for the log.
+    namespaces: options of `unshare`.
+    """
 
     description: str
     namespaces: tuple[str, ...] = ()
@@ -40,13 +45,13 @@ class Isolation:
 
 ISOLATIONS = (
     Isolation(
-        "have no network, see no other processes and cannot change your files, but they can read them",
+        "has no network, sees no other processes and cannot change your files, but it can read them",
         ("--user", "--map-root-user", "--net", "--ipc", "--pid", "--kill-child", "--mount-proc"),
         is_read_only=True,
     ),
-    Isolation("have no network, but they can read, change and delete your files", ("--user", "--net")),
+    Isolation("has no network, but it can read, change and delete your files", ("--user", "--net")),
     Isolation(
-        "are not isolated, because `unshare --user` does not work here: they can read, change and delete your files, "
+        "is not isolated, because `unshare --user` does not work here: it can read, change and delete your files, "
         "use the network, and read the environment variables of your processes"
     ),
 )
@@ -70,7 +75,7 @@ def check_program(program: str) -> None:
     for node in ast.walk(tree):
         if _may_exit_with_success(node):
             raise ValueError(
-                f"its program exits with `{ast.unparse(node)}`, so no answer could be correct. {END_WITH_ASSERTION}"
+                f"its program exits with `{ast.unparse(node)}`, so no completion could be correct. {END_WITH_ASSERTION}"
             )
 
 
@@ -98,7 +103,7 @@ def select_isolation() -> Isolation:
     for isolation in ISOLATIONS:
         if _run("pass", isolation):
             level = logging.INFO if isolation.is_read_only else logging.WARNING
-            logger.log(level, "Programs of the model %s (docs/evaluation.md).", isolation.description)
+            logger.log(level, "Generated code %s (docs/evaluation.md).", isolation.description)
             return isolation
     problem = f"{sys.executable} cannot run a program with limits and without environment variables."
     raise ConfigError("allow_code", problem, "Use Linux, and a Python that does not need LD_LIBRARY_PATH.")
@@ -114,12 +119,15 @@ def _run(program: str, isolation: Isolation) -> bool:
     token = secrets.token_bytes(code_runner.TOKEN_BYTES)
     reader, writer = os.pipe()
     os.set_blocking(reader, False)
+    command += [str(writer), str(TIMEOUT_S)]
+    if isolation.is_read_only:
+        command.append("read-only")
     with (
         open(reader, "rb", buffering=0) as report,
         open(writer, "wb"),
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
         subprocess.Popen(
-            [*command, str(writer), str(TIMEOUT_S), *(["read-only"] if isolation.is_read_only else [])],
+            command,
             cwd=folder,
             env={},
             stdin=subprocess.PIPE,

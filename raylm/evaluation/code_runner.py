@@ -34,8 +34,8 @@ def main() -> None:
     get_pid = os.getpid  # the program can replace the attribute
     first_pid = get_pid()
 
-    def report(token: bytes, _: object) -> None:
-        if get_pid() == first_pid:  # with forks, a program could try several answers
+    def report(token: bytes, _: types.ModuleType) -> None:
+        if get_pid() == first_pid:  # with forks, a program could try several solutions
             os.write(pipe, token)
         os._exit(0)
 
@@ -44,7 +44,7 @@ def main() -> None:
     sys.modules["__main__"] = program
     sys.argv = ["program"]
 
-    def run_program() -> object:
+    def run_program() -> types.ModuleType:
         exec(compile(sys.stdin.buffer.read().decode(), "program", "exec"), vars(program))
         return program
 

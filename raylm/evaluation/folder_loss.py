@@ -7,7 +7,7 @@ import itertools
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -24,6 +24,9 @@ from raylm.objectives.load import FrozenModel, load_checked
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_command_model_use
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 MAX_CHARACTERS = 100_000
 """Approximate size of the rows that are scored, which limits the time."""
 _MIN_ROWS = 8
@@ -31,8 +34,13 @@ _MIN_ROWS = 8
 
 @dataclass(frozen=True, slots=True)
 class FolderLoss:
-    """nll: in nats per token. num_rows: rows that were scored. num_skipped: rows that could not be scored. limit: the
-    setting `limit` with which `raylm evaluate` reads the same rows, None for all rows."""
+    """The loss of a model on a dataset.
+
+    nll: in nats per token.
+    num_rows: rows that were scored.
+    num_skipped: rows that could not be scored.
+    limit: the setting `limit` with which `raylm evaluate` reads the same rows; None for all rows.
+    """
 
     nll: float
     num_rows: int
@@ -41,7 +49,7 @@ class FolderLoss:
 
 
 def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
-    """Returns the loss on the answers in `config.data`.
+    """Returns the loss on the assistant turns in `config.data`.
 
     Raises DataError if no row can be scored, and ModelError if `raylm evaluate` does not support the model.
     """
@@ -52,16 +60,16 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     is_limited = limit < len(rows)
     if is_limited:
         rows = read_source_rows(files, limit)
-    section = ModelConfig(path=str(folder))
+    model_config = ModelConfig(path=str(folder))
     device = torch.device("cpu")
     precision = choose_precision(config.precision, str(folder), device)
     scorer = LoglikelihoodScorer(config, files)
-    scorer.load_tokenizer(section, needs_chat=False)
-    use = make_command_model_use(section, config.max_seq_len, scores=False)
+    scorer.load_tokenizer(model_config, needs_chat=False)
+    use = make_command_model_use(model_config, config.max_seq_len, scores=False)
     use = replace(use, kept_rows=lambda shape: slice(None), shares_prompts=False)  # only questions have shared prompts
     with ExitStack() as stack:
-        module = load_checked(use, device, precision, lambda model: _place(model, stack)).module
-        scorer.use(module, module, precision, device)
+        module = load_checked(use, device, precision, lambda model: _prepare_for_cpu(model, stack)).module
+        scorer.use_module(module, module, precision, device)
         batches = (rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS))
         lines = list(itertools.chain.from_iterable(map(scorer.score_rows, batches)))
     scored = [line for line in lines if "error" not in line]
@@ -71,7 +79,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     return FolderLoss(nll, len(scored), len(lines) - len(scored), limit if is_limited else None)
 
 
-def _place(model: Any, stack: ExitStack) -> FrozenModel:
+def _prepare_for_cpu(model: "PreTrainedModel", stack: ExitStack) -> FrozenModel:
     """Converts the weights outside of the decoder blocks to fp32. Those of the blocks are converted in each call, until
     the stack is closed."""
     model.requires_grad_(False)

@@ -1,12 +1,13 @@
-"""Tasks in which the model writes its answer, such as GSM8K. vLLM writes the texts (inference/generate.py), or a server
-(served_model.py)."""
+"""Generative tasks, such as GSM8K: the model generates a completion, from which the answer is extracted.
+
+The completions come from vLLM (inference/generate.py) or from a server (served_model.py).
+"""
 
 import json
 import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.generate import GenerateConfig
@@ -20,13 +21,12 @@ from raylm.evaluation.api_client import is_server_url
 from raylm.evaluation.served_model import generate_with_server, send_trial_request
 from raylm.evaluation.tasks import Question
 from raylm.inference.generate import run_generation
+from raylm.inference.result_log import Line
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.tokenizer import load_tokenizer
 from raylm.rollouts.scores import Score, Status, find_most_common_problem
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.files import write_atomically
-
-Line = dict[str, Any]
 
 _UNSCORED = {
     Status.NO_OPINION: "without a reward",
@@ -35,97 +35,102 @@ _UNSCORED = {
 }
 """The `error_kind` of the results without a reward."""
 REWARD_ERRORS = (_UNSCORED[Status.FAILED], _UNSCORED[Status.DIVERGED])
-"""Kinds of errors after which the next evaluation rates the texts again."""
+"""Kinds of errors after which the next evaluation scores the completions again."""
 
 
 def run_generative_task(
     config: EvaluateConfig, model: str, folder: Path, name: str, task: TaskConfig, questions: Sequence[Question]
 ) -> list[Line]:
-    """Returns the result of each question. folder: folder for the texts, which a killed evaluation continues.
+    """Generates and grades a completion for each question, and returns the results.
 
-    Raises DataError if no row was answered, and if no text contains an answer, because this is a wrong declaration and
-    not a bad model.
+    folder: folder for the completions, from which a killed evaluation resumes.
+    Raises DataError if no completion was generated, and if none contains an answer, because this is a wrong declaration
+    and not a bad model.
     """
     folder.mkdir(exist_ok=True)
-    rows = _rows_of(questions)
-    written = folder / f"{name}.jsonl"
-    engine_task = _for_engine(task)
+    rows = _build_prompt_rows(questions)
+    output = folder / f"{name}.jsonl"
+    engine_task = _remove_chat_stop_strings(task)
     try:
-        _write(config, model, engine_task, rows, written, overwrite=False)
-    except RunDirError:  # texts of another version of the model or the task
-        _write(config, model, engine_task, rows, written, overwrite=True)
-    stored = [json.loads(raw.text) for raw in read_rows(str(written)) if raw.text]
+        _generate(config, model, engine_task, rows, output, overwrite=False)
+    except RunDirError:  # completions of another version of the model or the task
+        _generate(config, model, engine_task, rows, output, overwrite=True)
+    stored = [json.loads(raw.text) for raw in read_rows(str(output)) if raw.text]
     if all(row.get("error") for row in stored):
         raise DataError(f"task {name}", f"no row could be scored: {stored[0]['error']}")
-    texts = {row["id"]: _cut_answer(row, task.stop) for row in stored}
+    completions = {row["id"]: _apply_stop_strings(row, task.stop) for row in stored}
     if task.rewards:
-        markers = _markers_of(config, model, task)
-        return score_with_rewards(config, task, questions, [texts[question.id] for question in questions], markers)
-    lines = [grade_completion(task, question, texts[question.id]) for question in questions]
+        markers = _load_reasoning_markers(config, model, task)
+        return score_with_rewards(
+            config, task, questions, [completions[question.id] for question in questions], markers
+        )
+    lines = [grade_completion(task, question, completions[question.id]) for question in questions]
     if all(line.get("answer") is None for line in lines):
-        problem = f"no answer matches the pattern of the task {name}."
-        raise DataError(str(written), problem, "Read the answers, then change pattern, prompt or max_tokens.")
+        problem = f"no completion matches the pattern of the task {name}."
+        raise DataError(str(output), problem, "Read the completions, then change pattern, prompt or max_tokens.")
     return lines
 
 
 def check_server_supports_task(
-    config: EvaluateConfig, address: str, task: TaskConfig, questions: Sequence[Question]
+    config: EvaluateConfig, url: str, task: TaskConfig, questions: Sequence[Question]
 ) -> None:
-    """Sends a trial request. Raises ServingError if the server cannot answer the task."""
-    send_trial_request(config, address, _for_engine(task), _rows_of(questions))
+    """Sends a trial request. Raises ServingError if the server does not support the task."""
+    send_trial_request(config, url, _remove_chat_stop_strings(task), _build_prompt_rows(questions))
 
 
 def check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -> PromptUse:
     """Raises ConfigError for reward functions that cannot be loaded or need arguments that they would not get, and
-    ModelError for models that are no reward models. row: see Question. has_server: whether a server answers.
+    ModelError for models that are not reward models. Returns the columns that the functions get.
 
-    Returns the columns that the functions get.
+    row: arguments of the reward functions for one question, as in `Question.row`.
+    has_server: whether a server generates the completions.
     """
     from raylm.rollouts.rewards import check_reward_arguments, check_rewards, find_prompt_use
 
-    section = RolloutConfig(rewards=rewards)
+    rollout_config = RolloutConfig(rewards=rewards)
     unavailable = {"trainer_state": "only a training has it"}
     if has_server:
         unavailable["completion_ids"] = "a server returns no token ids"
     try:
-        check_rewards(section)
-        check_reward_arguments(section, row, unavailable)
+        check_rewards(rollout_config)
+        check_reward_arguments(rollout_config, row, unavailable)
     except ConfigError as error:
         raise ConfigError("rewards", error.problem, error.remedy) from None
-    return find_prompt_use(section)
+    return find_prompt_use(rollout_config)
 
 
-def _rows_of(questions: Sequence[Question]) -> list[Line]:
+def _build_prompt_rows(questions: Sequence[Question]) -> list[Line]:
     """Returns questions as rows for `raylm generate`."""
-    return [
-        {
-            "id": question.id,
-            "prompt" if isinstance(question.prompts[0], str) else "messages": question.prompts[0],
-            **{key: value for key, value in question.options.items() if value},
-        }
-        for question in questions
-    ]
+    rows = []
+    for question in questions:
+        prompt = question.prompts[0]
+        prompt_key = "prompt" if isinstance(prompt, str) else "messages"
+        options = {key: value for key, value in question.options.items() if value}
+        rows.append({"id": question.id, prompt_key: prompt, **options})
+    return rows
 
 
-def _for_engine(task: TaskConfig) -> TaskConfig:
+def _remove_chat_stop_strings(task: TaskConfig) -> TaskConfig:
     """Removes the stop strings of a chat, because an engine would also stop within the thinking."""
-    return task.model_copy(update={"stop": ()}) if task.chat else task
+    if task.chat:
+        return task.model_copy(update={"stop": ()})
+    return task
 
 
-def _write(
-    config: EvaluateConfig, model: str, task: TaskConfig, rows: Sequence[Line], written: Path, *, overwrite: bool
+def _generate(
+    config: EvaluateConfig, model: str, task: TaskConfig, rows: Sequence[Line], output: Path, *, overwrite: bool
 ) -> None:
     if is_server_url(model):
-        generate_with_server(config, model, task, rows, str(written), overwrite=overwrite)
+        generate_with_server(config, model, task, rows, str(output), overwrite=overwrite)
         return
-    asked = written.with_suffix(".questions.jsonl")
+    input_file = output.with_suffix(".questions.jsonl")
     text = "".join(f"{json.dumps(row)}\n" for row in rows)
-    if not asked.is_file() or asked.read_text() != text:  # the time of a file is part of the identity of a run
-        write_atomically(asked, text)
-    settings = GenerateConfig(
+    if not input_file.is_file() or input_file.read_text() != text:  # the time of a file is part of a run's fingerprint
+        write_atomically(input_file, text)
+    generate_config = GenerateConfig(
         model=model,
-        data=str(asked),
-        output=str(written),
+        data=str(input_file),
+        output=str(output),
         template=(task.data.template or config.template) if task.chat else PLAIN,
         chat_template_kwargs=config.chat_template_kwargs,
         max_tokens=task.max_tokens,
@@ -137,21 +142,21 @@ def _write(
         cluster_address=config.cluster_address,
         overwrite=overwrite,
     )
-    run_generation(settings)
+    run_generation(generate_config)
 
 
-def _cut_answer(row: Line, stop: Sequence[str]) -> Line:
-    """Returns a text whose answer ends before its first stop string. The thinking is unchanged."""
+def _apply_stop_strings(row: Line, stop: Sequence[str]) -> Line:
+    """Returns a completion whose final answer ends before its first stop string. The thinking is unchanged."""
     answer = get_final_answer(row) or ""
     ends = [answer.index(string) for string in stop if string in answer]
     if not ends:
         return row
     kept = answer[: min(ends)]
-    thinking = _full_answer(row).rpartition(answer)[0]
-    return {**row, "final_answer": kept, "full_completion": thinking + kept, "finish_reason": "stop"}
+    reasoning = _get_full_completion(row).rpartition(answer)[0]
+    return {**row, "final_answer": kept, "full_completion": reasoning + kept, "finish_reason": "stop"}
 
 
-def _markers_of(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[ReasoningMarkers, ...]:
+def _load_reasoning_markers(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[ReasoningMarkers, ...]:
     """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
     if is_server_url(model):
         return ()
@@ -164,18 +169,20 @@ def score_with_rewards(
     config: EvaluateConfig,
     task: TaskConfig,
     questions: Sequence[Question],
-    texts: Sequence[Line],
+    completions: Sequence[Line],
     markers: Sequence[ReasoningMarkers],
 ) -> list[Line]:
-    """Returns the reward of each text, from the sources in `rewards`. Raises ConfigError if no text has one."""
+    """Returns the reward of each completion, from the sources in `rewards`. Raises ConfigError if none has one."""
     from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
 
     # Two models must get the same arguments, and a server returns no ids.
     has_ids = not any(is_server_url(model) for model in (config.model, config.against) if model)
     groups = {
-        place: RolloutGroup(question.row, [_full_answer(text)], [text["token_ids"]] if has_ids else None)
-        for place, (question, text) in enumerate(zip(questions, texts, strict=True))
-        if not text.get("error")
+        index: RolloutGroup(
+            question.row, [_get_full_completion(completion)], [completion["token_ids"]] if has_ids else None
+        )
+        for index, (question, completion) in enumerate(zip(questions, completions, strict=True))
+        if not completion.get("error")
     }
     with connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1):
         rewards = CombinedRewards(RolloutConfig(rewards=task.rewards), markers)
@@ -184,57 +191,71 @@ def score_with_rewards(
         finally:
             rewards.close()
     if scores and all(score.status != Status.SCORED for score in scores):
-        problem = f"no answer has a reward. {find_most_common_problem(scores)}."
+        problem = f"no completion has a reward. {find_most_common_problem(scores)}."
         raise ConfigError("rewards", problem, "Fix this, and run the same command again.")
-    by_place = dict(zip(groups, scores, strict=True))
-    return [_rated(question, texts[place], by_place.get(place)) for place, question in enumerate(questions)]
+    scores_by_index = dict(zip(groups, scores, strict=True))
+    return [
+        _build_reward_line(question, completions[index], scores_by_index.get(index))
+        for index, question in enumerate(questions)
+    ]
 
 
-def _rated(question: Question, text: Line, score: Score | None) -> Line:
-    """score: None if the model has not answered."""
+def _build_reward_line(question: Question, completion: Line, score: Score | None) -> Line:
+    """Returns the result of a question. score: None if no completion was generated."""
     if score is None:
-        return {"id": question.id, "error": text["error"], "error_kind": text["error_kind"]}
+        return {"id": question.id, "error": completion["error"], "error_kind": completion["error_kind"]}
     if score.status != Status.SCORED:
         return {"id": question.id, "error": f"{score.problem}.", "error_kind": _UNSCORED[score.status]}
     prompt = question.prompts[0]
+    notes = []
+    if completion["finish_reason"] == "length":
+        notes.append("truncated")
     return {
         "id": question.id,
         "question": prompt if isinstance(prompt, str) else prompt[-1]["content"],
         "expected": question.choices[0],
-        "answer": _full_answer(text),
+        "answer": _get_full_completion(completion),
         "reward": score.reward,
-        "notes": ["truncated"] * (text["finish_reason"] == "length"),
+        "notes": notes,
     }
 
 
 def grade_completion(task: TaskConfig, question: Question, row: Line) -> Line:
     """Compares the last match of the pattern with the correct answer. Thinking is not part of the answer.
 
-    A text without a match is wrong, and so is one that was truncated.
+    A completion without a match is wrong, and so is one that was truncated.
     """
     if row.get("error"):
         return {"id": question.id, "error": row["error"], "error_kind": row["error_kind"]}
     text = get_final_answer(row) or ""
-    has_only_thought = not text and bool(_full_answer(row))
+    has_only_thought = not text and bool(_get_full_completion(row))
     is_complete = row["finish_reason"] != "length" and not has_only_thought
     matches = [match[0] for match in re.finditer(task.pattern, text)]
     answer = matches[-1] if matches else None
     expected = question.choices[0]
-    is_equal = answer is not None and _normalize(answer) == _normalize(expected)
-    notes = ["without an answer"] * (answer is None) + ["truncated"] * (row["finish_reason"] == "length")
+    if not is_complete and not task.code:
+        is_correct = False
+    elif question.is_correct:
+        is_correct = question.is_correct(text)
+    else:
+        is_correct = answer is not None and _normalize(answer) == _normalize(expected)
+    notes = []
+    if answer is None:
+        notes.append("without an answer")
+    if row["finish_reason"] == "length":
+        notes.append("truncated")
     return {
         "id": question.id,
         "question": question.text,
         "expected": expected,
         "answer": answer,
-        "correct": (is_complete or bool(task.code))
-        and (question.is_correct(text) if question.is_correct else is_equal),
+        "correct": is_correct,
         "notes": notes,
-        "text": _full_answer(row),
+        "text": _get_full_completion(row),
     }
 
 
-def _full_answer(row: Line) -> str:
+def _get_full_completion(row: Line) -> str:
     """Returns the completion with its thinking and all markers."""
     return str(row.get("full_completion", row["completion"]))
 

@@ -1,7 +1,7 @@
 """Tasks of lm-evaluation-harness: `tasks=[lm_eval:mmlu]`, or `data: lm_eval:mmlu` in a YAML file.
 
-lm-eval reads the data, writes the prompts, and says which answers are correct. raylm scores the choices or writes the
-texts, as for its own tasks.
+lm-eval reads the data, writes the prompts, and says which answers are correct. raylm scores the choices or generates
+the completions, as for its own tasks.
 """
 
 import contextlib
@@ -10,13 +10,17 @@ import re
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylm.config.evaluation import HARNESS, TaskConfig
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import ConfigError, DataError, first_line, suggest_name
 from raylm.evaluation.tasks import Question, read_questions
 from raylm.utils.formatting import format_count
+
+if TYPE_CHECKING:
+    from lm_eval.api.instance import Instance
+    from lm_eval.api.task import ConfigurableTask
 
 _ACCURACIES = re.compile("(.*_)?(acc|acc_norm|accuracy|em|exact_match)")
 
@@ -31,25 +35,31 @@ def read_task(
     if not task.data.path.startswith(HARNESS):
         files = list_files([task.data], f"data of the task {name}")
         return task, files, read_questions(name, task, files, limit)
-    members = _load(name, task.data.path.removeprefix(HARNESS), folder)
-    kinds = {(one.OUTPUT_TYPE, str(one.config.generation_kwargs)) for one in members}
+    members = _load_harness_tasks(name, task.data.path.removeprefix(HARNESS), folder)
+    kinds = {(member.OUTPUT_TYPE, str(member.config.generation_kwargs)) for member in members}
     if len(kinds) > 1:
-        names = ", ".join(sorted(one.task_name for one in members))
+        names = ", ".join(sorted(member.task_name for member in members))
         raise ConfigError(f"task {name}", "is a group of different kinds of tasks.", f"Evaluate its tasks: {names}.")
     questions: list[Question] = []
-    for one, places in _spread(members, limit):
-        one.set_config("num_fewshot", one.config.num_fewshot or 0 if task.num_fewshot is None else task.num_fewshot)
-        one.set_fewshot_seed(1234)  # lm-eval's default
-        if one.config.num_fewshot:
-            _exclude_questions(name, one)
-        one.build_all_requests(
-            samples=places, apply_chat_template=task.chat, fewshot_as_multiturn=True, chat_template=_as_messages
+    for member, indices in _select_rows(members, limit):
+        num_fewshot = task.num_fewshot
+        if num_fewshot is None:
+            num_fewshot = member.config.num_fewshot or 0
+        member.set_config("num_fewshot", num_fewshot)
+        member.set_fewshot_seed(1234)  # lm-eval's default
+        if member.config.num_fewshot:
+            _exclude_questions(name, member)
+        member.build_all_requests(
+            samples=indices, apply_chat_template=task.chat, fewshot_as_multiturn=True, chat_template=_keep_messages
         )
-        for _, requests in itertools.groupby(one.instances, key=lambda request: request.doc_id):
-            questions.append(_question(name, len(questions), one, list(requests)))
+        for _, requests in itertools.groupby(member.instances, key=lambda request: request.doc_id):
+            questions.append(_build_question(name, len(questions), member, list(requests)))
     first = members[0]
     if first.OUTPUT_TYPE != "generate_until":
-        changes = {"choices": "choices", "per_character": task.per_character or _accuracy(first) == "acc_norm"}
+        changes = {
+            "choices": "choices",
+            "per_character": task.per_character or _find_accuracy_metric(first) == "acc_norm",
+        }
         return task.model_copy(update=changes), [], questions
     options = first.config.generation_kwargs
     stop = options.get("until") or ()
@@ -60,7 +70,7 @@ def read_task(
     return task.model_copy(update=changes), [], questions
 
 
-def _load(name: str, task: str, folder: str | None) -> list[Any]:
+def _load_harness_tasks(name: str, task: str, folder: str | None) -> list["ConfigurableTask"]:
     """Returns the tasks of a group, or the task."""
     try:
         import lm_eval.tasks
@@ -69,8 +79,8 @@ def _load(name: str, task: str, folder: str | None) -> list[Any]:
         problem = "needs lm-evaluation-harness, which is not installed."
         raise ConfigError(f"task {name}", problem, "Install it: pip install 'raylm[harness]'.") from None
     root = Path(lm_eval.tasks.__file__).parent
-    likely = list({root / task, root / task.partition("_")[0]})  # reading all folders takes 15 seconds
-    for options in ({"include_defaults": False, "include_path": likely}, {}):
+    likely_folders = list({root / task, root / task.partition("_")[0]})  # reading all folders takes 15 seconds
+    for options in ({"include_defaults": False, "include_path": likely_folders}, {}):
         manager = TaskManager(**options)
         if task in manager.all_tasks:
             break
@@ -78,56 +88,61 @@ def _load(name: str, task: str, folder: str | None) -> list[Any]:
         raise ConfigError(
             f"task {name}", "is not a task of lm-evaluation-harness.", suggest_name(task, manager.all_tasks)
         )
-    own = Path(folder or "", task).absolute()
-    local = {"dataset_path": str(own), "dataset_name": None} if folder and own.is_dir() else {}
+    local_data = Path(folder or "", task).absolute()
+    dataset_options: dict[str, str | None] = {}
+    if folder and local_data.is_dir():
+        dataset_options = {"dataset_path": str(local_data), "dataset_name": None}
     try:
         # In this folder, `datasets` finds copies of hub datasets, such as allenai/ai2_arc.
         with contextlib.chdir(Path(folder or ".").expanduser()):
-            members = list(manager.load({"group": "raylm", "task": [{"task": task, **local}]})["tasks"].values())
+            members = list(
+                manager.load({"group": "raylm", "task": [{"task": task, **dataset_options}]})["tasks"].values()
+            )
     except Exception as error:  # of `datasets`, or of the Python code of a task
         remedy = f"Check the connection, or add a folder {task} with a file for each split to task_data."
         raise DataError(f"task {name}", f"lm-eval cannot load it: {first_line(error).rstrip('.')}.", remedy) from error
-    for one in members:
+    for member in members:
         reasons = {
-            "it runs code that the model writes": getattr(one, "UNSAFE_CODE", False),
-            "it has images or audio": getattr(one, "MULTIMODAL", False),
-            f"it has no accuracy, only {', '.join(one.aggregation())}": not _accuracy(one),
+            "it runs generated code": getattr(member, "UNSAFE_CODE", False),
+            "it has images or audio": getattr(member, "MULTIMODAL", False),
+            f"it has no accuracy, only {', '.join(member.aggregation())}": not _find_accuracy_metric(member),
         }
-        if reason := next((reason for reason, applies in reasons.items() if applies), None):
-            raise ConfigError(f"task {name}", f"{one.task_name} is not supported: {reason}.")
+        for reason, applies in reasons.items():
+            if applies:
+                raise ConfigError(f"task {name}", f"{member.task_name} is not supported: {reason}.")
     return members
 
 
-def _accuracy(task: Any) -> str | None:
+def _find_accuracy_metric(task: "ConfigurableTask") -> str | None:
     """Returns the first metric of a task that says whether an answer is correct."""
     return next((metric for metric in task.aggregation() if _ACCURACIES.fullmatch(metric)), None)
 
 
-def _spread(members: list[Any], limit: int | None) -> Iterator[tuple[Any, set[int]]]:
+def _select_rows(members: list["ConfigurableTask"], limit: int | None) -> Iterator[tuple["ConfigurableTask", set[int]]]:
     """Yields each task with the rows to use. They are spread evenly over all tasks."""
-    sizes = [len(one.eval_docs) for one in members]
+    sizes = [len(member.eval_docs) for member in members]
     count = min(limit or sum(sizes), sum(sizes))
     start = 0
-    chosen = {place * sum(sizes) // count for place in range(count)}
-    for one, size in zip(members, sizes, strict=True):
-        if places := {place - start for place in chosen if start <= place < start + size}:
-            yield one, places
+    chosen = {index * sum(sizes) // count for index in range(count)}
+    for member, size in zip(members, sizes, strict=True):
+        if indices := {index - start for index in chosen if start <= index < start + size}:
+            yield member, indices
         start += size
 
 
-def _exclude_questions(name: str, task: Any) -> None:
-    """Removes each question from its own examples by its position, if both are from the same split.
+def _exclude_questions(name: str, task: "ConfigurableTask") -> None:
+    """Removes each question from its own few-shot examples by its position, if both are from the same split.
 
     lm-eval does so only if the configuration of the task names this split twice. And it reads the split twice and
     compares the rows, which differ if the task shuffles their choices. Raises ConfigError.
     """
     config = task.config
     examples = task.fewshot_cfg
-    asked = config.test_split or config.validation_split
+    question_split = config.test_split or config.validation_split
     split = examples.split or config.training_split or config.validation_split or config.test_split
-    if split != asked or (examples.samples and not examples.split):
+    if split != question_split or (examples.samples and not examples.split):
         return
-    config.test_split = examples.split = asked
+    config.test_split = examples.split = question_split
     questions = list(task.eval_docs)
     task.test_docs = lambda: questions
     rows = questions if examples.process_docs is config.process_docs else list(task.fewshot_docs())
@@ -137,31 +152,31 @@ def _exclude_questions(name: str, task: Any) -> None:
     if config.num_fewshot >= len(rows):
         problem = f"{task.task_name} has only {format_count(len(rows) - 1, 'row')} for examples."
         raise ConfigError(f"task {name}", problem, "Lower num_fewshot.")
-    example_of = {id(question): row for question, row in zip(questions, rows, strict=True)}
+    examples_by_question = {id(question): row for question, row in zip(questions, rows, strict=True)}
     sample = task.sampler.replace_df(rows).sample
-    task.sampler.sample = lambda n, eval_doc: sample(n, eval_doc=example_of[id(eval_doc)])
+    task.sampler.sample = lambda n, eval_doc: sample(n, eval_doc=examples_by_question[id(eval_doc)])
 
 
-def _as_messages(messages: list[dict[str, str]], **_: Any) -> list[dict[str, str]]:
+def _keep_messages(messages: list[dict[str, str]], **_: bool) -> list[dict[str, str]]:
     """Replaces lm-eval's chat template. The model is not known yet, so the messages are rendered later."""
     return messages
 
 
-def _question(name: str, number: int, task: Any, requests: list[Any]) -> Question:
+def _build_question(name: str, number: int, task: "ConfigurableTask", requests: list["Instance"]) -> Question:
     doc = requests[0].doc
     arguments = [request.args for request in requests]
     if task.OUTPUT_TYPE == "generate_until":
         context = arguments[0][0]
         if not isinstance(context, str) and context[-1]["role"] == "assistant":
-            problem = f"begins each answer with {context[-1]['content']!r}, which is not supported with chat=true."
+            problem = f"begins each completion with {context[-1]['content']!r}, which is not supported with chat=true."
             raise ConfigError(f"task {name}", problem, "Remove chat: true.")
         target = task.doc_to_target(doc)
         is_correct = partial(_is_correct, task, requests[0])
         try:
             is_correct("An answer.")
-        except Exception as error:  # before the model writes texts that cannot be scored
+        except Exception as error:  # before the model generates completions that cannot be scored
             reason = str(error).strip("* \n").partition("\n")[0]
-            raise DataError(f"task {name}: row {number}", f"lm-eval cannot score a text: {reason}") from error
+            raise DataError(f"task {name}: row {number}", f"lm-eval cannot score a completion: {reason}") from error
         return Question(number, (context,), (), (target if isinstance(target, str) else "",), 0, is_correct)
     prompts, completions = zip(*arguments, strict=True)
     if task.OUTPUT_TYPE == "loglikelihood":
@@ -169,18 +184,19 @@ def _question(name: str, number: int, task: Any, requests: list[Any]) -> Questio
     choices = tuple(task.doc_to_choice(doc))
     size = len(choices)  # more requests are for metrics that raylm does not report
     correct = []
-    for place in range(size):  # lm-eval's score if a model chooses this one
-        likelihoods = [(0.0 if other == place else -1e9, False) for other in range(len(requests))]
-        correct += [place] * (task.process_results(doc, likelihoods)[_accuracy(task)] == 1)
+    for index in range(size):  # lm-eval's score if a model chooses this one
+        likelihoods = [(0.0 if other == index else -1e9, False) for other in range(len(requests))]
+        if task.process_results(doc, likelihoods)[_find_accuracy_metric(task)] == 1:
+            correct.append(index)
     if len(correct) != 1:
         problem = f"{task.task_name} is not supported: row {number} has {format_count(len(correct), 'correct choice')}."
         raise DataError(f"task {name}", problem)
     return Question(number, prompts[:size], completions[:size], choices, correct[0])
 
 
-def _is_correct(task: Any, request: Any, text: str) -> bool:
-    """Returns whether a text is correct, after the first filter of the task."""
+def _is_correct(task: "ConfigurableTask", request: "Instance", text: str) -> bool:
+    """Returns whether a completion is correct, after the first filter of the task."""
     request.resps = [text]
     task._filters[0].apply([request])
     scores = task.process_results(request.doc, list(request.filtered_resps.values())[:1])
-    return bool(scores[_accuracy(task)] == 1)
+    return bool(scores[_find_accuracy_metric(task)] == 1)

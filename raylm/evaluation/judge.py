@@ -1,6 +1,7 @@
-"""`raylm judge`: a language model compares the answers of two models, through any OpenAI-compatible endpoint.
+"""`raylm judge`: an LLM judge compares the completions of two models, through any OpenAI-compatible server.
 
-Judges tend to prefer the first answer. So each pair is judged in both orders, and opposite verdicts are a tie.
+Judges tend to prefer the first completion (position bias). So each pair is judged in both orders, and opposite verdicts
+are a tie.
 """
 
 import json
@@ -11,7 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+
+from pydantic import JsonValue
 
 from raylm.config.base import BaseConfig
 from raylm.config.data import SourceConfig
@@ -24,12 +26,10 @@ from raylm.evaluation.statistics import compute_mcnemar_p_value
 from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.inference.fingerprint import fingerprint_inference
-from raylm.inference.result_log import ResultLog
+from raylm.inference.result_log import Line, ResultLog
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
-
-Line = dict[str, Any]
 
 PROMPT = """Which answer to the request is better? {criteria}
 
@@ -68,10 +68,14 @@ _POSITIVE = re.compile(r"\b(?i:better|best|winner|verdict)\b")
 
 @dataclass(frozen=True, slots=True)
 class JudgeResult:
-    """Number of pairs in which the new answer is better, both are equally good, or the old one is better.
+    """Result of `raylm judge`.
 
-    p_value: of a sign test that ignores ties. failed: number of pairs without an answer or a verdict. unused: these
-    pairs, with the reasons. check: whether the new answers are not worse, as for `--fail-if worse`.
+    output: path of the file with the verdicts.
+    wins, ties, losses: number of pairs in which the new completion is better, equally good, or worse.
+    p_value: p-value of a sign test that ignores ties.
+    failed: number of pairs without a completion or a verdict.
+    unused: these pairs, with the reasons.
+    check: whether the new completions are not worse, as for `--fail-if worse`.
     """
 
     output: str
@@ -87,7 +91,7 @@ class JudgeResult:
     def __str__(self) -> str:
         counts = f"better in {self.wins} pairs, equal in {self.ties} and worse in {self.losses}"
         reasons = f": {'; '.join(self.check.reasons)}" if self.verdict == "cannot tell" else ""
-        lines = [f"new answers: {counts}", f"result: {self.verdict} (p = {self.p_value:.2g}){reasons}"]
+        lines = [f"new completions: {counts}", f"result: {self.verdict} (p = {self.p_value:.2g}){reasons}"]
         return "\n".join([*lines, *(pairs.describe("pair") for pairs in self.unused), f"verdicts: {self.output}"])
 
 
@@ -97,17 +101,19 @@ def run_judge(config: JudgeConfig) -> JudgeResult:
     if not is_server_url(config.url):
         raise ConfigError("url", "does not begin with http:// or https://.", "Write http://HOST:PORT/v1.")
     client = ApiClient(config.url, config.api_key_env, "options")
-    files = list_files([SourceConfig(path=path) for path in (config.old, config.new)], "the files of answers")
+    files = list_files([SourceConfig(path=path) for path in (config.old, config.new)], "the files of completions")
     old, new = ([json.loads(row.raw.text or "{}") for row in read_source_rows([file], None)] for file in files)
-    if [_turns(line, answers=False) for line in old] != [_turns(line, answers=False) for line in new]:
-        raise DataError(config.new, f"has other questions than {config.old}.", "Answer the same data with both models.")
-    pairs = [{"id": place, **_pair(*lines)} for place, lines in enumerate(zip(old, new, strict=True))]
-    identity = fingerprint_inference(BaseConfig(), [client.url], files)
-    identity["settings"] |= config.model_dump(include={"model", "criteria", "options"})
-    with ResultLog(config.output, identity, overwrite=config.overwrite) as answers:
-        if not answers.is_finished:
-            _judge_all(client, config, pairs, answers)
-            answers.finish([0])
+    if [_format_turns(line, with_assistant=False) for line in old] != [
+        _format_turns(line, with_assistant=False) for line in new
+    ]:
+        raise DataError(config.new, f"has other prompts than {config.old}.", "Run both models on the same data.")
+    pairs = [{"id": index, **_build_pair(*lines)} for index, lines in enumerate(zip(old, new, strict=True))]
+    fingerprint = fingerprint_inference(BaseConfig(), [client.url], files)
+    fingerprint["settings"] |= config.model_dump(include={"model", "criteria", "options"})
+    with ResultLog(config.output, fingerprint, overwrite=config.overwrite) as result_log:
+        if not result_log.is_finished:
+            _judge_all(client, config, pairs, result_log)
+            result_log.finish([0])
     with open(Path(config.output).expanduser(), encoding="utf-8") as file:
         return _summarize(config.output, [json.loads(line) for line in file])
 
@@ -120,48 +126,55 @@ def _summarize(output: str, lines: Sequence[Line]) -> JudgeResult:
     num_judged = len(lines) - num_failed
     p_value = compute_mcnemar_p_value(wins, losses)
     verdict = decide_verdict(p_value, is_better=wins > losses, num_rows=num_judged)
-    doubts = [f"too few pairs for a verdict ({num_judged})"] if verdict == "cannot tell" else []
-    # Such pairs are ties, so a judge that always answers A would let every model pass.
+    doubts = []
+    if verdict == "cannot tell":
+        doubts.append(f"too few pairs for a verdict ({num_judged})")
+    # Such pairs are ties, so a judge that always chooses A would let every model pass.
     num_by_order = sum(line.get("follows_order", False) and line["old"] != line["new"] for line in lines)
     if verdict == "within noise" and num_by_order > num_judged / 2:
         verdict = "cannot tell"
-        doubts.append(f"the judge chose between the answers of {format_count(num_by_order, 'pair')} by their order")
+        doubts.append(f"the judge chose between the completions of {format_count(num_by_order, 'pair')} by their order")
     if num_failed:
         doubts.append(f"no verdict for {format_count(num_failed, 'pair')}")
-    check = decide_check(["the new answers are worse"] if verdict == "worse" else [], doubts)
+    failures = []
+    if verdict == "worse":
+        failures.append("the new completions are worse")
+    check = decide_check(failures, doubts)
     return JudgeResult(output, wins, points[0.5], losses, p_value, num_failed, verdict, group_unused(lines), check)
 
 
-def _judge_all(client: ApiClient, config: JudgeConfig, pairs: Sequence[Line], answers: ResultLog) -> None:
-    waiting = [pair for place, pair in enumerate(pairs) if not any(a <= place < b for a, b in answers.done(0))]
-    size = sum(len(_prompt(config, pair, "old", "new")) for pair in waiting) // 2  # two orders, 4 characters per token
+def _judge_all(client: ApiClient, config: JudgeConfig, pairs: Sequence[Line], result_log: ResultLog) -> None:
+    finished = result_log.list_finished_ranges(0)
+    waiting = [pair for index, pair in enumerate(pairs) if not any(start <= index < stop for start, stop in finished)]
+    num_tokens = (
+        sum(len(_build_judge_prompt(config, pair, "old", "new")) for pair in waiting) // 2
+    )  # two orders, 4 characters per token
     requests = format_count(2 * len(waiting), "request")
-    logger.info("sending %s with about %s to %s", requests, format_count(size, "prompt token"), config.model)
-    client.ask_all(pairs, partial(_judge, client, config), answers, config.num_requests)
+    logger.info("sending %s with about %s to %s", requests, format_count(num_tokens, "prompt token"), config.model)
+    client.request_all(pairs, partial(_judge_pair, client, config), result_log, config.num_requests)
 
 
-def _pair(old: Line, new: Line) -> Line:
-    """Returns the question and both answers, without thinking. If the models have answered several turns, an answer is
-    a conversation."""
-    answers = [get_final_answer(line) for line in (old, new)]
+def _build_pair(old: Line, new: Line) -> Line:
+    """Returns the prompt and both completions, without thinking. If the models have generated several turns, each side
+    is a whole conversation."""
+    completions = {"old": get_final_answer(old), "new": get_final_answer(new)}
     if old.get("messages") == new.get("messages"):
-        question = _turns(new)
+        prompt = _format_turns(new)
     else:
-        question = _turns(new, answers=False)
-        answers = [
-            None if answer is None else f"{_turns(line)}\n\nassistant: {answer}"
-            for line, answer in zip((old, new), answers, strict=True)
-        ]
-    return {"question": question, "old": answers[0], "new": answers[1], "reference": new.get("reference")}
+        prompt = _format_turns(new, with_assistant=False)
+        for side, line in (("old", old), ("new", new)):
+            if completions[side] is not None:
+                completions[side] = f"{_format_turns(line)}\n\nassistant: {completions[side]}"
+    return {"question": prompt, **completions, "reference": new.get("reference")}
 
 
-def _judge(client: ApiClient, config: JudgeConfig, pair: Line) -> Line:
-    """Returns the verdict about a pair. `points` is 1 if the new answer is better, 0.5 for a tie, else 0."""
+def _judge_pair(client: ApiClient, config: JudgeConfig, pair: Line) -> Line:
+    """Returns the verdict about a pair. `points` is 1 if the new completion is better, 0.5 for a tie, else 0."""
     if pair["old"] is None or pair["new"] is None:
-        return {**pair, "error": "an answer is missing.", "error_kind": "no answer"}
+        return {**pair, "error": "a completion is missing.", "error_kind": "no completion"}
     choices = []
     for order in (("new", "old"), ("old", "new")):
-        messages = [{"role": "user", "content": _prompt(config, pair, *order)}]
+        messages = [{"role": "user", "content": _build_judge_prompt(config, pair, *order)}]
         try:
             choices.append(client.complete(config.model, messages, config.options))
         except RowRefused as refusal:
@@ -209,8 +222,8 @@ def _is_negative_label(line: str) -> bool:
     return False
 
 
-def _prompt(config: JudgeConfig, pair: Line, first: str, second: str) -> str:
-    """first, second: `old` or `new`."""
+def _build_judge_prompt(config: JudgeConfig, pair: Line, first: str, second: str) -> str:
+    """Returns the prompt for the judge. first, second: `old` or `new`, the order of the completions."""
     reference = pair["reference"]
     text = "\n\n".join(map(str, reference)) if isinstance(reference, list) else reference
     shown = f"\nCorrect answer, for comparison:\n{text}\n" if text else ""
@@ -218,15 +231,19 @@ def _prompt(config: JudgeConfig, pair: Line, first: str, second: str) -> str:
     return PROMPT.format(criteria=config.criteria, **texts)
 
 
-def _turns(line: Line, *, answers: bool = True) -> str:
-    """Returns the prompt or conversation in a line of `raylm generate`. answers: whether to include the assistant."""
+def _format_turns(line: Line, *, with_assistant: bool = True) -> str:
+    """Returns the prompt or conversation in a line of `raylm generate`. with_assistant: whether to include assistant
+    turns."""
     messages = line.get("messages") or [{"role": "user", "content": line.get("prompt", "")}]
     if len(messages) == 1:
         return str(messages[0]["content"])
-    shown = [message for message in messages if answers or message["role"] != "assistant"]
-    return "\n\n".join(f"{message['role']}: {_content(message)}" for message in shown)
+    shown = [message for message in messages if with_assistant or message["role"] != "assistant"]
+    return "\n\n".join(f"{message['role']}: {_get_visible_content(message)}" for message in shown)
 
 
-def _content(message: Line) -> Any:
+def _get_visible_content(message: Line) -> JsonValue:
+    """Returns the content of a message, without the thinking of the assistant."""
     content = message["content"]
-    return split_reasoning(content).answer if message["role"] == "assistant" and isinstance(content, str) else content
+    if message["role"] == "assistant" and isinstance(content, str):
+        return split_reasoning(content).answer
+    return content

@@ -1,6 +1,5 @@
 """Results of evaluations: reads them from files, compares two models, and shows both in a table and a page."""
 
-import itertools
 import json
 import math
 from collections import Counter
@@ -32,19 +31,25 @@ Unused = dict[str, dict[str, list[UnusedRows]]]
 
 _SHOWN_ROWS = 100
 """Maximum number of answers to a task on the page."""
-_PRINTED_ROWS, _LINE_CHARS = 3, 100
-"""Number of answers in the terminal, and their length."""
+_PRINTED_ROWS = 3
+"""Number of answers in the terminal."""
+_LINE_CHARS = 100
+"""Maximum length of an answer in the terminal."""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskResult:
     """A metric of a task for one or two models.
 
-    rows: number of rows that all models have scored. skipped: number of other rows. notes: model -> problem -> number
-    of rows, such as those that are too long. scores: model -> value, the new model last. chance: accuracy without
-    reading the questions. gained, lost: ids of the rows that only the new or only the old model answers correctly.
-    verdict: better, worse, within noise, or cannot tell; empty for one model. is_comparable: False for a loss per token
-    if the models have different tokens.
+    rows: number of rows that all models have scored.
+    skipped: number of other rows.
+    notes: model -> problem -> number of rows, such as those that are too long.
+    scores: model -> value, the new model last.
+    chance: accuracy without reading the questions.
+    difference: new minus old; None for one model.
+    verdict: better, worse, within noise, or cannot tell; empty for one model.
+    is_comparable: False for a loss per token if the models have different tokens.
+    gained, lost: ids of the rows that only the new or only the old model answers correctly.
     """
 
     task: str
@@ -71,8 +76,8 @@ def read_results(folder: Path, tasks: Sequence[str] = ()) -> dict[str, list[Line
 
 def _read_lines(file: Path) -> list[Line]:
     lines: list[Line] = []
-    *texts, rest = file.read_text(encoding="utf-8").split("\n")
-    if rest:
+    *texts, incomplete_line = file.read_text(encoding="utf-8").split("\n")
+    if incomplete_line:
         raise DataError(str(file), "is damaged: its last line is incomplete.", "Run the same `raylm evaluate` again.")
     for number, text in enumerate(texts, 1):
         try:
@@ -88,16 +93,19 @@ def _read_lines(file: Path) -> list[Line]:
 
 
 def summarize_results(models: Mapping[str, Results], metrics: Sequence[str] = ()) -> list[TaskResult]:
-    """Returns the metrics of each task, and the difference between two models. models: name -> results, the new model
-    last. metrics: names; by default those that fit the task. Raises DataError."""
+    """Returns the metrics of each task, and the difference between two models. Raises DataError.
+
+    models: name -> results, the new model last.
+    metrics: names of metrics; by default those that fit the task.
+    """
     first, *others = models.values()
     tasks = [task for task in first if all(task in results for results in others)]
     if not tasks:
         raise DataError(" and ".join(models), "have no task in common.", "Evaluate both models on the same tasks.")
     results: list[TaskResult] = []
     for task in tasks:
-        results += _summarize(task, {name: lines[task] for name, lines in models.items()}, metrics)
-    return _with_verdicts(results)
+        results += _summarize_task(task, {name: lines[task] for name, lines in models.items()}, metrics)
+    return _add_verdicts(results)
 
 
 def find_unused(models: Mapping[str, Results]) -> Unused:
@@ -133,7 +141,7 @@ def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
     return list(dict.fromkeys(reasons))
 
 
-def _summarize(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequence[str]) -> list[TaskResult]:
+def _summarize_task(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequence[str]) -> list[TaskResult]:
     scored = [{line["id"]: line for line in lines if "error" not in line} for lines in models.values()]
     common = [row for row in scored[0] if all(row in lines for lines in scored)]
     if not common:
@@ -145,7 +153,7 @@ def _summarize(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequenc
     new = aligned[-1]
     if [line["question"] for line in old] != [line["question"] for line in new]:
         raise DataError(f"task {task}", "has different questions in both results.", "Evaluate both models again.")
-    names = _metrics_of(old, new, metrics)
+    names = _select_metrics(old, new, metrics)
     if not names:
         raise DataError(f"task {task}", "has no metric in common in both results.", "Evaluate both models again.")
     results = []
@@ -164,54 +172,64 @@ def _summarize(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequenc
             is_comparable = metric.size != "tokens" or _have_same_tokens(old, new)
             result = replace(result, difference=compare_paired(metric, old, new), is_comparable=is_comparable)
         if len(models) > 1 and metric.is_accuracy:
-            pairs = [(row, one["correct"], other["correct"]) for row, one, other in zip(common, old, new, strict=True)]
-            result = replace(
-                result,
-                gained=[row for row, before, after in pairs if after and not before],
-                lost=[row for row, before, after in pairs if before and not after],
-            )
+            rows = list(zip(common, old, new, strict=True))
+            gained = [row for row, before, after in rows if after["correct"] and not before["correct"]]
+            lost = [row for row, before, after in rows if before["correct"] and not after["correct"]]
+            result = replace(result, gained=gained, lost=lost)
         results.append(result)
     return results
 
 
 def _count_notes(lines: Sequence[Line]) -> dict[str, int]:
-    notes = (line.get("notes", [line["error_kind"]] if "error" in line else []) for line in lines)
-    return dict(Counter(itertools.chain.from_iterable(notes)))
+    counts = Counter[str]()
+    for line in lines:
+        if "notes" in line:
+            counts.update(line["notes"])
+        elif "error" in line:
+            counts[line["error_kind"]] += 1
+    return dict(counts)
 
 
-def _metrics_of(old: Sequence[Line], new: Sequence[Line], names: Sequence[str]) -> Sequence[str]:
+def _select_metrics(old: Sequence[Line], new: Sequence[Line], names: Sequence[str]) -> Sequence[str]:
     """Returns the metrics to report. names: those that the user wants; a task that has none of them gets its default.
 
     Losses per token are comparable only if both models have the same tokens.
     """
-    known = [name for name, metric in METRICS.items() if metric.value in old[0] and metric.value in new[0]]
-    if chosen := [name for name in names if name in known]:
+    available = [name for name, metric in METRICS.items() if metric.value in old[0] and metric.value in new[0]]
+    if chosen := [name for name in names if name in available]:
         return chosen
-    if first := next((name for name in ("accuracy", "reward") if name in known), ""):
-        return [first]
-    if not known:
+    for name in ("accuracy", "reward"):
+        if name in available:
+            return [name]
+    if not available:
         return []
-    return ["nll", "perplexity"] if _have_same_tokens(old, new) else ["nll_per_byte"]
+    if _have_same_tokens(old, new):
+        return ["nll", "perplexity"]
+    return ["nll_per_byte"]
 
 
 def _have_same_tokens(old: Sequence[Line], new: Sequence[Line]) -> bool:
     return all(before["tokens"] == after["tokens"] for before, after in zip(old, new, strict=True))
 
 
-def _with_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
+def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
     """Adds the verdicts. With many tasks, some differences would be significant by chance, so the p-values of each
     metric are corrected."""
     judged = list(results)
     for metric in METRICS:
-        places = [place for place, one in enumerate(results) if one.metric == metric and one.difference]
-        differences = [one.difference for place in places if (one := results[place]).difference]
-        p_values = correct_p_values([difference.p_value for difference in differences])
-        for place, difference, p_value in zip(places, differences, p_values, strict=True):
+        differences = {
+            index: result.difference
+            for index, result in enumerate(results)
+            if result.metric == metric and result.difference
+        }
+        p_values = correct_p_values([difference.p_value for difference in differences.values()])
+        for (index, difference), p_value in zip(differences.items(), p_values, strict=True):
+            result = results[index]
             is_better = (difference.value > 0) == METRICS[metric].higher_is_better
-            verdict = decide_verdict(p_value, is_better=is_better, num_rows=results[place].rows, num_tests=len(places))
-            if not results[place].is_comparable:
+            verdict = decide_verdict(p_value, is_better=is_better, num_rows=result.rows, num_tests=len(differences))
+            if not result.is_comparable:
                 verdict = "cannot tell"
-            judged[place] = replace(results[place], verdict=verdict, difference=replace(difference, p_value=p_value))
+            judged[index] = replace(result, verdict=verdict, difference=replace(difference, p_value=p_value))
     return judged
 
 
@@ -221,32 +239,41 @@ def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
     is_comparison = len(names) > 1
     last = ["difference", "95 % interval", "verdict"] if is_comparison else ["95 % interval", "chance"]
     rows = [["task", "metric", "rows", *names, *last]]
-    for one in results:
-        scores = [format_metric(one.metric, score.value) for score in one.scores.values()]
-        if one.difference:
-            change = one.difference
-            interval = f"{format_metric(one.metric, change.low, sign='+')} to {format_metric(one.metric, change.high, sign='+')}"
+    for result in results:
+        scores = [format_metric(result.metric, score.value) for score in result.scores.values()]
+        if result.difference:
+            change = result.difference
             p_value = "p < 0.001" if change.p_value < 0.001 else f"p = {change.p_value:.2g}"
-            more = [format_metric(one.metric, change.value, sign="+"), interval, f"{one.verdict} ({p_value})"]
+            last_cells = [
+                format_metric(result.metric, change.value, sign="+"),
+                _format_interval(result.metric, change, sign="+"),
+                f"{result.verdict} ({p_value})",
+            ]
         else:
-            (score,) = one.scores.values()
-            interval = f"{format_metric(one.metric, score.low)} to {format_metric(one.metric, score.high)}"
-            more = [interval, "" if one.chance is None else format_metric(one.metric, one.chance)]
-        rows.append([one.task, one.metric, f"{one.rows:,}", *scores, *more])
+            (score,) = result.scores.values()
+            chance = "" if result.chance is None else format_metric(result.metric, result.chance)
+            last_cells = [_format_interval(result.metric, score), chance]
+        rows.append([result.task, result.metric, f"{result.rows:,}", *scores, *last_cells])
     return rows
+
+
+def _format_interval(metric: str, estimate: Estimate, *, sign: str = "") -> str:
+    return f"{format_metric(metric, estimate.low, sign=sign)} to {format_metric(metric, estimate.high, sign=sign)}"
 
 
 def format_metric(metric: str, value: float, *, sign: str = "") -> str:
     """Formats the value of a metric. sign: `+` to show the sign of positive values too."""
-    return f"{value:{sign}.1%}".replace("%", " %") if METRICS[metric].is_accuracy else f"{value:{sign}.4g}"
+    if METRICS[metric].is_accuracy:
+        return f"{value:{sign}.1%}".replace("%", " %")
+    return f"{value:{sign}.4g}"
 
 
 def format_results(results: Sequence[TaskResult], unused: Unused) -> str:
     """Returns the table for a terminal, and lines about rows that were not complete or not used."""
-    return "\n".join([*align_columns(build_results_table(results)), *_notes(results, unused)])
+    return "\n".join([*align_columns(build_results_table(results)), *_format_notes(results, unused)])
 
 
-def _notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
+def _format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
     lines = []
     for task, notes in {result.task: result.notes for result in results}.items():
         for model, counts in notes.items():
@@ -267,33 +294,40 @@ def write_evaluation_report(folder: Path, results: Sequence[TaskResult], models:
         {},
         names=list(models),
         rows=[dict(zip(headings, cells, strict=True)) for cells in rows],
-        notes=_notes(results, find_unused(models)),
+        notes=_format_notes(results, find_unused(models)),
         answers=collect_answers(models),
     )
 
 
 def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:
-    """Returns the answers of the models side by side for each task, those with the largest change first. models: name
-    -> results, the new model last. Choices are listed only if they have changed, after the tasks with written answers.
+    """Returns the answers of the models side by side for each task, those with the largest change first.
+
+    An answer is a choice, a completion, or the part of it that a pattern extracts. Choices are listed only if they have
+    changed, after the generative tasks.
+
+    models: name -> results, the new model last.
     """
-    old, new = (list(models.values())[place] for place in (0, -1))
-    shown = {}
+    names = list(models)
+    old = models[names[0]]
+    new = models[names[-1]]
+    shown: dict[str, list[dict[str, str]]] = {}
     for task in new:
-        before, after = ({line["id"]: line for line in lines.get(task, ()) if "answer" in line} for lines in (old, new))
-        changes = {row: _change(before[row], after[row]) for row in after if row in before}
+        before = {line["id"]: line for line in old.get(task, ()) if "answer" in line}
+        after = {line["id"]: line for line in new[task] if "answer" in line}
+        changes = {row: _compute_change(before[row], after[row]) for row in after if row in before}
         if len(models) > 1 and any("correct" in line for line in after.values()):
             changes = {row: change for row, change in changes.items() if change}
-        order = sorted(changes, key=lambda row: -abs(changes[row]))[:_SHOWN_ROWS]
-        names = list(models)
-        shown[task] = [
-            {
+        shown[task] = []
+        for row in sorted(changes, key=lambda row: -abs(changes[row]))[:_SHOWN_ROWS]:
+            cells = {
                 "question": str(after[row].get("prompt", after[row]["question"])),
-                "expected": _answer(after[row], "expected"),
-                **{name: _answer(lines[row], "answer") for name, lines in zip(names, (before, after), strict=False)},
-                **({"change": _describe(after[row], changes[row])} if len(names) > 1 else {}),
+                "expected": _format_answer(after[row], "expected"),
+                names[0]: _format_answer(before[row], "answer"),
             }
-            for row in order
-        ]
+            if len(models) > 1:
+                cells[names[-1]] = _format_answer(after[row], "answer")
+                cells["change"] = _describe_change(after[row], changes[row])
+            shown[task].append(cells)
     return {task: shown[task] for task in sorted(shown, key=lambda task: "choices" in new[task][0]) if shown[task]}
 
 
@@ -312,7 +346,7 @@ def _shorten(text: str) -> str:
     return line if len(line) <= _LINE_CHARS else f"{line[:_LINE_CHARS]}…"
 
 
-def _change(before: Line, after: Line) -> float:
+def _compute_change(before: Line, after: Line) -> float:
     """Returns by how much a row has become better."""
     if "reward" in after:
         return float(after["reward"] - before["reward"])
@@ -321,7 +355,7 @@ def _change(before: Line, after: Line) -> float:
     return float(before["nats"] - after["nats"])
 
 
-def _describe(line: Line, change: float) -> str:
+def _describe_change(line: Line, change: float) -> str:
     if "reward" in line:
         return f"reward {change:+.4g}"
     if "correct" in line:
@@ -329,5 +363,7 @@ def _describe(line: Line, change: float) -> str:
     return f"loss {-change:+.4g} nats"
 
 
-def _answer(line: Line, key: str) -> str:
-    return str(line["choices"][line[key]] if "choices" in line else line.get(key, ""))
+def _format_answer(line: Line, key: str) -> str:
+    if "choices" in line:
+        return str(line["choices"][line[key]])
+    return str(line.get(key, ""))

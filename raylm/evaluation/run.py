@@ -37,7 +37,7 @@ from raylm.evaluation.generative import (
     run_generative_task,
 )
 from raylm.evaluation.harness import read_task
-from raylm.evaluation.loglikelihood import Line, LoglikelihoodScorer
+from raylm.evaluation.loglikelihood import LoglikelihoodScorer
 from raylm.evaluation.report import (
     TaskResult,
     Unused,
@@ -55,7 +55,7 @@ from raylm.evaluation.tasks import build_dataset_questions, check_tests_can_fail
 from raylm.evaluation.verdicts import Check
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.progress import ProgressLogger
-from raylm.inference.result_log import ResultLog
+from raylm.inference.result_log import Line, ResultLog
 from raylm.models.folder import (
     find_exported_model,
     has_score_head,
@@ -79,9 +79,15 @@ _GENERIC_NAMES = ("runs", "export", "best", "")
 
 @dataclass(frozen=True, slots=True)
 class EvaluationResult:
-    """Results of each task and metric. folders: model -> folder with a file for each task. report: path of the page.
-    completions: task -> answers of the models side by side, the largest changes first. unused: task -> model -> rows
-    without a result. check: whether the new model is not worse, as for `--fail-if worse`."""
+    """Result of `raylm evaluate`.
+
+    results: one for each task and metric.
+    folders: model -> folder with a file for each task.
+    report: path of the HTML report.
+    completions: task -> completions or choices of the models side by side, the largest changes first.
+    unused: task -> model -> rows without a result.
+    check: whether the new model is not worse, as for `--fail-if worse`.
+    """
 
     results: list[TaskResult]
     folders: dict[str, str]
@@ -98,7 +104,11 @@ class EvaluationResult:
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """A task or dataset. rows: questions of a task, or rows of a dataset. task: None for a dataset."""
+    """A task or dataset to evaluate.
+
+    rows: a Question for each row of a task, or a SourceRow for each row of a dataset.
+    task: None for a dataset.
+    """
 
     name: str
     files: Sequence[SourceFile]
@@ -106,19 +116,24 @@ class _Job:
     task: TaskConfig | None = None
 
     @property
-    def is_written(self) -> bool:
-        """Whether the model writes an answer instead of choosing one."""
+    def is_generative(self) -> bool:
+        """Whether the model generates a completion instead of choosing an answer."""
         return self.task is not None and self.task.choices is None
 
 
-Work = tuple[str, _Job, ResultLog]
-"""A model, a task or dataset, and the file for the results."""
+@dataclass(frozen=True, slots=True)
+class _PendingJob:
+    """A task or dataset for which a model has no complete results yet."""
+
+    model: str
+    job: _Job
+    result_log: ResultLog
 
 
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""
-    config = _with_data(config)
+    config = _add_default_data(config)
     jobs = _read_jobs(config)
     check_server_settings(config, [job.task for job in jobs if job.task])
     models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
@@ -136,7 +151,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
             _check_local_model(config, find_exported_model(model), jobs)
     folders = {name: Path(config.output).expanduser() / name for name in names}
     with ExitStack() as stack:
-        work: list[Work] = []
+        pending_jobs: list[_PendingJob] = []
         for name, path in names.items():
             model = path if is_server_url(path) else resolve_model_folder(find_exported_model(path))
             try:
@@ -144,26 +159,25 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
             except OSError as error:
                 raise ConfigError("output", f"cannot create {folders[name]}: {error.strerror}.") from None
             for job in jobs:
-                answers = stack.enter_context(_open(config, model, folders[name], job))
-                work += [] if answers.is_finished else [(model, job, answers)]
-        for model, job, answers in work:  # these come first, while no other model uses the GPU
-            if job.task and job.is_written:
-                lines = run_generative_task(
-                    config, model, answers.work.parent / "answers", job.name, job.task, job.rows
-                )
-                answers.add_lines(0, lines, len(lines))
-                answers.finish([0])
-        scored = [one for one in work if not one[1].is_written]
-        if scored:
-            _score_all(config, scored)
+                result_log = stack.enter_context(_open_result_log(config, model, folders[name], job))
+                if not result_log.is_finished:
+                    pending_jobs.append(_PendingJob(model, job, result_log))
+        for pending in pending_jobs:
+            if pending.job.is_generative:  # these come first, while no other model uses the GPU
+                _run_generative_job(config, pending)
+        likelihood_jobs = [pending for pending in pending_jobs if not pending.job.is_generative]
+        if likelihood_jobs:
+            _score_all(config, likelihood_jobs)
     return compare_folders(folders, config.metrics, [job.name for job in jobs])
 
 
 def compare_folders(
     folders: Mapping[str, Path], metrics: Sequence[str] = (), tasks: Sequence[str] = ()
 ) -> EvaluationResult:
-    """Compares results without loading a model, and writes the page into the last folder. folders: model -> its
-    folder, the new model last. Raises DataError."""
+    """Compares results without loading a model, and writes the HTML report into the last folder. Raises DataError.
+
+    folders: model -> its folder, the new model last.
+    """
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
     results = summarize_results(models, metrics)
     report = write_evaluation_report(list(folders.values())[-1], results, models)
@@ -176,28 +190,32 @@ def compare_folders(
 
 def derive_folder_name(model: str) -> str:
     """Returns the name of a model's folder: `runs/tiny/export` becomes tiny, `org/model` becomes model."""
-    model = model.partition("#")[2] if is_server_url(model) else model
+    if is_server_url(model):
+        model = model.partition("#")[2]
     parts = [part for part in re.split(r"[/\\]", model.removesuffix(".gguf")) if part not in _GENERIC_NAMES]
     return re.sub(r"[^\w.-]+", "_", parts[-1] if parts else "model")
 
 
-def _with_data(config: EvaluateConfig) -> EvaluateConfig:
+def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     """Adds `data.eval` of the run, and the settings that it needs, if there is nothing else to evaluate."""
     if config.tasks or config.data or config.suite:
         return config
     folder = Path(config.model).expanduser()
     files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if path.is_file()]
-    section = load_config(TrainConfig, files[0]).data if files else None
-    if section and not section.eval and not config.rewards and (held_out := files[0].parent / HELD_OUT).is_file():
-        return config.model_copy(update={"data": (EvalSourceConfig(path=str(held_out)),)})
-    if section is None or not section.eval:
+    data_config = load_config(TrainConfig, files[0]).data if files else None
+    if data_config and not data_config.eval and not config.rewards:
+        held_out = files[0].parent / HELD_OUT
+        if held_out.is_file():
+            return config.model_copy(update={"data": (EvalSourceConfig(path=str(held_out)),)})
+    if data_config is None or not data_config.eval:
         raise ConfigError("raylm evaluate", "has nothing to measure.", "Set data, tasks or suite.")
-    found = {
-        "data": section.eval,
-        **{name: getattr(section, name) for name in ("template", "role_map", "system")},
-        "chat_template_kwargs": section.template_options,
+    run_settings = {
+        "data": data_config.eval,
+        **{name: getattr(data_config, name) for name in ("template", "role_map", "system")},
+        "chat_template_kwargs": data_config.template_options,
     }
-    return config.model_copy(update={key: value for key, value in found.items() if key not in config.model_fields_set})
+    update = {key: value for key, value in run_settings.items() if key not in config.model_fields_set}
+    return config.model_copy(update=update)
 
 
 def _read_jobs(config: EvaluateConfig) -> list[_Job]:
@@ -206,7 +224,7 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
     num_files = 0
     for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
         if task.code and not config.allow_code:
-            problem = f"{name} runs programs that the model has written."
+            problem = f"{name} runs code that the model has generated."
             raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
         task, files, questions = read_task(name, task, config.task_data, config.limit)
         if task.code:
@@ -215,18 +233,18 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
     for source in config.data:
         files = list_files([source], "the setting data")
         if config.rewards:
-            found = build_dataset_questions(config, files, read_source_rows(files, config.limit))
-            answered = TaskConfig(
+            dataset_questions = build_dataset_questions(config, files, read_source_rows(files, config.limit))
+            reward_task = TaskConfig(
                 data=source, prompt="a row", chat=True, max_tokens=config.max_tokens, rewards=config.rewards
             )
-            jobs.append(_Job(source.metric_name, files, found, answered))
+            jobs.append(_Job(source.metric_name, files, dataset_questions, reward_task))
             continue
         check_first_rows(files, config.role_map, ObjectiveConfig(), on_bad_row="error")
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files) for row in read_source_rows(files, config.limit)]
-        samples = min(config.sample_completions, len(rows))
-        for place in (number * len(rows) // samples for number in range(samples)):
-            rows[place] = replace(rows[place], is_answered=True)
+        num_samples = min(config.sample_completions, len(rows))
+        for index in (number * len(rows) // num_samples for number in range(num_samples)):
+            rows[index] = replace(rows[index], is_sampled=True)
         num_files += len(files)
         jobs.append(_Job(source.metric_name, files, rows))
     has_server = any(is_server_url(model) for model in (config.model, config.against) if model)
@@ -236,36 +254,37 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
             if job.task.data in config.data:  # the prompt of a declared task names its columns
                 warn_about_unused_content(job.files, config.role_map, use)
     names = [job.name for job in jobs]
-    if twice := next((name for name in names if names.count(name) > 1), None):
-        raise ConfigError("data", f"two tasks or datasets are named {twice}.", "Set `name` of a dataset.")
+    for name in names:
+        if names.count(name) > 1:
+            raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set `name` of a dataset.")
     return jobs
 
 
-def _check_server(config: EvaluateConfig, address: str, jobs: Sequence[_Job]) -> None:
+def _check_server(config: EvaluateConfig, url: str, jobs: Sequence[_Job]) -> None:
     """Raises ConfigError for tasks that need log-probabilities, and ServingError if a trial request fails."""
     for job in jobs:
-        if not job.is_written:
-            problem = f"a server cannot measure {job.name}, because it returns no log-probabilities of given answers."
-            remedy = "Use tasks in which the model writes, such as gsm8k, or set rewards."
-            raise ConfigError(strip_url_secrets(address), problem, remedy)
+        if not job.is_generative:
+            problem = f"a server cannot measure {job.name}, because it returns no log-probabilities of given texts."
+            remedy = "Use generative tasks, such as gsm8k, or set rewards."
+            raise ConfigError(strip_url_secrets(url), problem, remedy)
     for job in jobs:
         assert job.task is not None
-        check_server_supports_task(config, address, job.task, job.rows)
+        check_server_supports_task(config, url, job.task, job.rows)
 
 
 def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job]) -> None:
     """Raises ModelError if a folder or hub model is not a language model that can be loaded. Reads no weights."""
     folder = resolve_model_folder(model)
     if is_adapter(folder):
-        remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL), or serve it and evaluate the server's address."
+        remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL), or serve it and evaluate the server's URL."
         raise ModelError(model, "is an adapter, not a model.", remedy)
     if has_score_head(read_config_json(folder).get("architectures")):
         raise ModelError(model, "is a reward model, which has no output layer.", "Use it with raylm score.")
     if is_embedding_model(folder):
         raise ModelError(model, "is an embedding model, which predicts no tokens.", "Use a language model.")
-    if any(job.is_written for job in jobs) and _runs_on_this_cpu(config):
+    if any(job.is_generative for job in jobs) and _runs_on_this_cpu(config):
         check_cpu_kernels(model, folder)
-    if not all(job.is_written for job in jobs):
+    if not all(job.is_generative for job in jobs):
         from raylm.objectives.load import check_model_use
         from raylm.objectives.roles import make_command_model_use
 
@@ -279,10 +298,10 @@ def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
     return (is_local(config.cluster_address) or uses_local_ray()) and not torch.cuda.is_available()
 
 
-def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
+def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
     """Opens the results of a task. Raises RunDirError if they belong to another version of the model or the task."""
-    identity = fingerprint_inference(BaseConfig(), [strip_url_secrets(model)], job.files)
-    used = {
+    fingerprint = fingerprint_inference(BaseConfig(), [strip_url_secrets(model)], job.files)
+    relevant_settings = {
         "limit",
         "template",
         "chat_template_kwargs",
@@ -293,33 +312,44 @@ def _open(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> Result
         "sample_completions",
     }
     # Without defaults, so that results stay valid if a later version has more settings.
-    identity["settings"] |= config.model_dump(mode="json", include=used, exclude_defaults=True)
+    fingerprint["settings"] |= config.model_dump(mode="json", include=relevant_settings, exclude_defaults=True)
     if templates := fingerprint_templates([config.template]):
-        identity["settings"]["file of template"] = templates
-    del identity["unknown"]
+        fingerprint["settings"]["file of template"] = templates
+    del fingerprint["unknown"]
     # All rows have been read, so they can stand for files whose version may be unknown.
     if not job.files or any(get_scheme(file.path) for file in job.files):
-        del identity["versions"]
+        del fingerprint["versions"]
         digest = hashlib.sha256(repr(job.rows).encode()).hexdigest()
-        identity["input"]["questions"] = digest
+        fingerprint["input"]["questions"] = digest
     if job.task:
-        identity["settings"] |= job.task.model_dump(mode="json", exclude={"data"}, exclude_defaults=True)
+        fingerprint["settings"] |= job.task.model_dump(mode="json", exclude={"data"}, exclude_defaults=True)
         if job.task.rewards:
-            identity["input"]["a reward function or reward model"] = digest_rewards(job.task.rewards, "all")
+            fingerprint["input"]["a reward function or reward model"] = digest_rewards(job.task.rewards, "all")
     output = str(folder / f"{job.name}.jsonl")
     try:
-        results = ResultLog(output, identity)
+        result_log = ResultLog(output, fingerprint)
     except RunDirError:
         if not config.overwrite:
             raise
-        return ResultLog(output, identity, overwrite=True)
-    if results.totals.failed.keys().isdisjoint(REWARD_ERRORS) and not is_server_url(model):
-        return results
-    results.close()
-    return ResultLog(output, identity, overwrite=True)  # the texts have their own log, which decides about reuse
+        return ResultLog(output, fingerprint, overwrite=True)
+    if result_log.totals.failed.keys().isdisjoint(REWARD_ERRORS) and not is_server_url(model):
+        return result_log
+    result_log.close()
+    return ResultLog(
+        output, fingerprint, overwrite=True
+    )  # the completions have their own log, which decides about reuse
 
 
-def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:
+def _run_generative_job(config: EvaluateConfig, pending: _PendingJob) -> None:
+    job = pending.job
+    assert job.task is not None
+    folder = pending.result_log.work_dir.parent / "completions"
+    lines = run_generative_task(config, pending.model, folder, job.name, job.task, job.rows)
+    pending.result_log.add_lines(0, lines, len(lines))
+    pending.result_log.finish([0])
+
+
+def _score_all(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> None:
     """Scores the missing rows of each model. One model is loaded at a time.
 
     Without a GPU, a single copy on this machine runs in this process, which saves the time to start a worker. On a GPU,
@@ -328,17 +358,19 @@ def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:
     files = [file for source in config.data for file in list_files([source])]
     if config.num_replicas == 1 and _runs_on_this_cpu(config):
         scorer = LoglikelihoodScorer(config, files)
-        _score_models(work, scorer.load, lambda batches: itertools.starmap(scorer.score, batches))
+        _score_models(pending_jobs, scorer.load, lambda batches: itertools.starmap(scorer.score, batches))
         return
     with connect_to_ray(config.cluster_address, num_cpus=max(os.cpu_count() or 1, config.num_replicas)) as ray:
         use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
-        cpus = 1 if use_gpu else max(1, int(ray.cluster_resources()["CPU"]) // len(ray.nodes()) // config.num_replicas)
+        cpus = 1
+        if not use_gpu:
+            cpus = max(1, int(ray.cluster_resources()["CPU"]) // len(ray.nodes()) // config.num_replicas)
         replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu))(LoglikelihoodScorer)
         scorers = [replica.remote(config, files) for _ in range(config.num_replicas)]
         pool = ray.util.ActorPool(scorers)
         try:
             _score_models(
-                work,
+                pending_jobs,
                 lambda *arguments: ray.get([scorer.load.remote(*arguments) for scorer in scorers]),
                 lambda batches: pool.map(lambda scorer, batch: scorer.score.remote(*batch), batches),
             )
@@ -349,28 +381,35 @@ def _score_all(config: EvaluateConfig, work: Sequence[Work]) -> None:
 
 
 def _score_models(
-    work: Sequence[Work],
-    load: Callable[[str, bool], Any],
+    pending_jobs: Sequence[_PendingJob],
+    load: Callable[[str, bool], list[None] | None],
     score: Callable[[Iterable[tuple[TaskConfig | None, Sequence[Any]]]], Iterator[list[Line]]],
 ) -> None:
-    """load: loads a model, see Scorer.load. score: yields the results of batches in their order, see Scorer.score."""
-    needs_chat = any(job.task and job.task.chat for _, job, _ in work)
-    loaded = ""
-    for model, job, answers in work:
-        if model != loaded:
-            load(model, needs_chat)
-            loaded = model
-        began = time.monotonic()
-        size = len(job.rows)
-        totals = answers.totals
-        starts = answers.missing(size, BATCH_ROWS)
-        progress = ProgressLogger(size, rows=totals.rows, tokens=totals.tokens)
+    """Scores the missing rows of each job, and writes its results.
+
+    load: loads a model, like `LoglikelihoodScorer.load`.
+    score: yields the results of batches in their order. A batch has the arguments of `LoglikelihoodScorer.score`.
+    """
+    needs_chat = any(pending.job.task and pending.job.task.chat for pending in pending_jobs)
+    loaded_model = ""
+    for pending in pending_jobs:
+        if pending.model != loaded_model:
+            load(pending.model, needs_chat)
+            loaded_model = pending.model
+        job = pending.job
+        result_log = pending.result_log
+        start_time = time.monotonic()
+        num_rows = len(job.rows)
+        totals = result_log.totals
+        starts = result_log.list_missing_batches(num_rows, BATCH_ROWS)
+        progress = ProgressLogger(num_rows, rows=totals.rows, tokens=totals.tokens)
         results = score([(job.task, job.rows[start : start + BATCH_ROWS]) for start in starts])
         for start, lines in zip(starts, results, strict=True):
-            answers.add_lines(start, lines, size)
-            progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), time.monotonic() - began)
-        if sum(totals.failed.values()) == size:  # before the results replace earlier ones
+            result_log.add_lines(start, lines, num_rows)
+            progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), time.monotonic() - start_time)
+        if sum(totals.failed.values()) == num_rows:  # before the results replace earlier ones
             reason = lines[-1]["error"] if starts else f"{join_names(list(totals.failed))}."
             raise DataError(f"task {job.name}", f"no row could be scored: {reason}")
-        answers.finish([0])
-        logger.info("%s: %s of %s in %.0f s", model, format_count(size, "row"), job.name, time.monotonic() - began)
+        result_log.finish([0])
+        seconds = time.monotonic() - start_time
+        logger.info("%s: %s of %s in %.0f s", pending.model, format_count(num_rows, "row"), job.name, seconds)

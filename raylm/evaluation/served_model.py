@@ -1,11 +1,11 @@
-"""Evaluates a model behind a server with OpenAI's API: checks the settings, and writes the answers."""
+"""Evaluates a model behind a server with OpenAI's API: checks the settings, and requests the completions."""
 
 import json
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.templates.reasoning import build_completion_fields, parse_server_completion
@@ -13,14 +13,16 @@ from raylm.errors import ConfigError
 from raylm.evaluation.api_client import (
     BATCH_ROWS,
     ApiClient,
-    Line,
     RowRefused,
     check_request_options,
     is_server_url,
     strip_url_secrets,
 )
-from raylm.inference.result_log import ResultLog
+from raylm.inference.result_log import Line, ResultLog
 from raylm.utils.formatting import format_count, join_names
+
+if TYPE_CHECKING:
+    from openai.types.chat import ChatCompletionMessageFunctionToolCall
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +36,7 @@ def check_server_settings(config: EvaluateConfig, tasks: Sequence[TaskConfig]) -
     changed = list(config.model_dump(include={*_LOCAL_SETTINGS, "request_options"}, exclude_defaults=True))
     if not any(is_server):
         if "request_options" in changed:
-            raise ConfigError("request_options", "applies only to the address of a server.", "Remove it.")
+            raise ConfigError("request_options", "applies only to the URL of a server.", "Remove it.")
         return
     check_request_options(config.request_options, "request_options")
     if any(source.template not in (None, "auto") for source in [*config.data, *(task.data for task in tasks)]):
@@ -47,8 +49,8 @@ def check_server_settings(config: EvaluateConfig, tasks: Sequence[TaskConfig]) -
 
 
 def add_model_name(model: str, api_key_env: str) -> str:
-    """Adds the name of the model to the address of a server that has only one. Returns other models and addresses
-    unchanged. Raises ConfigError if the server has several models, and ServingError if it does not answer."""
+    """Adds the name of the model to the URL of a server that has only one. Returns other models and URLs
+    unchanged. Raises ConfigError if the server has several models, and ServingError if it does not respond."""
     if not is_server_url(model) or "#" in strip_url_secrets(model):
         return model
     client = ApiClient(model, api_key_env)
@@ -59,42 +61,48 @@ def add_model_name(model: str, api_key_env: str) -> str:
     return f"{model.removesuffix('#')}#{names[0]}"
 
 
-def send_trial_request(config: EvaluateConfig, address: str, task: TaskConfig, rows: Sequence[Line]) -> None:
-    """Asks the first question of a task, and further ones if the server refuses it. rows: see `generate_with_server`.
-    Raises ServingError if the server cannot answer the task."""
-    client = ApiClient(address, config.api_key_env)
+def send_trial_request(config: EvaluateConfig, url: str, task: TaskConfig, rows: Sequence[Line]) -> None:
+    """Sends the first question of a task, and further ones if the server refuses it.
+
+    rows: as for `generate_with_server`.
+    Raises ServingError if the server does not support the task.
+    """
+    client = ApiClient(url, config.api_key_env)
     lines = []
     for row in rows[:BATCH_ROWS]:
-        lines.append(_ask(client, address.partition("#")[2], config, task, row))
+        lines.append(_request_completion(client, url.partition("#")[2], config, task, row))
         if lines[-1].get("error_kind") != "refused":
             return
     client.check_refusals(lines)
 
 
 def generate_with_server(
-    config: EvaluateConfig, address: str, task: TaskConfig, rows: Sequence[Line], output: str, *, overwrite: bool
+    config: EvaluateConfig, url: str, task: TaskConfig, rows: Sequence[Line], output: str, *, overwrite: bool
 ) -> None:
-    """Writes answers in the form of `raylm generate`. rows: `id`, `messages` or a `prompt`, and optionally `tools` and
-    `chat_template_kwargs`. output: a JSON Lines file.
+    """Requests a completion for each row, and writes them in the format of `raylm generate`.
 
-    Raises RunDirError if the output has other answers, unless `overwrite` is set, and ServingError.
+    rows: each has an `id`, `messages` or a `prompt`, and optionally `tools` and `chat_template_kwargs`.
+    output: a JSON Lines file.
+    Raises RunDirError if the output has other completions, unless `overwrite` is set, and ServingError.
     """
-    client = ApiClient(address, config.api_key_env)
-    name = address.partition("#")[2]
+    client = ApiClient(url, config.api_key_env)
+    name = url.partition("#")[2]
     options = {
-        key: value for key, value in _options(config, task).items() if key not in ("extra_headers", "extra_query")
+        key: value
+        for key, value in _build_request_options(config, task).items()
+        if key not in ("extra_headers", "extra_query")
     }
     settings = {"model": name, "url": client.url, "chat_template_kwargs": config.chat_template_kwargs, **options}
-    # Another model may answer at the address now, also after an interruption.
-    identity = {"settings": settings, "input": {"questions": repr(rows)}, "unknown": [name]}
-    with ResultLog(output, identity, overwrite=overwrite or not config.resume) as answers:
-        if not answers.is_finished:
-            logger.info("asking %s at %s", name, client.url)
-            client.ask_all(rows, partial(_ask, client, name, config, task), answers)
-            answers.finish([0])
+    # The server may have another model at this URL now, also after an interruption.
+    fingerprint = {"settings": settings, "input": {"questions": repr(rows)}, "unknown": [name]}
+    with ResultLog(output, fingerprint, overwrite=overwrite or not config.resume) as result_log:
+        if not result_log.is_finished:
+            logger.info("requesting completions from %s at %s", name, client.url)
+            client.request_all(rows, partial(_request_completion, client, name, config, task), result_log)
+            result_log.finish([0])
 
 
-def _options(config: EvaluateConfig, task: TaskConfig) -> dict[str, Any]:
+def _build_request_options(config: EvaluateConfig, task: TaskConfig) -> dict[str, Any]:
     """Returns the parameters that all requests of a task have."""
     options = {"max_tokens": task.max_tokens, "stop": list(task.stop) or None, **config.request_options}
     if "max_completion_tokens" in options:  # which newer models of OpenAI need
@@ -102,18 +110,18 @@ def _options(config: EvaluateConfig, task: TaskConfig) -> dict[str, Any]:
     return options
 
 
-def _ask(client: ApiClient, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
-    """Returns the answer to a row, or why the server refuses it."""
+def _request_completion(client: ApiClient, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
+    """Returns the completion of a row, or why the server refuses it."""
     try:
         if task.chat:
-            return {"id": row["id"], **_ask_in_chat(client, name, config, task, row)}
-        choice = client.complete(name, row["prompt"], _options(config, task))
+            return {"id": row["id"], **_request_chat_completion(client, name, config, task, row)}
+        choice = client.complete(name, row["prompt"], _build_request_options(config, task))
         return {"id": row["id"], "completion": choice.text, "finish_reason": choice.finish_reason}
     except RowRefused as refusal:
         return {"id": row["id"], "completion": None, **refusal.result}
 
 
-def _ask_in_chat(client: ApiClient, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
+def _request_chat_completion(client: ApiClient, name: str, config: EvaluateConfig, task: TaskConfig, row: Line) -> Line:
     from raylm.rollouts.agents.environments import to_openai_format
 
     variables = config.chat_template_kwargs | row.get("chat_template_kwargs", {})
@@ -123,19 +131,19 @@ def _ask_in_chat(client: ApiClient, name: str, config: EvaluateConfig, task: Tas
         "chat_template_kwargs": variables or None,
         # vLLM would remove markers of thinking that are control tokens.
         "skip_special_tokens": False if client.is_vllm else None,
-        **_options(config, task),
+        **_build_request_options(config, task),
     }
     messages = to_openai_format(row.get("messages") or [{"role": "user", "content": row["prompt"]}])
     choice = client.complete(name, messages, options)
     message = choice.message
     reasoning = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)
-    parts = [message.content, message.refusal, *map(_text_of_call, message.tool_calls or ())]
+    parts = [message.content, message.refusal, *map(_format_tool_call, message.tool_calls or ())]
     content = "\n".join(filter(None, parts))
     completion = parse_server_completion(content, reasoning, is_truncated=choice.finish_reason == "length")
     return {**build_completion_fields(content, completion), "finish_reason": choice.finish_reason}
 
 
-def _text_of_call(call: Any) -> str:
+def _format_tool_call(call: "ChatCompletionMessageFunctionToolCall") -> str:
     """Returns a tool call as Qwen and Hermes write it. The server has removed the text of the model."""
     arguments = call.function.arguments
     with suppress(ValueError, TypeError):  # a truncated call stays text

@@ -24,8 +24,12 @@ MIN_ROWS = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Metric:
-    """A ratio of two sums over rows. value, size: keys in the result of a row; without size, the mean of the rows.
-    exp: whether the metric is the exponential of the ratio."""
+    """A ratio of two sums over rows.
+
+    value: key of the numerator in the result of a row.
+    size: key of the denominator. Without it, the metric is the mean of the rows.
+    exp: whether the metric is the exponential of the ratio.
+    """
 
     value: str
     size: str = ""
@@ -71,14 +75,14 @@ class Difference(Estimate):
 
 def estimate_metric(metric: Metric, lines: Sequence[Line]) -> Estimate:
     """Returns a metric of one model."""
-    value, influence = _ratio(metric, lines)
+    value, influence = _compute_ratio(metric, lines)
     count = len(lines)
     if metric.is_accuracy:  # Wilson's interval, which is also right near 0 and 1
         center = value + Z**2 / (2 * count)
         scale = 1 + Z**2 / count
         margin = Z * math.sqrt(value * (1 - value) / count + Z**2 / (4 * count**2))
         return Estimate(value, (center - margin) / scale, (center + margin) / scale)
-    margin = Z * _standard_error(influence)
+    margin = Z * _compute_standard_error(influence)
     return Estimate(value, value - margin, value + margin)
 
 
@@ -88,24 +92,24 @@ def compare_paired(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> 
     Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: normal
     approximation of the paired difference, which needs about 30 rows; below MIN_ROWS, an exact permutation test.
     """
-    (before, old_influence) = _ratio(metric, old)
-    (after, new_influence) = _ratio(metric, new)
+    before, old_influence = _compute_ratio(metric, old)
+    after, new_influence = _compute_ratio(metric, new)
     change = after - before
     if metric.is_accuracy:
         pairs = list(zip(old, new, strict=True))
-        gained = sum(not one["correct"] and other["correct"] for one, other in pairs)
-        lost = sum(one["correct"] and not other["correct"] for one, other in pairs)
-        # with half a row more of each kind
+        gained = sum(not old_line["correct"] and new_line["correct"] for old_line, new_line in pairs)
+        lost = sum(old_line["correct"] and not new_line["correct"] for old_line, new_line in pairs)
+        # Agresti and Min add half a row to each of the four cells of the table.
         count = len(pairs) + 2
-        center = (gained - lost) / (len(pairs) + 2)
+        center = (gained - lost) / count
         margin = Z * math.sqrt(max(0.0, (gained + lost + 1) / count - center**2) / count)
         return Difference(
             change, max(-1.0, center - margin), min(1.0, center + margin), compute_mcnemar_p_value(gained, lost)
         )
-    error = _standard_error(new_influence - old_influence)
+    error = _compute_standard_error(new_influence - old_influence)
     p_value = math.erfc(abs(change) / error / math.sqrt(2)) if error else float(change == 0)
     if len(new) < MIN_ROWS:
-        p_value = _permutation_test(metric, old, new)
+        p_value = _run_permutation_test(metric, old, new)
     return Difference(change, change - Z * error, change + Z * error, p_value)
 
 
@@ -113,7 +117,7 @@ def compute_mcnemar_p_value(gained: int, lost: int) -> float:
     """Returns the two-sided p-value of the exact McNemar test: a binomial test of the rows that only one model answers
     correctly."""
     count = gained + lost
-    tail = sum(math.comb(count, few) for few in range(min(gained, lost) + 1))
+    tail = sum(math.comb(count, successes) for successes in range(min(gained, lost) + 1))
     return min(1.0, 2 * tail / 2**count)
 
 
@@ -121,9 +125,9 @@ def correct_p_values(p_values: Sequence[float]) -> list[float]:
     """Returns p-values that account for the number of comparisons (Holm's method)."""
     corrected = [0.0] * len(p_values)
     largest = 0.0
-    for rank, place in enumerate(sorted(range(len(p_values)), key=lambda place: p_values[place])):
-        largest = max(largest, min(1.0, (len(p_values) - rank) * p_values[place]))
-        corrected[place] = largest
+    for rank, index in enumerate(sorted(range(len(p_values)), key=lambda index: p_values[index])):
+        largest = max(largest, min(1.0, (len(p_values) - rank) * p_values[index]))
+        corrected[index] = largest
     return corrected
 
 
@@ -133,27 +137,27 @@ def compute_chance_accuracy(lines: Sequence[Line]) -> float | None:
     sizes = [len(line.get("choices", ())) for line in lines]
     if min(sizes, default=0) < 2:
         return None
-    random = float(np.mean([1 / size for size in sizes]))
+    random_accuracy = float(np.mean([1 / size for size in sizes]))
     counts = np.bincount([line["expected"] for line in lines])
     if counts.max() == len(lines) or any(line["choices"] != lines[0]["choices"] for line in lines):
-        return random
-    return max(random, float(counts.max() / len(lines)))
+        return random_accuracy
+    return max(random_accuracy, float(counts.max() / len(lines)))
 
 
-def _permutation_test(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> float:
-    """Returns the share of all ways to swap the results of rows between the models that give a difference at least as
-    large as the observed one."""
+def _run_permutation_test(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> float:
+    """Returns the fraction of all ways to swap the results of rows between the models that give a difference at least
+    as large as the observed one."""
     differences = []
     for pairs in itertools.product(
         *([(before, after), (after, before)] for before, after in zip(old, new, strict=True))
     ):
         first, second = zip(*pairs, strict=True)
-        differences.append(abs(_ratio(metric, second)[0] - _ratio(metric, first)[0]))
+        differences.append(abs(_compute_ratio(metric, second)[0] - _compute_ratio(metric, first)[0]))
     observed = differences[0]
     return sum(size >= observed or math.isclose(size, observed) for size in differences) / len(differences)
 
 
-def _ratio(metric: Metric, lines: Sequence[Line]) -> tuple[float, np.ndarray]:
+def _compute_ratio(metric: Metric, lines: Sequence[Line]) -> tuple[float, np.ndarray]:
     """Returns the metric, and how much each row contributes to its error (delta method)."""
     values = np.array([line[metric.value] for line in lines], np.float64)
     sizes = np.array([line[metric.size] if metric.size else 1 for line in lines], np.float64)
@@ -164,5 +168,5 @@ def _ratio(metric: Metric, lines: Sequence[Line]) -> tuple[float, np.ndarray]:
     return float(ratio), influence
 
 
-def _standard_error(influence: np.ndarray) -> float:
+def _compute_standard_error(influence: np.ndarray) -> float:
     return float(influence.std(ddof=1) / math.sqrt(len(influence))) if len(influence) > 1 else 0.0

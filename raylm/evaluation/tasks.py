@@ -30,20 +30,25 @@ logger = logging.getLogger(__name__)
 
 SHIPPED = Path(__file__).with_name("tasks.yaml")
 _WRONG_CODE = ("None", "    None")
-"""Answers that solve nothing. One of them is valid Python in most places of a program."""
+"""Completions that solve nothing. One of them is valid Python in most places of a program."""
 _NUM_TRIED_PROGRAMS = 3
 
 
 Prompt = str | list[dict[str, Any]]
-"""A text, or the messages of a conversation. If the last message is of the assistant, the answer continues it."""
+"""A text, or the messages of a conversation. If the last message is an assistant turn, the model continues it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A question. prompts, completions: what is before and after the border for each choice. choices: the answers as
-    the report shows them; only the correct one if the model writes an answer. expected: position of the correct choice.
-    is_correct: judges a text that the model writes; default: compares it with the choice. row: arguments of reward
-    functions as JSON text. options: `tools` and `chat_template_kwargs` of the row.
+    """A question of a task.
+
+    prompts, completions: for each choice, the prompt and the text after it whose log-likelihood is scored. A question
+        of a generative task has one prompt and no completions.
+    choices: the answers as the report shows them; only the correct one in a generative task.
+    expected: index of the correct choice.
+    is_correct: grades a generated completion. By default, its answer is compared with the choice.
+    row: arguments of reward functions as JSON text.
+    options: `tools` and `chat_template_kwargs` of the row.
     """
 
     id: int
@@ -65,9 +70,11 @@ class Question:
 
 
 def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | None = None) -> dict[str, TaskConfig]:
-    """Returns the declarations of tasks. names: names of raylm's tasks, and YAML files with others, whose data files
-    are relative to the folder of the YAML file. suite: name of a group of tasks. folder: `task_data`.
+    """Returns the declarations of tasks.
 
+    names: names of raylm's tasks, and YAML files with others, whose data files are relative to the YAML file.
+    suite: name of a group of tasks.
+    folder: the setting `task_data`.
     Raises ConfigError, and DataError for a task without a file in the folder. Such tasks of a suite are skipped.
     """
     shipped = load_config(TaskFile, SHIPPED)
@@ -78,44 +85,49 @@ def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | Non
                 if key in tasks:
                     raise ConfigError(f"tasks={name}", f"a second task is named {key}.", "Rename one of them.")
                 folder_of_file = Path(name).parent
-                rewards = tuple(one.model_copy(update={"path": _next_to(name, one.path)}) for one in task.rewards)
+                rewards = tuple(
+                    reward.model_copy(update={"path": _resolve_next_to(name, reward.path)}) for reward in task.rewards
+                )
                 task = task.model_copy(update={"rewards": rewards})
-                tasks[key] = _with_path(task, folder_of_file / Path(task.data.path).expanduser())
+                tasks[key] = _replace_data_path(task, folder_of_file / Path(task.data.path).expanduser())
         elif name.startswith(HARNESS):
             tasks[name] = TaskConfig(data=SourceConfig(path=name))
         elif name in shipped.tasks:
-            tasks[name] = _with_local_file(name, shipped.tasks[name], folder)
+            tasks[name] = _use_local_file(name, shipped.tasks[name], folder)
         else:
             remedy = f"{suggest_name(name, shipped.tasks)} Your own tasks are declared in a YAML file."
             raise ConfigError(f"tasks={name}", "is not a task.", remedy)
     for name in shipped.suites[suite] if suite else ():
         try:
-            tasks.setdefault(name, _with_local_file(name, shipped.tasks[name], folder))
+            tasks.setdefault(name, _use_local_file(name, shipped.tasks[name], folder))
         except DataError as error:
             logger.warning("suite=%s is evaluated without %s. %s", suite, name, error)
     return tasks
 
 
-def _next_to(file: str, path: str) -> str:
+def _resolve_next_to(file: str, path: str) -> str:
     """Returns the path of a reward function or model that is relative to the folder of a file, if it is there."""
-    found = Path(file).parent / Path(path).expanduser()
-    return str(found) if Path(str(found).rpartition(":")[0] or found).exists() or found.exists() else path
+    candidate = Path(file).parent / Path(path).expanduser()
+    without_function = Path(str(candidate).rpartition(":")[0] or candidate)
+    if without_function.exists() or candidate.exists():
+        return str(candidate)
+    return path
 
 
-def _with_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConfig:
+def _use_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConfig:
     """Uses the file `NAME.*` or `NAME/*` in `task_data`, whatever its underscores are."""
     if folder is None or task.data.path.startswith(HARNESS):
         return task
     files = [file for file in sorted(Path(folder).expanduser().rglob("*")) if get_suffix(str(file)) in READERS]
     names = [{part.partition(".")[0].replace("_", "") for part in (file.name, file.parent.name)} for file in files]
-    found = [file for file, parts in zip(files, names, strict=True) if name.replace("_", "") in parts]
-    if len(found) != 1:
-        problem = f"has {len(found) or 'no'} files for the task {name}."
+    matches = [file for file, parts in zip(files, names, strict=True) if name.replace("_", "") in parts]
+    if len(matches) != 1:
+        problem = f"has {len(matches) or 'no'} files for the task {name}."
         raise DataError(f"task_data={folder}", problem, f"Add {name}.jsonl, or a folder {name} with one file.")
-    return _with_path(task, found[0])
+    return _replace_data_path(task, matches[0])
 
 
-def _with_path(task: TaskConfig, path: Path) -> TaskConfig:
+def _replace_data_path(task: TaskConfig, path: Path) -> TaskConfig:
     if (get_scheme(task.data.path) or task.data.path.startswith(HARNESS)) and not path.is_file():
         return task
     return task.model_copy(update={"data": SourceConfig(path=str(path), template=task.data.template)})
@@ -123,34 +135,38 @@ def _with_path(task: TaskConfig, path: Path) -> TaskConfig:
 
 @dataclass(frozen=True, slots=True)
 class SourceRow:
-    """A row of a dataset. number: its position among the rows of all files. file: index of its file. is_answered:
-    whether the report shows an answer of the model."""
+    """A row of a dataset.
+
+    number: its position among the rows of all files.
+    file: index of its file.
+    is_sampled: whether the model generates a completion for it, which the report shows.
+    """
 
     number: int
     file: int
     raw: RawRow
-    is_answered: bool = False
+    is_sampled: bool = False
 
 
 def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
     """Returns the rows of a dataset. limit: maximum number of rows. They are spread evenly over the dataset, because
     many datasets are sorted by subject. Raises DataError for a file that cannot be read."""
     count_unused_records(files)
-    raw = ((place, row) for place, file in enumerate(files) for row in read_rows(file.path, file.options))
-    rows = [SourceRow(number, place, row) for number, (place, row) in enumerate(raw)]
+    raw = ((index, row) for index, file in enumerate(files) for row in read_rows(file.path, file.options))
+    rows = [SourceRow(number, index, row) for number, (index, row) in enumerate(raw)]
     for row in rows:
         if row.raw.index < 0:
             raise DataError(format_path(files[row.file].path), row.raw.problem)
     if not rows:
         raise DataError(join_names([format_path(file.path) for file in files]), "has no rows.")
     count = min(limit or len(rows), len(rows))
-    return [rows[place * len(rows) // count] for place in range(count)]
+    return [rows[index * len(rows) // count] for index in range(count)]
 
 
 def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], limit: int | None) -> list[Question]:
     """Returns the questions of a task. Raises DataError for the first row that does not fit the declaration, and
     ConfigError if the declaration is invalid."""
-    render = _Renderer(name, task)
+    render = _QuestionRenderer(name, task)
     questions = []
     for row in read_source_rows(files, limit):
         try:
@@ -165,7 +181,7 @@ def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], lim
 
 
 def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
-    """Runs the first programs of a task with a wrong answer. Raises DataError if they all succeed, and ConfigError if
+    """Runs the first programs of a task with wrong code. Raises DataError if they all succeed, and ConfigError if
     no program can run on this system."""
     judges = [question.is_correct for question in questions[:_NUM_TRIED_PROGRAMS] if question.is_correct]
     if judges and all(any(map(is_correct, _WRONG_CODE)) for is_correct in judges):
@@ -176,24 +192,24 @@ def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
 def build_dataset_questions(
     config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
 ) -> list[Question]:
-    """Returns the rows of a dataset as questions that the model answers in its own words. Raises DataError.
+    """Returns the rows of a dataset as questions of a generative task. Raises DataError.
 
-    Recorded rows that cannot be asked are skipped with a warning, because clients have written them.
+    Recorded rows that give no prompt are skipped with a warning, because clients have written them.
     """
     questions = []
     skipped: list[DataError] = []
     for row in rows:
         file = files[row.file]
         template = file.template or config.template
-        reader = PromptParser(
+        parser = PromptParser(
             file.format, file.columns, template, config.role_map, config.system, "last", accepts_images=True, file=file
         )
         try:
             if row.raw.text is None:
                 raise RowProblem(row.raw.problem)
-            loaded = reader.load(row.raw.text)
-            found = reader.question(loaded, row.raw.format)
-            if any(message.get("images") for message in found.messages):
+            loaded = parser.load(row.raw.text)
+            dataset_prompt = parser.build_prompt(loaded, row.raw.format)
+            if any(message.get("images") for message in dataset_prompt.messages):
                 remedy = "Remove rewards to measure the loss of a local model, or use raylm generate."
                 raise RowProblem("has images, which an evaluation with rewards does not support.", remedy)
         except Exception as error:
@@ -202,20 +218,25 @@ def build_dataset_questions(
                 raise refusal from None
             skipped.append(refusal)
             continue
-        messages = [dict(message) for message in found.messages] or [{"role": "user", "content": found.text}]
-        prompt: Prompt = messages if found.text is None else found.text
-        options = {"tools": list(found.tools), "chat_template_kwargs": dict(found.chat_template_kwargs)}
+        messages = [dict(message) for message in dataset_prompt.messages] or [
+            {"role": "user", "content": dataset_prompt.text}
+        ]
+        prompt: Prompt = messages if dataset_prompt.text is None else dataset_prompt.text
+        options = {
+            "tools": list(dataset_prompt.tools),
+            "chat_template_kwargs": dict(dataset_prompt.chat_template_kwargs),
+        }
         arguments = serialize_reward_arguments(loaded, messages, options)
-        question = Question(row.number, (prompt,), (), (found.expected,), 0, row=arguments, options=options)
+        question = Question(row.number, (prompt,), (), (dataset_prompt.expected,), 0, row=arguments, options=options)
         questions.append(question)
     if skipped and not questions:
         raise skipped[0]
     if skipped:
-        logger.warning("Skipped %s. The first: %s", format_count(len(skipped), "recorded question"), skipped[0])
+        logger.warning("Skipped %s. The first: %s", format_count(len(skipped), "recorded prompt"), skipped[0])
     return questions
 
 
-class _Renderer:
+class _QuestionRenderer:
     """Converts rows to questions with the templates of a task."""
 
     def __init__(self, name: str, task: TaskConfig) -> None:
@@ -223,13 +244,15 @@ class _Renderer:
         from jinja2.sandbox import ImmutableSandboxedEnvironment
 
         environment = ImmutableSandboxedEnvironment(undefined=StrictUndefined, keep_trailing_newline=True)
-        environment.filters["without_notes"] = _without_notes
+        environment.filters["without_notes"] = _remove_notes
         try:
             self._prompt = environment.from_string(task.prompt)
             self._completion = environment.from_string(task.completion)
             self._program = environment.from_string(task.code) if task.code else None
-            self._choices: Any = task.choices and environment.compile_expression(task.choices, undefined_to_none=False)
-            self._answer: Any = environment.compile_expression(task.answer, undefined_to_none=False)
+            self._choices: Callable[..., Any] | None = None
+            if task.choices:
+                self._choices = environment.compile_expression(task.choices, undefined_to_none=False)
+            self._answer: Callable[..., Any] = environment.compile_expression(task.answer, undefined_to_none=False)
         except TemplateError as error:
             raise ConfigError(f"task {name}", f"has an invalid template: {error}.") from None
 
@@ -242,28 +265,29 @@ class _Renderer:
         return question
 
     def _render(self, index: int, row: dict[str, Any]) -> Question:
-        if not self._choices:
+        if self._choices is None:
             prompt = self._prompt.render(row)
             answer = str(self._answer(**row)).strip()
             arguments = json.dumps({"prompt": prompt, "columns": row}, ensure_ascii=False)
+            is_correct = None
             if self._program:
                 for text in _WRONG_CODE:
                     check_program(self._program.render(row, text=text))
-            is_correct = partial(self._runs, row) if self._program else None
+                is_correct = partial(self._passes_tests, row)
             return Question(index, (prompt,), (), (answer,), 0, is_correct, arguments)
-        given = self._choices(**row)
-        if isinstance(given, str):
-            raise ValueError(f"its choices are not a list: {given!r:.80}")
-        choices = tuple(map(str, given))
+        rendered_choices = self._choices(**row)
+        if isinstance(rendered_choices, str):
+            raise ValueError(f"its choices are not a list: {rendered_choices!r:.80}")
+        choices = tuple(map(str, rendered_choices))
         prompts = tuple(self._prompt.render(row, choice=choice) for choice in choices)
         completions = tuple(self._completion.render(row, choice=choice) for choice in choices)
         return Question(index, prompts, completions, choices, int(self._answer(**row)))
 
-    def _runs(self, row: dict[str, Any], text: str) -> bool:
+    def _passes_tests(self, row: dict[str, Any], text: str) -> bool:
         assert self._program
         return execute_program(self._program.render(row, text=text))
 
 
-def _without_notes(text: str) -> str:
+def _remove_notes(text: str) -> str:
     """Removes notes in brackets, as the authors of HellaSwag do."""
     return re.sub(r"\[.*?\]", "", text.strip().replace(" [title]", ". ")).replace("  ", " ")

@@ -27,7 +27,12 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class UnusedRows:
-    """Rows without a result. kind: of their error. ids: positions in the input, from 0. problem: of the first row."""
+    """Rows without a result.
+
+    kind: the kind of their error.
+    ids: their positions in the input, from 0.
+    problem: the error of the first row.
+    """
 
     kind: str
     ids: list[int]
@@ -44,14 +49,22 @@ def decide_verdict(p_value: float, *, is_better: bool, num_rows: int, num_tests:
     if p_value < SIGNIFICANCE:
         return "better" if is_better else "worse"
     smallest_p_value = compute_mcnemar_p_value(0, num_rows) * num_tests  # if all rows had become worse
-    return "within noise" if num_rows >= MIN_ROWS and smallest_p_value < SIGNIFICANCE else "cannot tell"
+    if num_rows >= MIN_ROWS and smallest_p_value < SIGNIFICANCE:
+        return "within noise"
+    return "cannot tell"
 
 
 def decide_check(failures: Sequence[str], doubts: Sequence[str]) -> Check:
-    """failures: what is significantly worse. doubts: what was not compared."""
+    """Returns the result of `--fail-if worse`.
+
+    failures: a sentence for each result that is significantly worse.
+    doubts: a sentence for each result or row that was not compared.
+    """
     if failures:
         return Check("fails", list(failures))
-    return Check("cannot tell" if doubts else "passes", list(doubts))
+    if doubts:
+        return Check("cannot tell", list(doubts))
+    return Check("passes", [])
 
 
 def group_unused(lines: Iterable[Line]) -> list[UnusedRows]:

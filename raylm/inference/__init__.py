@@ -1,0 +1,1 @@
+"""Offline batch inference on Ray Data: generation with vLLM, and scoring with a reward model."""

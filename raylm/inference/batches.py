@@ -1,4 +1,4 @@
-"""Reads dataset files in batches of rows, as fast as the engines need them, and skips answered rows.
+"""Reads dataset files in batches of rows, as fast as the engines need them, and skips rows that have results.
 
 A batch is one JSON text in an Arrow column, so Ray Data neither splits nor merges batches.
 """
@@ -6,9 +6,10 @@ A batch is one JSON text in an Arrow column, so Ray Data neither splits nor merg
 import itertools
 import json
 import logging
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -16,6 +17,10 @@ from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile
 from raylm.inference.result_log import ResultLog
 from raylm.utils.filesystem import format_path
+
+if TYPE_CHECKING:
+    pass
+    from ray.data import Dataset
 
 logger = logging.getLogger(__name__)
 
@@ -32,65 +37,66 @@ def encode_batches(batches: Iterable[dict[str, Any]]) -> pa.Table:
 
 
 def decode_batches(table: pa.Table) -> list[dict[str, Any]]:
-    """Returns the batches in a table of `encode_batches`."""
+    """Returns the batches in a table from `encode_batches`."""
     return [json.loads(text) for text in table["batch"].to_pylist()]
 
 
 def split_into_batches(
     rows: Iterable[RawRow], file: int, done: Sequence[tuple[int, int]], batch_size: int, max_rows: int | None = None
 ) -> Iterator[dict[str, Any]]:
-    """Yields batches of consecutive unanswered rows, then one without rows that contains the file's `num_rows`.
+    """Yields batches of consecutive unfinished rows, then one without rows that contains the file's `num_rows`.
 
     A batch has `file`, `start` (the position of its first row), `rows` (the fields of each RawRow) and `num_rows` (-1
-    except in the last one). done: answered rows as sorted ranges [start, stop). max_rows: maximum number of rows to
-    read.
+    except in the last one). If a file cannot be read to its end, the last batch is missing, and the next attempt reads
+    the file again.
 
-    If a file cannot be read to its end, the last batch is missing, and the next start reads the file again.
+    done: rows that have results, as sorted ranges [start, stop).
+    max_rows: maximum number of rows to read.
     """
     ranges = iter([*done, (float("inf"), float("inf"))])
-    first, stop = next(ranges)
+    done_start, done_stop = next(ranges)
     waiting: list[RawRow] = []
-    place = 0
-    size = 0
+    position = 0
+    num_bytes = 0
     is_complete = True
     for row in itertools.islice(rows, max_rows):
         if row.unread:
             is_complete = False
             break
-        if place >= stop:
-            first, stop = next(ranges)
-        if place < first:
+        if position >= done_stop:
+            done_start, done_stop = next(ranges)
+        if position < done_start:
             waiting.append(row)
-            size += len(row.text or "")
-        place += 1
-        if waiting and (len(waiting) == batch_size or size > _BATCH_BYTES or place == first):
-            yield _batch(file, place, waiting)
+            num_bytes += len(row.text or "")
+        position += 1
+        if waiting and (len(waiting) == batch_size or num_bytes > _BATCH_BYTES or position == done_start):
+            yield _make_batch(file, position, waiting)
             waiting = []
-            size = 0
+            num_bytes = 0
     if waiting:
-        yield _batch(file, place, waiting)
+        yield _make_batch(file, position, waiting)
     if is_complete:
-        yield {**_batch(file, place, []), "num_rows": place}
+        yield {**_make_batch(file, position, []), "num_rows": position}
 
 
-def _batch(file: int, stop: int, rows: Sequence[RawRow]) -> dict[str, Any]:
+def _make_batch(file: int, stop: int, rows: Sequence[RawRow]) -> dict[str, Any]:
     return {"file": file, "start": stop - len(rows), "rows": [astuple(row) for row in rows], "num_rows": -1}
 
 
 def read_unfinished_batches(
-    files: Sequence[SourceFile], answers: ResultLog, *, batch_size: int, max_rows: int | None
-) -> Any:
-    """Returns a Ray dataset of batches (`split_into_batches`) of the unanswered rows. max_rows: limit for all files
+    files: Sequence[SourceFile], result_log: ResultLog, *, batch_size: int, max_rows: int | None
+) -> "Dataset":
+    """Returns a Ray dataset of batches (`split_into_batches`) of the unfinished rows. max_rows: limit for all files
     together."""
     import ray.data
 
-    open_files = answers.unfinished(range(len(files)))
-    groups = [list(range(len(files)))] if max_rows is not None else _groups(open_files)
+    unfinished_files = result_log.list_unfinished_files(range(len(files)))
+    groups = [list(range(len(files)))] if max_rows is not None else _group_files(unfinished_files)
     return ray.data.from_items([{"numbers": group} for group in groups], override_num_blocks=len(groups)).map_batches(
         read_file_batches,
         fn_kwargs={
             "files": list(files),
-            "done": {number: answers.done(number) for group in groups for number in group},
+            "done": {number: result_log.list_finished_ranges(number) for group in groups for number in group},
             "batch_size": batch_size,
             "max_rows": max_rows,
         },
@@ -101,9 +107,9 @@ def read_unfinished_batches(
     )
 
 
-def _groups(numbers: Sequence[int]) -> list[list[int]]:
+def _group_files(numbers: Sequence[int]) -> list[list[int]]:
     """Groups consecutive files, so that thousands of files do not become thousands of tasks."""
-    size = -(-len(numbers) // _MAX_READ_TASKS)
+    size = math.ceil(len(numbers) / _MAX_READ_TASKS)
     return [list(numbers[start : start + size]) for start in range(0, len(numbers), size)]
 
 
@@ -116,21 +122,24 @@ def read_file_batches(
 ) -> Iterator[pa.Table]:
     """Yields batches of several files, one file after the other.
 
-    numbers: a column of lists of file numbers. max_rows: limit for all files together.
+    numbers: a column of lists of file numbers.
+    max_rows: limit for all files together.
     """
-    left = max_rows
+    remaining_rows = max_rows
     for number in (number for group in numbers["numbers"].to_pylist() for number in group):
         num_rows = -1
-        for batch in split_into_batches(_read(files[number]), number, done.get(number, ()), batch_size, left):
+        for batch in split_into_batches(
+            _read_file(files[number]), number, done.get(number, ()), batch_size, remaining_rows
+        ):
             num_rows = batch["num_rows"]
             yield encode_batches([batch])
-        if left is not None:
+        if remaining_rows is not None:
             if num_rows < 0:
                 return  # how many rows of the next files are needed depends on this one
-            left -= num_rows
+            remaining_rows -= num_rows
 
 
-def _read(file: SourceFile) -> Iterator[RawRow]:
+def _read_file(file: SourceFile) -> Iterator[RawRow]:
     for row in read_rows(file.path, file.options):
         if row.unread:
             logger.warning("%s: %s The next start reads its other rows.", format_path(file.path), row.problem)

@@ -1,6 +1,6 @@
-"""The identity of a run: settings, model and input, which determine its answers.
+"""The fingerprint of an inference run: the settings, model and input that determine its results.
 
-A run resumes only with the same identity, so answers of different runs are never mixed.
+A run resumes only with the same fingerprint, so results of different runs are never mixed.
 """
 
 import hashlib
@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.config.base import BaseConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_templates
@@ -16,8 +18,8 @@ from raylm.utils.filesystem import format_path
 from raylm.utils.urls import hide_secrets
 
 RULES_VERSION = 4
-"""Part of the identity of all stored answers and scores. Increase it if the same settings give other results, for
-example with other prompts or another way to score."""
+"""Part of the fingerprint of all stored completions and scores. Increase it if the same settings give other results,
+for example with other prompts or another way to score."""
 
 _MAY_CHANGE = {
     "prompts",  # they and the data are in `input`
@@ -45,10 +47,10 @@ _ENGINE_MAY_CHANGE = {
 def fingerprint_inference(
     config: BaseConfig, models: Sequence[str], files: Sequence[SourceFile], prompts: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Returns the identity of a run as JSON: its `settings`, its `input` with the settings of each file, the
+    """Returns the fingerprint of a run as JSON: its `settings`, its `input` with the settings of each file, the
     `versions` of the files, and the names of the models and files whose version is `unknown`.
 
-    models: the model and its adapter, or the address of a server. Raises DataError if a file cannot be read.
+    models: the model and its adapter, or the URL of a server. Raises DataError if a file cannot be read.
     """
     settings = {key: value for key, value in config.model_dump(mode="json").items() if key not in _MAY_CHANGE}
     if "engine" in settings:
@@ -82,32 +84,37 @@ def fingerprint_inference(
     }
 
 
-def describe_fingerprint_changes(previous: dict[str, Any], run: dict[str, Any]) -> list[str]:
-    """Returns the differences between two identities, as short clauses. A version that only one of them knows is no
-    difference: the hub may not have answered."""
-    if previous.get("rules") != run.get("rules"):
-        return ["they come from another version of raylm, which had other rules for answers and scores"]
+def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, Any]) -> list[str]:
+    """Returns the differences between two fingerprints, as short clauses. A version that only one of them knows is no
+    difference: the hub may not have responded."""
+    if previous.get("rules") != current.get("rules"):
+        return ["they come from another version of raylm, which had other rules for completions and scores"]
     before = previous["settings"]
-    now = run["settings"]
+    now = current["settings"]
     changed = [
-        f"{key} was {_short(before.get(key))} and is {_short(now.get(key))}"
+        f"{key} was {_abbreviate(before.get(key))} and is {_abbreviate(now.get(key))}"
         for key in sorted({*before, *now})
         if before.get(key) != now.get(key)
     ]
     before = previous["input"]
-    now = run["input"]
-    versions = run.get("versions", {})
+    now = current["input"]
+    versions = current.get("versions", {})
     edited = {name for name, version in previous.get("versions", {}).items() if versions.get(name, version) != version}
     for name in {**before, **now}:
         if before.get(name) != now.get(name) or name in edited:
-            how = "has changed" if name in before and name in now else "is new" if name in now else "is missing"
+            if name not in before:
+                how = "is new"
+            elif name not in now:
+                how = "is missing"
+            else:
+                how = "has changed"
             changed.append(f"{name} {how} in the input")
     if not changed and list(before) != list(now):
         changed.append("the order of the input has changed")
     return changed
 
 
-def _short(value: Any) -> str:
+def _abbreviate(value: JsonValue) -> str:
     text = json.dumps(value, ensure_ascii=False)
     return text if len(text) <= 60 else f"{text[:57]}…"
 

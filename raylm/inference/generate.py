@@ -1,7 +1,7 @@
-"""Offline generation: Ray Data reads the files, its actors answer with vLLM, and this process writes the answers.
+"""Offline batch inference: Ray Data reads the files, its actors generate with vLLM, and the driver writes the output.
 
-Memory does not grow with the number of rows, because files are read only as fast as rows are answered. Answers are
-matched to rows by file and row number, never by their order.
+Memory does not grow with the number of rows, because files are read only as fast as the engines generate. Completions
+are matched to rows by file and row number, never by their order.
 """
 
 import json
@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm import errors
 from raylm.config.engine import check_engine_keys, count_engine_gpus
@@ -36,7 +36,7 @@ from raylm.inference.batches import (
     split_into_batches,
 )
 from raylm.inference.fingerprint import fingerprint_inference
-from raylm.inference.generate_stage import PROMPTS, GenerateStage, get_file_template
+from raylm.inference.generate_stage import PROMPTS, GenerateStage, collect_templates
 from raylm.inference.output import check_output
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
@@ -48,23 +48,29 @@ from raylm.utils.cluster import connect_to_ray
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count
 
+if TYPE_CHECKING:
+    from ray.data import ActorPoolStrategy, Dataset
+
 logger = logging.getLogger(__name__)
 
 _MAX_ENGINE_RESTARTS = 3
 _MAX_CALLS = 256
 _WAITING_BYTES = 512 * 2**20
-"""Maximum size of the batches between reading and answering. Reading waits if there are more."""
-_REQUESTS_AT_WORK = {"cpu": 256, "gpu": 1024}
+"""Maximum size of the batches between reading and generating. Reading waits if there are more."""
+_DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 """vLLM's default `max_num_seqs` on a large device. More requests would only wait in the engine."""
 
 
 @dataclass(frozen=True, slots=True)
 class GenerateResult:
-    """Path of the answers (docs/generate.md), and counts.
+    """Result of `raylm generate`.
 
-    prompts: number of rows, including those of earlier starts. completion_tokens: tokens of the answers. failed: kind
-    of error -> number of rows; the output has the reason of each. resumed: rows of earlier starts. tokens_per_second:
-    speed of this start, from the first request; None if there were no answers.
+    output: path of the completions (docs/generate.md).
+    prompts: number of rows, including those of earlier attempts.
+    completion_tokens, prompt_tokens: sums over all rows.
+    failed: kind of error -> number of rows; the output has the reason of each.
+    resumed: number of rows that earlier attempts have finished.
+    tokens_per_second: throughput of this attempt, from the first request; None if it has generated nothing.
     """
 
     output: str
@@ -77,7 +83,8 @@ class GenerateResult:
 
 
 def run_generation(config: GenerateConfig) -> GenerateResult:
-    """Answers every row of the configuration. Raises RaylmError, if possible before an engine loads."""
+    """Generates completions for all rows of the configuration. Raises RaylmError, if possible before an engine
+    loads."""
     check_output(config.output)
     check_engine_keys(config.engine, RESERVED)
     files = list_files(config.data, "the setting data")
@@ -93,21 +100,23 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
         check_adapter_folder(str(config.adapter), folder)
         warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
     check_lengths(folder, config.max_model_len, config.engine, max_tokens=config.max_tokens)
-    numbers = [*([PROMPTS] if config.prompts else []), *range(len(files))]
-    with ResultLog(
-        config.output,
-        fingerprint_inference(config, [folder, *([config.adapter] if config.adapter else [])], files, config.prompts),
-        overwrite=config.overwrite,
-    ) as answers:
-        totals = answers.totals
+    file_numbers = list(range(len(files)))
+    if config.prompts:
+        file_numbers.insert(0, PROMPTS)
+    models = [folder]
+    if config.adapter:
+        models.append(config.adapter)
+    fingerprint = fingerprint_inference(config, models, files, config.prompts)
+    with ResultLog(config.output, fingerprint, overwrite=config.overwrite) as result_log:
+        totals = result_log.totals
         rate = None
         resumed = totals.rows
-        if not answers.is_finished:
-            if answers.unfinished(numbers):
+        if not result_log.is_finished:
+            if result_log.list_unfinished_files(file_numbers):
                 if resumed:
                     logger.info("%s: continuing after %d rows", config.output, resumed)
-                rate = _generate(config, folder, files, answers)
-            answers.finish(numbers)
+                rate = _generate(config, folder, files, result_log)
+            result_log.finish(file_numbers)
     return GenerateResult(config.output, totals.rows, totals.tokens, totals.prompt_tokens, totals.failed, resumed, rate)
 
 
@@ -123,7 +132,7 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
 def _check_templates(config: GenerateConfig, folder: str, files: Sequence[SourceFile]) -> None:
     """Raises DataError for an unknown template, and ModelError if the model's own is needed but missing."""
     tokenizer = load_tokenizer(folder)
-    for name in sorted({get_file_template(config, file) for file in [*([None] if config.prompts else []), *files]}):
+    for name in sorted(collect_templates(config, files)):
         if name == AUTO and not tokenizer.chat_template:
             raise ModelError(
                 config.model,
@@ -134,30 +143,32 @@ def _check_templates(config: GenerateConfig, folder: str, files: Sequence[Source
             read_template(name)
 
 
-def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], answers: ResultLog) -> float | None:
-    """Answers the missing rows and returns the tokens per second.
+def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], result_log: ResultLog) -> float | None:
+    """Generates completions for the missing rows, and returns the tokens per second.
 
     Raises errors that stop the engines, and DataError for a failed row if on_error=stop.
     """
-    totals = answers.totals
+    totals = result_log.totals
     has_warned = False
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.tokens)
     threading.Thread(target=_count_rows, args=(config, files, progress), daemon=True).start()
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
-    with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
-        for batch in _explain_dead_engines(_generate_batches(ray, config, folder, files, answers), ray, config.model):
+    with connect_to_ray(config.cluster_address, num_cpus=cpus):
+        for batch in _explain_dead_engines(_generate_batches(config, folder, files, result_log), config.model):
             if "stopped" in batch:
                 name, *parts = batch["stopped"]
                 raise getattr(errors, name)(*parts)
             if batch["fault"] and config.on_error == "stop":
-                place, problem = batch["fault"]
+                location, problem = batch["fault"]
                 raise DataError(
-                    place, problem, "Fix the row or set on_error=keep, and run the same command again to resume."
+                    location, problem, "Fix the row or set on_error=keep, and run the same command again to resume."
                 )
-            answers.add(batch)
+            result_log.add(batch)
             if batch["cut_at"] and not has_warned:
                 has_warned = True
-                problem = "Some answers end before max_tokens=%d: prompt and answer together can have only %d tokens."
+                problem = (
+                    "Some completions end before max_tokens=%d: prompt and completion together can have only %d tokens."
+                )
                 logger.warning(problem, config.max_tokens, batch["cut_at"])
             if batch["rows"]:
                 progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), batch["seconds"])
@@ -165,9 +176,11 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
 
 
 def _generate_batches(
-    ray: Any, config: GenerateConfig, folder: str, files: Sequence[SourceFile], answers: ResultLog
+    config: GenerateConfig, folder: str, files: Sequence[SourceFile], result_log: ResultLog
 ) -> Iterator[dict[str, Any]]:
-    """Yields the batches of `Answerer.answer`, in the order in which they are ready."""
+    """Yields the batches of `BatchGenerator.generate`, in the order in which they are ready."""
+    import ray
+
     gpus = count_engine_gpus(config.engine)
     use_gpu = has_gpus(ray.cluster_resources().get("GPU", 0), config)
     warn_if_change_is_lost(folder, config.dtype, use_gpu=use_gpu)
@@ -178,12 +191,12 @@ def _generate_batches(
         # Ray 2.60 warns that `max_restarts` will move, but has no other place for it yet. Without a limit, a row that
         # kills its engine would do so forever.
         warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
-        dataset = _unanswered(ray, config, files, answers).map_batches(
+        dataset = _build_input_dataset(config, files, result_log).map_batches(
             GenerateStage,
             fn_constructor_kwargs={"config": config, "folder": folder, "files": list(files), "use_gpu": use_gpu},
             batch_size=1,
             batch_format="pyarrow",
-            compute=_engine_pool(ray, config, use_gpu=use_gpu),
+            compute=_make_actor_pool(config, use_gpu=use_gpu),
             num_cpus=config.num_cpus - READ_CPUS,
             num_gpus=gpus if use_gpu else 0,
             max_restarts=_MAX_ENGINE_RESTARTS,
@@ -209,19 +222,21 @@ def has_gpus(available: float, config: GenerateConfig) -> bool:
 
     Raises ConfigError if it has too few GPUs.
     """
-    each = count_engine_gpus(config.engine)
-    needed = config.num_replicas * each
+    gpus_per_engine = count_engine_gpus(config.engine)
+    needed = config.num_replicas * gpus_per_engine
     if 0 < available < needed:
         raise ConfigError(
             "num_replicas",
-            f"{format_count(config.num_replicas, 'engine')} with {format_count(each, 'GPU')} each need {needed}, "
-            f"but the cluster has {available:g}.",
+            f"{format_count(config.num_replicas, 'engine')} with {format_count(gpus_per_engine, 'GPU')} each need "
+            f"{needed}, but the cluster has {available:g}.",
             "Lower num_replicas or engine.tensor_parallel_size.",
         )
     return available >= needed
 
 
-def _explain_dead_engines(batches: Iterator[dict[str, Any]], ray: Any, model: str) -> Iterator[dict[str, Any]]:
+def _explain_dead_engines(batches: Iterator[dict[str, Any]], model: str) -> Iterator[dict[str, Any]]:
+    import ray
+
     try:
         yield from batches
     except ray.exceptions.ActorDiedError as error:
@@ -234,10 +249,12 @@ def _explain_dead_engines(batches: Iterator[dict[str, Any]], ray: Any, model: st
         ) from None
 
 
-def _engine_pool(ray: Any, config: GenerateConfig, *, use_gpu: bool) -> Any:
+def _make_actor_pool(config: GenerateConfig, *, use_gpu: bool) -> "ActorPoolStrategy":
     """Returns the pool of actors. Each works on enough batches to keep its engine busy between two of them."""
-    at_work = int(config.engine.get("max_num_seqs") or _REQUESTS_AT_WORK["gpu" if use_gpu else "cpu"])
-    calls = min(_MAX_CALLS, 1 + math.ceil(1.5 * at_work / config.batch_size))
+    import ray.data
+
+    max_num_seqs = int(config.engine.get("max_num_seqs") or _DEFAULT_MAX_NUM_SEQS["gpu" if use_gpu else "cpu"])
+    calls = min(_MAX_CALLS, 1 + math.ceil(1.5 * max_num_seqs / config.batch_size))
     return ray.data.ActorPoolStrategy(
         size=config.num_replicas,
         max_tasks_in_flight_per_actor=calls,
@@ -246,31 +263,37 @@ def _engine_pool(ray: Any, config: GenerateConfig, *, use_gpu: bool) -> Any:
     )
 
 
-def _unanswered(ray: Any, config: GenerateConfig, files: Sequence[SourceFile], answers: ResultLog) -> Any:
-    """Returns a dataset of the unanswered rows, with one batch in each of its rows."""
+def _build_input_dataset(config: GenerateConfig, files: Sequence[SourceFile], result_log: ResultLog) -> "Dataset":
+    """Returns a dataset of the unfinished rows, with one batch in each of its rows."""
+    import ray.data
+
     parts = []
     if config.prompts:
-        raw = (RawRow(place, 0, json.dumps({"text": text})) for place, text in enumerate(config.prompts))
-        batches = split_into_batches(raw, PROMPTS, answers.done(PROMPTS), config.batch_size, config.max_rows)
+        raw = (RawRow(index, 0, json.dumps({"text": text})) for index, text in enumerate(config.prompts))
+        batches = split_into_batches(
+            raw, PROMPTS, result_log.list_finished_ranges(PROMPTS), config.batch_size, config.max_rows
+        )
         parts.append(ray.data.from_arrow([encode_batches([batch]) for batch in batches]))
     limit = None if config.max_rows is None else max(0, config.max_rows - len(config.prompts))
-    if answers.unfinished(range(len(files))):
-        parts.append(read_unfinished_batches(files, answers, batch_size=config.batch_size, max_rows=limit))
-    return parts[0].union(*parts[1:]) if len(parts) > 1 else parts[0]
+    if result_log.list_unfinished_files(range(len(files))):
+        parts.append(read_unfinished_batches(files, result_log, batch_size=config.batch_size, max_rows=limit))
+    if len(parts) == 1:
+        return parts[0]
+    return parts[0].union(*parts[1:])
 
 
 def _count_rows(config: GenerateConfig, files: Sequence[SourceFile], progress: ProgressLogger) -> None:
     """Sets the progress's number of rows, if it can be determined quickly."""
     counts = [len(config.prompts)]
     for file in files:
-        count = _cheap_count(file)
+        count = _count_rows_quickly(file)
         if count is None:
             return
         counts.append(count)
     progress.num_rows = min(sum(counts), config.max_rows or sum(counts))
 
 
-def _cheap_count(file: SourceFile) -> int | None:
+def _count_rows_quickly(file: SourceFile) -> int | None:
     """Returns the number of rows of a local Parquet file, or of lines of a local text file that is not compressed."""
     if get_scheme(file.path):
         return None

@@ -1,6 +1,7 @@
-"""Writes answers as JSON Lines, plain or gzipped. The file is complete or absent."""
+"""Writes the output as JSON Lines, plain or gzipped. The file is complete or absent."""
 
 import gzip
+import io
 import json
 import os
 import tempfile
@@ -13,11 +14,11 @@ from raylm.utils.filesystem import format_path, get_scheme
 
 
 def check_output(output: str) -> None:
-    """Raises DataError if answers cannot be written to this path."""
+    """Raises DataError if the output cannot be written to this path."""
     if get_scheme(output):
         raise DataError(
             format_path(output),
-            "is a remote address, but answers are written to local paths.",
+            "is a remote URI, but the output must be a local path.",
             "Write to a local file, and copy it.",
         )
     path = Path(output).expanduser().absolute()
@@ -36,8 +37,10 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
     partial = path.with_name(f".{path.name}.partial")  # the caller holds a lock, so no other process writes it
     try:
         with partial.open("wb") as raw:
-            # The header contains neither time nor name, so equal answers give equal files.
-            file: Any = gzip.GzipFile("", "wb", fileobj=raw, mtime=0) if path.suffix == ".gz" else raw
+            file: io.BufferedIOBase = raw
+            if path.suffix == ".gz":
+                # The header contains neither time nor name, so equal rows give equal files.
+                file = gzip.GzipFile("", "wb", fileobj=raw, mtime=0)
             for row in rows:
                 # JSON can contain half of a surrogate pair, UTF-8 cannot.
                 file.write(f"{json.dumps(row, ensure_ascii=False)}\n".encode(errors="replace"))

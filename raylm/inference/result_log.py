@@ -1,8 +1,8 @@
-"""Stores the answers of a run until all rows are answered, so that a killed run can resume.
+"""Stores the results of a run until all rows are finished, so that a killed run can resume.
 
 They are in a folder `.NAME.raylm` next to the output. It contains `run.json` (settings, model, input) and
-`batches.jsonl`, to which each batch of answers is appended as one line. When all rows are answered, they are written to
-the output in the order of the input. During this, the answers need twice their disk space.
+`batches.jsonl`, to which each batch of results is appended as one line. When all rows are finished, they are written to
+the output in the order of the input. During this, the results need twice their disk space.
 """
 
 import json
@@ -24,6 +24,9 @@ from raylm.utils.locks import lock_file
 
 logger = logging.getLogger(__name__)
 
+Line = dict[str, Any]
+"""The JSON object in one line of an input or output file."""
+
 
 @dataclass(slots=True)
 class Totals:
@@ -37,27 +40,31 @@ class Totals:
 
 
 class ResultLog:
-    """The answers of one output. Locks the output until the context ends.
+    """The results for one output file. Locks the output until the context ends.
 
     Raises RunDirError if the output belongs to another run, process or program, and DataError if it cannot be written.
     """
 
-    def __init__(self, output: str, run: dict[str, Any], *, overwrite: bool = False) -> None:
-        """run: as returned by `describe`. overwrite: whether to replace an existing output. A finished
-        output is also replaced if the version of a model or file is unknown."""
+    def __init__(self, output: str, fingerprint: dict[str, Any], *, overwrite: bool = False) -> None:
+        """Opens the log, and reads the results of earlier attempts.
+
+        run: the fingerprint of the run, as `fingerprint_inference` returns it.
+        overwrite: whether to replace an existing output. A finished output is also replaced if the version of a model
+            or file is unknown.
+        """
         check_output(output)
         self._path = Path(output).expanduser().absolute()
-        self.work = self._path.with_name(f".{self._path.name}.raylm")
-        self._run = {**run, "rules": RULES_VERSION}
+        self.work_dir = self._path.with_name(f".{self._path.name}.raylm")
+        self._fingerprint = {**fingerprint, "rules": RULES_VERSION}
         self.totals = Totals()
         self.is_finished = False
         self._log: IO[bytes] | None = None
-        self._places: dict[int, dict[int, tuple[int, int]]] = defaultdict(dict)  # file -> first row -> end, offset
+        self._batch_index: dict[int, dict[int, tuple[int, int]]] = defaultdict(dict)  # file -> first row -> end, offset
         self._num_rows: dict[int, int] = {}  # of files that were read to their end
-        if self._path.exists() and not self.work.is_dir() and not overwrite:
+        if self._path.exists() and not self.work_dir.is_dir() and not overwrite:
             problem = "exists, and raylm did not write it."
             raise RunDirError(str(self._path), problem, "Set overwrite=true to replace it, or choose another output.")
-        self._lock = lock_file(self.work / "lock")
+        self._lock = lock_file(self.work_dir / "lock")
         try:
             self._open(overwrite)
         except BaseException:
@@ -67,7 +74,7 @@ class ResultLog:
     def __enter__(self) -> "ResultLog":
         return self
 
-    def __exit__(self, *_: Any) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -77,26 +84,28 @@ class ResultLog:
                 self._log.close()
         self._lock.close()
 
-    def done(self, file: int) -> list[tuple[int, int]]:
-        """Returns the answered rows of an input file as sorted ranges [start, stop)."""
+    def list_finished_ranges(self, file: int) -> list[tuple[int, int]]:
+        """Returns the finished rows of an input file as sorted ranges [start, stop)."""
         ranges: list[tuple[int, int]] = []
-        for start, (stop, _) in sorted(self._places[file].items()):
+        for start, (stop, _) in sorted(self._batch_index[file].items()):
             if ranges and ranges[-1][1] == start:
                 start = ranges.pop()[0]
             ranges.append((start, stop))
         return ranges
 
-    def unfinished(self, files: Iterable[int]) -> list[int]:
-        """Returns the input files that have unanswered rows, or may have some."""
-        answered = {file: sum(stop - start for start, (stop, _) in self._places[file].items()) for file in files}
-        return [file for file, rows in answered.items() if rows != self._num_rows.get(file)]
+    def list_unfinished_files(self, files: Iterable[int]) -> list[int]:
+        """Returns the input files that have unfinished rows, or may have some."""
+        finished_rows = {
+            file: sum(stop - start for start, (stop, _) in self._batch_index[file].items()) for file in files
+        }
+        return [file for file, rows in finished_rows.items() if rows != self._num_rows.get(file)]
 
     def add(self, batch: dict[str, Any]) -> None:
-        """Stores a batch that `Answerer.answer` has returned. From then on, a killed run does not lose it.
+        """Stores a batch that `BatchGenerator.generate` has returned. From then on, a killed run does not lose it.
 
         Skips a batch that Ray repeats. Raises DataError if the disk is full.
         """
-        if batch["start"] in self._places[batch["file"]]:
+        if batch["start"] in self._batch_index[batch["file"]]:
             return
         assert self._log is not None
         offset = self._log.seek(0, os.SEEK_END)
@@ -105,15 +114,15 @@ class ResultLog:
             self._log.flush()
         except OSError as error:
             raise DataError(
-                str(self.work),
+                str(self.work_dir),
                 f"cannot be written: {error.strerror}.",
                 "Free disk space, and run the same command again to resume.",
             ) from None
-        self._count(batch, offset)
+        self._index_batch(batch, offset)
 
-    def missing(self, num_rows: int, batch_rows: int) -> list[int]:
+    def list_missing_batches(self, num_rows: int, batch_rows: int) -> list[int]:
         """Returns the first row of each batch that has no results yet, for an output with a single input."""
-        done = [range(*part) for part in self.done(0)]
+        done = [range(*part) for part in self.list_finished_ranges(0)]
         return [start for start in range(0, num_rows, batch_rows) if not any(start in part for part in done)]
 
     def add_lines(self, start: int, lines: Sequence[dict[str, Any]], num_rows: int) -> None:
@@ -127,37 +136,37 @@ class ResultLog:
 
     def finish(self, files: Iterable[int]) -> None:
         """Writes the output. Raises RunDirError if rows are missing."""
-        if missing := self.unfinished(files):
+        if missing := self.list_unfinished_files(files):
             raise RunDirError(
-                str(self.work),
+                str(self.work_dir),
                 f"rows of {format_count(len(missing), 'file')} are missing.",
                 "Run the same command again.",
             )
-        write_output(self._path, self._rows())
-        self._save({**asdict(self.totals), "num_bytes": self._num_bytes()})
-        (self.work / "batches.jsonl").unlink()
+        write_output(self._path, self._iterate_rows())
+        self._write_state({**asdict(self.totals), "num_bytes": self._get_output_size()})
+        (self.work_dir / "batches.jsonl").unlink()
 
     def _open(self, overwrite: bool) -> None:
-        """Sets `is_finished`, or opens the log and reads the answers of earlier starts."""
-        state = self._state(overwrite)
-        log = self.work / "batches.jsonl"
-        num_bytes = self._num_bytes()
+        """Sets `is_finished`, or opens the log and reads the results of earlier attempts."""
+        state = self._read_state(overwrite)
+        log = self.work_dir / "batches.jsonl"
+        num_bytes = self._get_output_size()
         result = state.get("result")
         if result and num_bytes not in (0, result.pop("num_bytes")) and not overwrite:
             raise RunDirError(
                 str(self._path), "was changed after it was written.", "Set overwrite=true, or choose another output."
             )
-        has_answers = state and (num_bytes or (log.is_file() and log.stat().st_size))
-        # Answers to few prompts are always replaced.
-        if overwrite or not has_answers or list(state["run"]["input"]) == ["prompts"]:
+        has_results = state and (num_bytes or (log.is_file() and log.stat().st_size))
+        # Completions of prompts from the command line are always replaced.
+        if overwrite or not has_results or list(state["run"]["input"]) == ["prompts"]:
             log.unlink(missing_ok=True)
-        elif changed := describe_fingerprint_changes(state["run"], self._run):
+        elif changed := describe_fingerprint_changes(state["run"], self._fingerprint):
             raise RunDirError(
                 str(self._path),
-                f"has answers of a different run: {'; '.join(changed[:5])}.",
+                f"has results of a different run: {'; '.join(changed[:5])}.",
                 "Set overwrite=true to replace them, or choose another output.",
             )
-        elif result and (unknown := self._run.get("unknown") or state["run"].get("unknown")):
+        elif result and (unknown := self._fingerprint.get("unknown") or state["run"].get("unknown")):
             logger.info("%s is computed again, because %s may have changed", self._path, unknown[0])
             log.unlink(missing_ok=True)
         elif result:
@@ -165,13 +174,13 @@ class ResultLog:
             self.is_finished = True
             return
         else:
-            self._run = state["run"]  # it may know other versions, and describes the answers that are stored
-        self._save(None)
+            self._fingerprint = state["run"]  # it may know other versions, and describes the results that are stored
+        self._write_state(None)
         self._log = log.open("ab+")
-        self._log.truncate(self._read())
+        self._log.truncate(self._read_batches())
 
-    def _state(self, overwrite: bool) -> dict[str, Any]:
-        path = self.work / "run.json"
+    def _read_state(self, overwrite: bool) -> dict[str, Any]:
+        path = self.work_dir / "run.json"
         try:
             return dict(json.loads(path.read_text())) if path.is_file() else {}
         except ValueError:
@@ -179,11 +188,11 @@ class ResultLog:
                 return {}
             raise RunDirError(str(path), "is damaged.", "Start again with overwrite=true.") from None
 
-    def _save(self, result: dict[str, Any] | None) -> None:
-        write_atomically(self.work / "run.json", json.dumps({"run": self._run, "result": result}, indent=1))
+    def _write_state(self, result: dict[str, Any] | None) -> None:
+        write_atomically(self.work_dir / "run.json", json.dumps({"run": self._fingerprint, "result": result}, indent=1))
 
-    def _read(self) -> int:
-        """Reads the batches of earlier starts. Returns the size of the complete lines."""
+    def _read_batches(self) -> int:
+        """Reads the batches of earlier attempts. Returns the size of the complete lines."""
         assert self._log is not None
         self._log.seek(0)
         offset = 0
@@ -191,20 +200,20 @@ class ResultLog:
             if not line.endswith(b"\n"):
                 break  # the process was killed while it wrote this line
             try:
-                self._count(json.loads(line), offset)
+                self._index_batch(json.loads(line), offset)
             except ValueError:
                 logger.warning(
-                    "%s: the line at byte %d is damaged. Its rows will be answered again.", self._log.name, offset
+                    "%s: the line at byte %d is damaged. Its rows will be computed again.", self._log.name, offset
                 )
             offset += len(line)
         return offset
 
-    def _count(self, batch: dict[str, Any], offset: int) -> None:
+    def _index_batch(self, batch: dict[str, Any], offset: int) -> None:
         if batch["num_rows"] >= 0:
             self._num_rows[batch["file"]] = batch["num_rows"]
         if batch["stop"] == batch["start"]:
             return
-        self._places[batch["file"]][batch["start"]] = batch["stop"], offset
+        self._batch_index[batch["file"]][batch["start"]] = batch["stop"], offset
         self.totals.rows += batch["stop"] - batch["start"]
         self.totals.completions += batch["completions"]
         self.totals.prompt_tokens += batch["prompt_tokens"]
@@ -212,14 +221,14 @@ class ResultLog:
         for kind, rows in batch["failed"].items():
             self.totals.failed[kind] = self.totals.failed.get(kind, 0) + rows
 
-    def _rows(self) -> Iterator[dict[str, Any]]:
-        """Yields all answers in the order of the input."""
+    def _iterate_rows(self) -> Iterator[dict[str, Any]]:
+        """Yields all results in the order of the input."""
         assert self._log is not None
-        for file in sorted(self._places):
-            for _, (_, offset) in sorted(self._places[file].items()):
+        for file in sorted(self._batch_index):
+            for _, (_, offset) in sorted(self._batch_index[file].items()):
                 self._log.seek(offset)
                 yield from json.loads(self._log.readline())["rows"]
 
-    def _num_bytes(self) -> int:
+    def _get_output_size(self) -> int:
         """Returns the size of the output, 0 if it does not exist."""
         return self._path.stat().st_size if self._path.is_file() else 0

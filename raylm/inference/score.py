@@ -1,7 +1,7 @@
 """`raylm score`: adds the scores of a reward model to the rows of a dataset.
 
-The forward pass is the same as in training: packed rows without padding, with the score at the last token. The models
-run in Ray Data actors. Each scored batch is appended to a log, so a killed call can resume (result_log.py).
+The forward pass is the same as in training: packed sequences without padding, with the score at the last token. The
+models run in Ray Data actors. Each scored batch is appended to a log, so a killed call can resume (result_log.py).
 """
 
 import logging
@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pyarrow as pa
+from pydantic import JsonValue
 
 from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
@@ -38,10 +39,11 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ScoreResult:
-    """Counts of a call and those that it resumed.
+    """Result of `raylm score`. The counts include earlier attempts.
 
-    failed: kind of error -> number of rows; the output has the error of each row. resumed: number of rows that were
-    already scored before this call.
+    rows, completions: number of rows, and of the completions in them that were scored.
+    failed: kind of error -> number of rows; the output has the error of each row.
+    resumed: number of rows that earlier attempts have scored.
     """
 
     output: str
@@ -61,14 +63,14 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     max_seq_len = _check_model(config)
     with ResultLog(
         config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite
-    ) as answers:
-        totals = answers.totals
-        numbers = range(len(files))
+    ) as result_log:
+        totals = result_log.totals
+        file_numbers = range(len(files))
         resumed = totals.rows
-        if not answers.is_finished:
-            if answers.unfinished(numbers):
-                _score_all(config, folder, max_seq_len, files, answers)
-            answers.finish(numbers)
+        if not result_log.is_finished:
+            if result_log.list_unfinished_files(file_numbers):
+                _score_all(config, folder, max_seq_len, files, result_log)
+            result_log.finish(file_numbers)
     return ScoreResult(config.output, totals.rows, totals.completions, totals.failed, resumed)
 
 
@@ -85,15 +87,15 @@ def _check_model(config: ScoreConfig) -> int:
 
 
 def _score_all(
-    config: ScoreConfig, folder: str, max_seq_len: int, files: Sequence[SourceFile], answers: ResultLog
+    config: ScoreConfig, folder: str, max_seq_len: int, files: Sequence[SourceFile], result_log: ResultLog
 ) -> None:
-    totals = answers.totals
+    totals = result_log.totals
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.prompt_tokens)
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
     with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
         use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
         dataset = read_unfinished_batches(
-            files, answers, batch_size=config.batch_size, max_rows=config.max_rows
+            files, result_log, batch_size=config.batch_size, max_rows=config.max_rows
         ).map_batches(
             ScoreStage,
             fn_constructor_args=(config, folder, max_seq_len, list(files), use_gpu),
@@ -104,12 +106,11 @@ def _score_all(
             num_gpus=int(use_gpu),
         )
         dataset.context.enable_progress_bars = False
-        dataset.context.target_max_block_size = (
-            1  # one batch per block, so each batch is logged as soon as it is scored
-        )
+        # One batch per block, so that each batch is logged as soon as it is scored.
+        dataset.context.target_max_block_size = 1
         for table in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1):
             for batch in decode_batches(table):
-                answers.add(batch)
+                result_log.add(batch)
                 if batch["rows"]:
                     failed = sum(totals.failed.values())
                     progress.update(totals.rows, totals.prompt_tokens, failed, batch["seconds"])
@@ -131,7 +132,7 @@ class ScoreStage:
             torch.set_num_threads(config.num_cpus)
         source = TokenizerSource(folder, config.model)
         tokenizer = source.load()
-        section = DataConfig(
+        data_config = DataConfig(
             train=config.data,
             template=config.template,
             chat_template_kwargs=config.chat_template_kwargs,
@@ -139,7 +140,7 @@ class ScoreStage:
         )
         self._files = files
         self._role_map = config.role_map
-        self._rows = build_row_tokenizer(files, section, source, tokenizer, text_only=True)
+        self._row_tokenizer = build_row_tokenizer(files, data_config, source, tokenizer, text_only=True)
         self._encoder = BoundedEncoder(tokenizer, max_seq_len)
         use = make_command_model_use(ModelConfig(path=folder), config.max_seq_len, scores=True)
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
@@ -149,19 +150,22 @@ class ScoreStage:
         return encode_batches(self._score(batch) for batch in decode_batches(table))
 
     def _score(self, batch: dict[str, Any]) -> dict[str, Any]:
-        began = time.monotonic()
-        rows = [self._read(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
-        sequences = [tokens for _, answers in rows if isinstance(answers, list) for tokens in answers]
+        start_time = time.monotonic()
+        rows = [self._tokenize_row(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
+        sequences = [tokens for _, completions in rows if isinstance(completions, list) for tokens in completions]
         scores = iter(self._model.score(sequences))
         lines = []
         failed = Counter[str]()
-        for row, answers in rows:
-            if isinstance(answers, RowProblem):
-                failed[answers.reason] += 1
-                lines.append({**row, "error": str(answers), "error_kind": answers.reason})
+        for row, completions in rows:
+            if isinstance(completions, RowProblem):
+                failed[completions.reason] += 1
+                lines.append({**row, "error": str(completions), "error_kind": completions.reason})
                 continue
-            values = [next(scores) for _ in answers]
-            lines.append({**row, "score": values[0]} if len(values) == 1 else {**row, "scores": values})
+            values = [next(scores) for _ in completions]
+            if len(values) == 1:
+                lines.append({**row, "score": values[0]})
+            else:
+                lines.append({**row, "scores": values})
         return {
             **batch,
             "stop": batch["start"] + len(rows),
@@ -170,26 +174,26 @@ class ScoreStage:
             "completions": len(sequences),
             "prompt_tokens": sum(len(tokens.input_ids) for tokens in sequences),
             "tokens": 0,
-            "seconds": time.monotonic() - began,
+            "seconds": time.monotonic() - start_time,
         }
 
-    def _read(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[TokenSequence] | RowProblem]:
-        """Returns the parsed row, and the tokens of each answer or the problem with the row."""
-        row: Any = {}
+    def _tokenize_row(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[TokenSequence] | RowProblem]:
+        """Returns the parsed row, and the tokens of each completion or the problem with the row."""
+        row: JsonValue = {}
         try:
             if raw.text is None:
                 raise RowProblem(raw.problem)
             row = load_json(raw.text)
-            if isinstance(row, dict):  # without the results of a former call
+            if isinstance(row, dict):  # without the results of an earlier call
                 row = {key: value for key, value in row.items() if key not in ("score", "scores")}
                 failed = {"error", "error_kind"} <= row.keys() and row.get("completion", "") is not None
                 row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
-            answers = _parse_generated_row(row) or split_completions(
+            completions = _parse_generated_row(row) or split_completions(
                 parse_text(raw.text, raw.format, self._files[file], self._role_map)
             )
             sequences = []
-            for answer in answers:
-                (tokens,) = self._encoder.encode([self._rows.renderer.render(answer, file).sequences[-1]])
+            for completion in completions:
+                (tokens,) = self._encoder.encode([self._row_tokenizer.renderer.render(completion, file).sequences[-1]])
                 if isinstance(tokens, RowProblem):
                     raise tokens
                 sequences.append(tokens)
@@ -214,14 +218,15 @@ def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _parse_generated_row(row: Any) -> list[ParsedRow]:
-    """Returns a conversation for each answer in a row of `raylm generate`, without thinking; none for other rows."""
+    """Returns a conversation for each completion in a row of `raylm generate`, without thinking; none for other
+    rows."""
     if not isinstance(row, dict) or not {"messages", "prompt"} & row.keys():
         return []
     texts = [get_final_answer(completion) for completion in _list_completions(row)]
     if not texts:
         return []
     if None in texts:
-        raise RowProblem(f"has no answer: {row.get('error', 'the reason is missing')}")
+        raise RowProblem(f"has no completion: {row.get('error', 'the reason is missing')}")
     prompt = row["messages"] if "messages" in row else row["prompt"]
     history = parse_messages([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, {})
     return [

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError
+from raylm.runs.attempts import FORMAT
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, remove_checkpoint
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
@@ -76,7 +77,7 @@ class SweepController:
         self._closing_uploaders: list[Uploader] = []
         self._consecutive_failures = 0
         self.interrupted = False
-        journal.write("attempt", folder=self.state.folder or os.getcwd(), until=trial_configs.until)
+        journal.write("attempt", format=FORMAT, folder=self.state.folder or os.getcwd(), until=trial_configs.until)
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
         """Ray Tune pickles its stopper, which refers to the controller. It is never unpickled, so a placeholder is

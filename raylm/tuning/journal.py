@@ -19,10 +19,13 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.errors import RunDirError
+from raylm.runs.attempts import FORMAT
 from raylm.tuning.space import Settings
 
 JOURNAL_FILE = "journal.jsonl"
+_EVENTS = ("attempt", "trial", "start", "report", "end")
 ENDED = ("finished", "stopped", "failed")
 """States of trials that do not run again. `stopped` means stopped by the scheduler."""
 
@@ -169,7 +172,7 @@ class Journal:
 
 def read_journal(sweep_dir: Path) -> SweepState:
     """Returns the state of a sweep. An incomplete last line is ignored, and trials that were running are
-    `unfinished`."""
+    `unfinished`. Raises RunDirError if the journal is damaged or has another format."""
     state = SweepState()
     attempt_start = 0.0
     last_event_time = 0.0
@@ -179,6 +182,8 @@ def read_journal(sweep_dir: Path) -> SweepState:
     for number, text in enumerate(lines, start=1):
         try:
             line = json.loads(text)
+            if line["event"] not in _EVENTS or line.get("format", FORMAT) != FORMAT:  # `attempt` has the format
+                raise RunDirError(str(sweep_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
             if line["event"] == "attempt":
                 state.seconds += last_event_time - attempt_start
                 attempt_start = line["time"]

@@ -120,6 +120,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
     file = folder / SWEEP_FILE
     if not file.is_file() or not (folder / MARKER).is_file():
         raise RunDirError(str(folder), "contains no sweep.", "Use the dir of a sweep.")
+    read_journal(folder)  # refuses a sweep of another format, whose settings may have other names
     original = load_config(SweepConfig, file)
     resumed = load_config(SweepConfig, file, overrides)
     for name in SweepConfig.model_fields:

@@ -118,8 +118,8 @@ def test_no_result_is_stored_if_all_questions_are_too_long(script: Script, tmp_p
         (error(400, "Unsupported parameter: temperature."), "Unsupported parameter: temperature.*request_options"),
         (error(429, "Slow down."), "limits the requests .*Slow down"),
         (error(500, "Out of memory."), "has failed .*Out of memory"),
-        ((200, {"choices": []}), "has no answer"),
-        ((200, "a web page"), "has no answer"),
+        ((200, {"choices": []}), "has no completion"),
+        ((200, "a web page"), "has no completion"),
     ],
 )
 def test_an_error_names_its_cause_before_anything_is_written(
@@ -200,7 +200,7 @@ def test_the_template_of_a_task_is_refused(script: Script, tmp_path: Path) -> No
         raylm.evaluate(sums(script, tmp_path, data={"path": "sums.jsonl", "template": "chatml"}))
 
 
-def test_a_tool_call_is_part_of_the_answer(script: Script, tmp_path: Path) -> None:
+def test_a_tool_call_is_part_of_the_completion(script: Script, tmp_path: Path) -> None:
     call = {"id": "1", "type": "function", "function": {"name": "add", "arguments": '{"a":2}'}}
     script.reply = lambda text: answer(None, "tool_calls", tool_calls=[call])
     raylm.evaluate(sums(script, tmp_path))
@@ -220,7 +220,7 @@ def test_a_tool_call_is_part_of_the_answer(script: Script, tmp_path: Path) -> No
         "http://jo:CANARY@127.0.0.1:1/v1",
     ],
 )
-def test_secrets_in_an_address_reach_no_file_and_no_message(
+def test_secrets_in_a_url_reach_no_file_and_no_message(
     script: Script, tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, address: str
 ) -> None:
     """In a result, and in three kinds of errors. The server repeats the secret in its message."""
@@ -236,7 +236,7 @@ def test_secrets_in_an_address_reach_no_file_and_no_message(
     assert "CANARY" not in "".join([*capsys.readouterr(), caplog.text, *files])
 
 
-def test_the_secrets_in_an_address_reach_the_server(script: Script, tmp_path: Path) -> None:
+def test_the_secrets_in_a_url_reach_the_server(script: Script, tmp_path: Path) -> None:
     address = f"{script.url.replace('//', '//jo:a%23b@')}?version=2#m"
     raylm.evaluate(sums(script, tmp_path) | {"model": address})
     assert script.requests[0]["key"] == f"Basic {base64.b64encode(b'jo:a#b').decode()}"
@@ -248,5 +248,5 @@ def test_rows_with_images_and_unused_request_options_are_refused(script: Script,
     (tmp_path / "rows.jsonl").write_text(json.dumps({"messages": [{"role": "user", "content": content}]}) + "\n")
     with pytest.raises(DataError, match="has images, which an evaluation with rewards does not support"):
         raylm.evaluate({"model": f"{script.url}#m", "data": f"{tmp_path}/rows.jsonl", "rewards": "score.py:one"})
-    with pytest.raises(ConfigError, match="request_options: applies only to the address of a server"):
+    with pytest.raises(ConfigError, match="request_options: applies only to the URL of a server"):
         raylm.evaluate(sums(script, tmp_path) | {"model": str(tmp_path), "request_options": {"temperature": 1}})

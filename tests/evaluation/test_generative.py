@@ -1,4 +1,4 @@
-"""Tasks in which the model writes its answer."""
+"""Generative tasks: the answer is extracted from a completion."""
 
 import json
 from pathlib import Path
@@ -32,7 +32,7 @@ def test_the_last_match_of_the_pattern_is_the_answer(text: str, answer: str | No
     assert line["notes"] == ([] if answer else ["without an answer"])
 
 
-def test_a_truncated_answer_is_wrong_and_a_failed_one_has_no_score() -> None:
+def test_a_truncated_completion_is_wrong_and_a_failed_one_has_no_score() -> None:
     task = TaskConfig(data="d", prompt="p")
     question = Question(0, ("?",), (), ("the  Answer",), 0)
     assert grade_completion(task, question, {"completion": " The answer\n", "finish_reason": "stop"})["correct"]
@@ -83,7 +83,7 @@ def test_numbers_of_gsm8k_can_be_written_in_latex(text: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_model_writes_answers(tmp_path: Path, ray_cluster: Any) -> None:
+def test_a_model_generates_completions(tmp_path: Path, ray_cluster: Any) -> None:
     """vLLM's CPU attention needs heads of 32 dimensions."""
     model = build_tiny_model(tmp_path / "model", hidden_size=128)
     rows = [{"q": f"question {number}", "a": "yes"} for number in range(5)]
@@ -97,5 +97,5 @@ def test_a_model_writes_answers(tmp_path: Path, ray_cluster: Any) -> None:
     lines = [json.loads(line) for line in (tmp_path / "evals/model/mine.jsonl").read_text().splitlines()]
     assert [line["question"] for line in lines] == [row["q"] for row in rows]
     file.write_text(json.dumps({"tasks": {"mine": {**task, "pattern": "nothing like this"}}}))
-    with pytest.raises(DataError, match="no answer matches the pattern of the task mine"):
+    with pytest.raises(DataError, match="no completion matches the pattern of the task mine"):
         raylm.evaluate(config, {"overwrite": True})

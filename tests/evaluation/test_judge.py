@@ -77,7 +77,7 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
     assert len(Endpoint.requests) == 2 * (24 - 16 - 1)  # without the first batch, and the pair without an answer
     assert (result.wins, result.ties, result.losses, result.failed) == (20, 1, 1, 2)
     assert "better in 20 pairs, equal in 1 and worse in 1\nresult: better (p = 2.1e-05)" in str(result)
-    assert "1 pair not used, no answer (id 22)" in str(result)
+    assert "1 pair not used, no completion (id 22)" in str(result)
     assert "1 pair not used, no verdict (id 23)" in str(result)
     assert len((tmp_path / "verdicts.jsonl").read_text().splitlines()) == 24
     Endpoint.requests = []
@@ -152,10 +152,10 @@ def test_conversations_are_judged_with_their_reference_answers(url: str, tmp_pat
     assert "assistant: four\n\nuser: Double it.\n\nassistant: it is eight\n\nAnswer B:" in first
 
 
-def test_answers_to_other_questions_are_refused(url: str, tmp_path: Path) -> None:
+def test_completions_of_other_prompts_are_refused(url: str, tmp_path: Path) -> None:
     old = _answers(tmp_path / "old.jsonl", ["yes"])
     new = _answers(tmp_path / "new.jsonl", ["yes", "no"])
-    with pytest.raises(DataError, match="has other questions than"):
+    with pytest.raises(DataError, match="has other prompts than"):
         raylm.judge({"old": old, "new": new, "url": url, "model": "judge"})
     with pytest.raises(ConfigError, match=r"output='folder' is not valid"):
         raylm.judge({"old": old, "new": new, "model": "judge", "output": "folder"})

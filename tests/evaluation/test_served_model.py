@@ -82,7 +82,7 @@ def settings(tmp_path: Path) -> dict[str, Any]:
     return {"data": data, "rewards": rewards, "output": str(tmp_path / "evals")}
 
 
-def test_a_function_scores_the_answers_of_two_models(
+def test_a_function_scores_the_completions_of_two_models(
     url: str,
     settings: dict[str, Any],
     ray_cluster: Any,
@@ -127,7 +127,7 @@ def test_a_failed_reward_is_not_a_result(url: str, settings: dict[str, Any], ray
     functions = tmp_path / "score.py"
     settings |= {"model": f"{url}#echo", "rewards": [f"{functions}:short", f"{functions}:constant"]}
     functions.write_text(FLAKY.replace("[1]", "[2]"))
-    with pytest.raises(ConfigError, match=r"no answer has a reward\. .*IndexError.* run the same command again"):
+    with pytest.raises(ConfigError, match=r"no completion has a reward\. .*IndexError.* run the same command again"):
         raylm.evaluate(settings)
     functions.write_text(FLAKY)
     (tmp_path / "down").touch()
@@ -217,7 +217,7 @@ def test_stop_strings_end_the_answer_and_not_the_thinking(
 
 
 @pytest.mark.parametrize("overrides", [{}, {"overwrite": True}, {"request_options": {"temperature": 1}}])
-def test_the_results_of_a_server_are_those_of_the_model_that_answers_now(
+def test_the_results_of_a_server_are_those_of_the_model_that_it_has_now(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any]
 ) -> None:
     config = sums(url, tmp_path)
@@ -268,7 +268,7 @@ def test_results_of_a_changed_reward_are_not_reused(
 ) -> None:
     """The change is in a file that the function's file imports, or in the folder of a reward model."""
     line = {"id": 0, "question": "q", "expected": "", "answer": "a", "reward": 1.0, "notes": []}
-    monkeypatch.setattr("raylm.evaluation.run.write_answers", lambda *_: [line])
+    monkeypatch.setattr("raylm.evaluation.run.run_generative_task", lambda *_: [line])
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "outer_reward.py").write_text("from inner_reward import short\n")
     (tmp_path / "inner_reward.py").write_text(SCORE)
@@ -290,7 +290,7 @@ def test_results_of_a_changed_reward_are_not_reused(
 def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"has 2 models: echo, shout\. Add a name: http://.*/v1#NAME"):
         raylm.evaluate({"model": url, **settings})
-    with pytest.raises(ServingError, match=r"127\.0\.0\.1:1/v1: does not answer"):
+    with pytest.raises(ServingError, match=r"127\.0\.0\.1:1/v1: does not respond"):
         raylm.evaluate({"model": "http://127.0.0.1:1/v1", **settings})
     with pytest.raises(ConfigError, match=r"a server cannot measure rows, .* or set rewards"):
         raylm.evaluate({"model": f"{url}#echo", "data": settings["data"]})

@@ -182,7 +182,7 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)  # four starts of Ray and vLLM
-def test_answers_are_the_same_however_often_a_run_is_killed(asked_model_dir: Path, tmp_path: Path) -> None:
+def test_completions_are_the_same_however_often_a_run_is_killed(asked_model_dir: Path, tmp_path: Path) -> None:
     """The driver is killed twice, each time after it has stored more rows."""
     total = rows_of(tmp_path / "data")
     whole = start(settings(asked_model_dir, tmp_path / "data", tmp_path / "whole.jsonl"))

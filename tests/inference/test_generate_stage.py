@@ -79,7 +79,7 @@ def row(**columns: Any) -> str:
     return json.dumps({"question": "hello", **columns}) + "\n"
 
 
-def test_thinking_that_the_prompt_opens_is_no_answer(tmp_path: Path, tokenizer: Any) -> None:
+def test_thinking_that_the_prompt_opens_is_no_final_answer(tmp_path: Path, tokenizer: Any) -> None:
     template = "Q: {input_text} A: <think>\n"
     texts = {"a.jsonl": json.dumps({"turns": ["hello", "again"]}) + "\n"}
     (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template)
@@ -122,7 +122,7 @@ def test_a_template_that_fails_on_a_row_fails_that_row(tmp_path: Path, template:
     assert (fine["completion"], fine["prompt_tokens"]) == ("yes", len(tokenizer("who are you?")["input_ids"]))
 
 
-def test_answers_that_the_context_cuts_off_are_one_warning(
+def test_completions_that_the_context_cuts_off_are_one_warning(
     tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def answer_batches(ray: Any, config: GenerateConfig, folder: str, files: Any, answers: Any) -> Iterator[Any]:
@@ -136,7 +136,7 @@ def test_answers_that_the_context_cuts_off_are_one_warning(
     for max_tokens, warnings in ((1, 0), (4, 1)):
         caplog.clear()
         raylm.generate({**given, "max_tokens": max_tokens, "output": str(tmp_path / f"{max_tokens}.jsonl")})
-        said = f"end before max_tokens={max_tokens}: prompt and answer together can have only 128 tokens"
+        said = f"end before max_tokens={max_tokens}: prompt and completion together can have only 128 tokens"
         assert caplog.text.count(said) == warnings
 
 

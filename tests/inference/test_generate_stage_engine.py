@@ -129,7 +129,7 @@ def test_every_row_gets_a_line_and_a_fault_its_reason(answer: Any, tokenizer: An
         None, "malformed", "too_long", "malformed", None, "malformed", None,
     ]  # fmt: skip
     assert "not valid JSON" in lines[1]["error"]
-    assert f"leaves none for an answer: max_model_len={MAX_MODEL_LEN}" in lines[2]["error"]
+    assert f"leaves none for a completion: max_model_len={MAX_MODEL_LEN}" in lines[2]["error"]
     assert "role 'bot'" in lines[3]["error"]
     assert all(line["completion"] is None for line in lines if "error" in line)
     for line in (lines[0], lines[4], lines[6]):
@@ -149,7 +149,7 @@ def test_every_row_gets_a_line_and_a_fault_its_reason(answer: Any, tokenizer: An
     assert "not valid JSON" in problem
 
 
-def test_several_answers_are_drawn_from_the_rows_own_seed(answer: Any) -> None:
+def test_several_completions_are_drawn_from_the_rows_own_seed(answer: Any) -> None:
     rows = [{"id": f"r{number}", **user(f"question {number % 3}")} for number in range(8)]
     options = {"n": 2, "temperature": 1.0, "seed": 5, "stop": ["zz"], "top_k": 50, "min_p": 0.01, "logprobs": 2}
     lines = answer(rows, **options)
@@ -192,14 +192,14 @@ def test_each_turn_of_the_assistant_is_made_with_the_history_made_so_far(answer:
         assert alone["completion"] == text, "each turn is what the same history gets by itself"
 
 
-def test_the_questions_of_mt_bench_are_answered_in_turn(answer: Any) -> None:
+def test_the_turns_of_mt_bench_are_generated_in_order(answer: Any) -> None:
     (line,) = answer([{"question_id": 81, "turns": ["hello", "again"], "reference": ["a", "b"]}])
     assert [message["content"] for message in line["messages"][::2]] == ["hello", "again"]
     (alone,) = answer([user("hello")])
     assert (line["messages"][1]["content"], line["reference"]) == (alone["completion"], ["a", "b"])
 
 
-def test_structures_hold_for_every_answer_and_faulty_ones_stop_at_once(answer: Any) -> None:
+def test_structured_outputs_apply_to_every_completion_and_faulty_ones_stop_at_once(answer: Any) -> None:
     lines = answer([user("hello"), user("yes")], structured_outputs={"regex": "(yes|no){2}"}, temperature=1.0)
     assert all(line["completion"] in ("yesyes", "yesno", "noyes", "nono") for line in lines)
     schema = {

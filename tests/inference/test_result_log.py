@@ -44,11 +44,11 @@ def answered(batch: dict[str, Any]) -> dict[str, Any]:
     return {**batch, **sums, "stop": start + size, "rows": rows}
 
 
-def missing(answers: ResultLog, sizes: list[int], batch_size: int) -> Iterator[dict[str, Any]]:
+def missing(result_log: ResultLog, sizes: list[int], batch_size: int) -> Iterator[dict[str, Any]]:
     """Returns the batches of rows that are not answered yet."""
     for file, size in enumerate(sizes):
         rows = (RawRow(place, 0, "{}") for place in range(size))
-        yield from map(answered, split_into_batches(rows, file, answers.done(file), batch_size))
+        yield from map(answered, split_into_batches(rows, file, result_log.list_finished_ranges(file), batch_size))
 
 
 @settings(deadline=None, max_examples=60)
@@ -58,32 +58,32 @@ def test_no_row_is_lost_or_twice_whenever_runs_are_killed(data: st.DataObject, t
     sizes = data.draw(st.lists(st.integers(0, 30), min_size=1, max_size=3), label="rows of files")
     output = str(folder / "out.jsonl")
     for _ in range(data.draw(st.integers(0, 4), label="kills")):
-        answers = ResultLog(output, RUN)
-        found = list(missing(answers, sizes, data.draw(st.integers(1, 9), label="batch size")))
+        result_log = ResultLog(output, RUN)
+        found = list(missing(result_log, sizes, data.draw(st.integers(1, 9), label="batch size")))
         for one in data.draw(st.permutations(found))[: data.draw(st.integers(0, len(found)))]:
-            answers.add(one)
+            result_log.add(one)
             if data.draw(st.booleans(), label="repeated"):
-                answers.add(one)
-        answers._lock.close()  # as SIGKILL does; a line may be half written
-        with (answers.work / "batches.jsonl").open("ab") as file:
+                result_log.add(one)
+        result_log._lock.close()  # as SIGKILL does; a line may be half written
+        with (result_log.work_dir / "batches.jsonl").open("ab") as file:
             file.write(data.draw(st.sampled_from([b"", b'{"file": 0, "sta', b"{", b"\0\0"]), label="torn"))
-    with ResultLog(output, RUN) as answers:
-        for one in missing(answers, sizes, 4):
-            answers.add(one)
-        answers.finish(range(len(sizes)))
-        assert answers.totals.rows == sum(sizes)
+    with ResultLog(output, RUN) as result_log:
+        for one in missing(result_log, sizes, 4):
+            result_log.add(one)
+        result_log.finish(range(len(sizes)))
+        assert result_log.totals.rows == sum(sizes)
     expected = [row(file, number) for file, size in enumerate(sizes) for number in range(size)]
     assert [json.loads(line) for line in (folder / "out.jsonl").read_text().splitlines()] == expected
     shutil.rmtree(folder)
 
 
 def finish(output: Path, run: dict[str, Any] = RUN, sizes: tuple[int, ...] = (5, 3), **options: Any) -> ResultLog:
-    with ResultLog(str(output), run, **options) as answers:
-        if not answers.is_finished:
-            for one in missing(answers, list(sizes), 2):
-                answers.add(one)
-            answers.finish(range(len(sizes)))
-    return answers
+    with ResultLog(str(output), run, **options) as result_log:
+        if not result_log.is_finished:
+            for one in missing(result_log, list(sizes), 2):
+                result_log.add(one)
+            result_log.finish(range(len(sizes)))
+    return result_log
 
 
 def test_a_finished_run_is_not_done_again_and_keeps_its_counts(tmp_path: Path) -> None:
@@ -101,21 +101,21 @@ def test_a_finished_run_is_not_done_again_and_keeps_its_counts(tmp_path: Path) -
     assert not finish(output, overwrite=True).is_finished
 
 
-def test_a_damaged_batch_is_answered_again(tmp_path: Path) -> None:
+def test_a_damaged_batch_is_computed_again(tmp_path: Path) -> None:
     output = tmp_path / "out.jsonl"
-    with ResultLog(str(output), RUN) as answers:
-        for one in missing(answers, [5, 3], 2):
-            answers.add(one)
-    log = answers.work / "batches.jsonl"
+    with ResultLog(str(output), RUN) as result_log:
+        for one in missing(result_log, [5, 3], 2):
+            result_log.add(one)
+    log = result_log.work_dir / "batches.jsonl"
     lines = log.read_bytes().splitlines(keepends=True)
     log.write_bytes(b"".join([lines[0], b"X" + lines[1], *lines[2:]]))
-    with ResultLog(str(output), RUN) as answers:
-        assert answers.done(0) == [(0, 2), (4, 5)]
+    with ResultLog(str(output), RUN) as result_log:
+        assert result_log.list_finished_ranges(0) == [(0, 2), (4, 5)]
     assert finish(output).totals.rows == 8
     assert [json.loads(line)["id"] for line in output.read_text().splitlines()] == [
         f"{file}:{number}" for file, size in enumerate((5, 3)) for number in range(size)
     ]
-    (answers.work / "run.json").write_text("torn")
+    (result_log.work_dir / "run.json").write_text("torn")
     with pytest.raises(RunDirError, match=r"Start again with overwrite=true"):
         finish(output)
     assert finish(output, overwrite=True).totals.rows == 8
@@ -132,33 +132,33 @@ def test_a_damaged_batch_is_answered_again(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("done", [True, False])
-def test_answers_of_other_settings_or_input_are_not_mixed(
+def test_results_of_other_settings_or_input_are_not_mixed(
     tmp_path: Path, changed: dict[str, Any], said: str, done: bool
 ) -> None:
     output = tmp_path / "out.jsonl"
     if done:
         finish(output)
     else:
-        with ResultLog(str(output), RUN) as answers:
-            answers.add(next(missing(answers, [5], 3)))
+        with ResultLog(str(output), RUN) as result_log:
+            result_log.add(next(missing(result_log, [5], 3)))
     with pytest.raises(RunDirError, match=said):
         finish(output, {**RUN, **changed})
     assert finish(output, {**RUN, **changed}, sizes=(3,), overwrite=True).totals.rows == 3
     assert len(output.read_text().splitlines()) == 3
 
 
-def test_a_run_that_replaces_answers_keeps_them_until_it_is_complete(tmp_path: Path) -> None:
+def test_a_run_that_replaces_results_keeps_them_until_it_is_complete(tmp_path: Path) -> None:
     output = tmp_path / "out.jsonl"
     other = {**RUN, "settings": {"seed": 2}}
     finish(output)
     before = output.read_bytes()
-    with ResultLog(str(output), other, overwrite=True) as answers:
-        answers.add(next(missing(answers, [3], 2)))
+    with ResultLog(str(output), other, overwrite=True) as result_log:
+        result_log.add(next(missing(result_log, [3], 2)))
     with pytest.raises(RunDirError, match="seed was 2 and is 1"):
         finish(output)
     assert output.read_bytes() == before
-    with ResultLog(str(output), other) as answers:
-        assert answers.done(0) == [(0, 2)]
+    with ResultLog(str(output), other) as result_log:
+        assert result_log.list_finished_ranges(0) == [(0, 2)]
     assert finish(output, other, sizes=(3,)).totals.rows == 3
     with pytest.raises(RunDirError, match="seed was 2 and is 1"):
         finish(output)
@@ -166,10 +166,10 @@ def test_a_run_that_replaces_answers_keeps_them_until_it_is_complete(tmp_path: P
     assert not finish(output).is_finished
 
 
-def test_prompts_alone_are_answered_again_and_replace_their_own_answers(tmp_path: Path) -> None:
+def test_prompts_alone_are_generated_again_and_replace_their_own_output(tmp_path: Path) -> None:
     output = tmp_path / "out.jsonl"
-    with ResultLog(str(output), PROMPTS) as answers:
-        answers.add(next(missing(answers, [3], 3)))
+    with ResultLog(str(output), PROMPTS) as result_log:
+        result_log.add(next(missing(result_log, [3], 3)))
     for _ in range(2):
         assert finish(output, {"settings": {"seed": 2}, "input": {"prompts": "2"}}).totals.rows == 8
     output.write_text("mine")
@@ -197,12 +197,12 @@ def test_files_of_somebody_else_are_kept(tmp_path: Path, run: dict[str, Any]) ->
 
 
 def test_missing_rows_are_no_finished_run(tmp_path: Path) -> None:
-    with ResultLog(str(tmp_path / "out.jsonl"), RUN) as answers:
-        first, _, last = missing(answers, [5], 3)
-        answers.add(first)
-        answers.add(last)
+    with ResultLog(str(tmp_path / "out.jsonl"), RUN) as result_log:
+        first, _, last = missing(result_log, [5], 3)
+        result_log.add(first)
+        result_log.add(last)
         with pytest.raises(RunDirError, match="rows of 1 file are missing"):
-            answers.finish([0])
+            result_log.finish([0])
     assert not (tmp_path / "out.jsonl").exists()
 
 
@@ -214,7 +214,7 @@ def test_outputs_that_cannot_be_written_are_refused(tmp_path: Path, monkeypatch:
         ("a.parquet", "does not end with .jsonl or .jsonl.gz"),
         ("answers/", "does not end with .jsonl or .jsonl.gz"),
         ("absent/a.jsonl", "does not exist"),
-        ("s3://bucket/a.jsonl", "is a remote address, but answers are written to local paths"),
+        ("s3://bucket/a.jsonl", "is a remote URI, but the output must be a local path"),
     ):
         with pytest.raises(DataError, match=said):
             check_output(name)
@@ -231,10 +231,10 @@ def test_half_of_a_surrogate_pair_can_be_written(tmp_path: Path) -> None:
 
 def test_a_run_that_was_killed_after_it_wrote_its_output_is_complete(tmp_path: Path) -> None:
     output = tmp_path / "out.jsonl"
-    with ResultLog(str(output), RUN) as answers:
-        for one in missing(answers, [5, 3], 2):
-            answers.add(one)
-        write_output(output, answers._rows())
+    with ResultLog(str(output), RUN) as result_log:
+        for one in missing(result_log, [5, 3], 2):
+            result_log.add(one)
+        write_output(output, result_log._rows())
     assert finish(output).totals.rows == 8
 
 
@@ -264,13 +264,13 @@ except DataError as error:
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
     done = subprocess.run(command, capture_output=True, text=True, env=environment, timeout=60)
     assert "cannot be written: File too large. Free disk space" in done.stdout, done.stderr
-    with ResultLog(str(tmp_path / "out.jsonl"), RUN) as answers:
-        rows = answers.totals.rows
+    with ResultLog(str(tmp_path / "out.jsonl"), RUN) as result_log:
+        rows = result_log.totals.rows
         assert size <= rows < 10 * size
-        assert answers.done(0) == [(0, rows)]
-        for one in missing(answers, [10 * size], 100):
-            answers.add(one)
-        answers.finish([0])
+        assert result_log.list_finished_ranges(0) == [(0, rows)]
+        for one in missing(result_log, [10 * size], 100):
+            result_log.add(one)
+        result_log.finish([0])
     expected = [row(0, number) for number in range(10 * size)]
     assert [json.loads(line) for line in (tmp_path / "out.jsonl").read_text().splitlines()] == expected
 
@@ -286,7 +286,7 @@ def test_the_model_may_move_but_not_change(tiny_model_dir: Path, tmp_path: Path)
     assert change.startswith("files of the model was")
 
 
-def test_arguments_of_the_engine_that_decide_no_answer_may_change() -> None:
+def test_arguments_of_the_engine_that_affect_no_completion_may_change() -> None:
     def of(**engine: Any) -> dict[str, Any]:
         return fingerprint_inference(
             GenerateConfig.model_validate({"model": "a/b", "prompts": ["x"], "engine": engine}), ["a/b"], []

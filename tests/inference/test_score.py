@@ -49,7 +49,7 @@ def _expected(folder: Path, *answers: str) -> list[float]:
     return scores
 
 
-def test_answers_of_each_format_get_their_scores_and_a_killed_call_resumes(
+def test_completions_of_each_format_get_their_scores_and_a_killed_call_resumes(
     reward_model: Path, tmp_path: Path, ray_cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = tmp_path / "data.jsonl"
@@ -86,7 +86,7 @@ def test_answers_of_each_format_get_their_scores_and_a_killed_call_resumes(
     assert all(isinstance(line["score"], float) for line in lines[7:])
 
 
-def test_generated_answers_are_scored_without_their_thinking() -> None:
+def test_generated_completions_are_scored_without_their_thinking() -> None:
     answers = [{"completion": "5?4", "final_answer": "4"}, {"completion": "<think>5?</think>4"}, {"completion": "4"}]
     first, *others = _parse_generated_row({"prompt": "2 + 2?", "completions": answers})
     assert others == [first, first]

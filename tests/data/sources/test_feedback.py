@@ -1,4 +1,4 @@
-"""Recorded answers and feedback become rows for each objective."""
+"""Recorded completions and feedback become rows for each objective."""
 
 import json
 from datetime import UTC, datetime, timedelta
@@ -32,7 +32,7 @@ def empty(tmp_path: Path) -> Traffic:
 
 @pytest.fixture
 def traffic(empty: Traffic) -> Traffic:
-    """Answers: 0 has no feedback, 1 is accepted, 2 is refused, 3 refused and later corrected."""
+    """Completions: 0 has no feedback, 1 is accepted, 2 is refused, 3 refused and later corrected."""
     traffic = empty
     traffic.rate(1, rating=1)  # the lines of replicas can have any order
     for number in range(4):
@@ -97,7 +97,7 @@ def test_feedback_after_the_start_of_a_run_does_not_change_its_rows(traffic: Tra
     assert traffic.rows("kto") != before
 
 
-def test_an_answer_that_was_cut_does_not_teach_to_stop(traffic: Traffic) -> None:
+def test_a_truncated_completion_does_not_teach_to_stop(traffic: Traffic) -> None:
     """With the ids of its tokens, it has no end token. As text, it would get one."""
     traffic.answer(6, "half an", is_cut=True, ids=list(b"half an"))
     traffic.rate(6, rating=1)
@@ -123,8 +123,8 @@ def test_an_incomplete_last_line_is_skipped(traffic: Traffic) -> None:
     assert len(traffic.rows()) == 2
 
 
-def test_a_preview_marks_the_answer(traffic: Traffic, tiny_model_dir: Path) -> None:
-    """Of a conversation with tools, only the corrected answer is trained, not earlier ones."""
+def test_a_preview_marks_the_completion(traffic: Traffic, tiny_model_dir: Path) -> None:
+    """Of a conversation with tools, only the corrected completion is trained, not earlier ones."""
     earlier = [
         {"role": "user", "content": "a"},
         {"role": "assistant", "content": "b"},
@@ -217,10 +217,10 @@ def test_one_client_cannot_stop_an_evaluation(tmp_path: Path, caplog: pytest.Log
         build_dataset_questions(config, files, read_source_rows(files, None))
     traffic.answer(1, "yes")
     assert len(build_dataset_questions(config, files, read_source_rows(files, None))) == 1
-    assert "1 recorded question" in caplog.text
+    assert "1 recorded prompt" in caplog.text
 
 
-def test_the_answers_of_a_request_share_its_question(tmp_path: Path) -> None:
+def test_the_completions_of_a_request_share_its_prompt(tmp_path: Path) -> None:
     traffic = Traffic(tmp_path / "traffic")
     answers = tuple(RecordedCompletion(index, "a") for index in range(3))
     for name, body in (("a0", {"messages": [USER]}), ("a1", UNTRAINABLE["unknown role"])):
@@ -259,7 +259,7 @@ def test_a_prefill_that_is_turned_off_is_a_turn(empty: Traffic) -> None:
     assert empty.rows()[0]["prompt"] == PREFILLED["messages"]
 
 
-def test_a_rejected_answer_that_was_cut_has_no_end_token(empty: Traffic, tiny_model_dir: Path) -> None:
+def test_a_truncated_rejected_completion_has_no_end_token(empty: Traffic, tiny_model_dir: Path) -> None:
     empty.answer(0, "half an", is_cut=True)
     empty.rate(0, better="whole")
     chosen, rejected = empty.preview("preference", tiny_model_dir)
@@ -315,7 +315,7 @@ def test_prompts_that_training_cannot_repeat_are_counted(traffic: Traffic, body:
     assert traffic.unused() == {"no_feedback": 1, "not_accepted": 1, reason: 1}
 
 
-def test_damaged_lines_and_lost_answers_are_counted(traffic: Traffic) -> None:
+def test_damaged_lines_and_lost_completions_are_counted(traffic: Traffic) -> None:
     (traffic.folder / "x.traffic.jsonl").write_bytes(b'[1]\n{"feedback":"a1"}\n{"id":"a1","completions":[{}]}\n\xff\n')
     traffic.rate(77, rating=1)
     assert len(traffic.rows()) == 2

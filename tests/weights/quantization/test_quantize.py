@@ -210,7 +210,7 @@ def test_the_losses_are_those_of_raylm_evaluate_also_after_long_prompts(kind: st
     ("rows", "reason"),
     [
         (None, "there is no evaluation data"),
-        ([{"prompt": "a", "chosen": "b", "rejected": "c"}], "is a pair of answers"),
+        ([{"prompt": "a", "chosen": "b", "rejected": "c"}], "is a preference pair"),
         (_chats(1, "x" * 300), "256"),
     ],
 )
