@@ -61,6 +61,7 @@ class LoglikelihoodScorer:
         self._files = files
         self._device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
         self._module: LossModule | None = None
+        self._run: Callable[[PackedBatch], Any] | None = None
 
     def load(self, folder: str, needs_chat: bool) -> None:
         """Loads a model in place of the previous one. needs_chat: whether a task needs the chat template.
@@ -73,7 +74,9 @@ class LoglikelihoodScorer:
         model_config = ModelConfig(path=folder)
         self.load_tokenizer(model_config, needs_chat)
         precision = choose_precision(self._config.precision, folder, self._device)
-        self._module = None  # frees the memory of the previous model
+        # Frees the memory of the previous model, to which both refer.
+        self._module = None
+        self._run = None
         use = make_command_model_use(model_config, self._config.max_seq_len, scores=False)
         module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
         self.use_module(module, module, precision, self._device)
@@ -238,6 +241,7 @@ class LoglikelihoodScorer:
         from raylm.utils.device import autocast
 
         assert self._module is not None
+        assert self._run is not None
         parts = [part for group in groups for part in group]
         batch = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
         images = [image for part in parts for image in part.images]

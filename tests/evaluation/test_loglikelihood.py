@@ -1,6 +1,8 @@
 """Log-likelihoods of packed questions, against transformers with one sequence at a time."""
 
+import gc
 import shutil
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ModelError
 from raylm.evaluation.loglikelihood import LoglikelihoodScorer
 from raylm.evaluation.tasks import Question
+from raylm.objectives.load import load_checked
 
 TASK = TaskConfig(data="d", prompt="p", choices="c")
 QUESTIONS = [
@@ -53,6 +56,24 @@ def test_choices_that_share_a_question_have_the_likelihoods_of_separate_texts(ti
             assert line["answer"] == expected.index(max(expected))
             assert line["correct"] == (line["answer"] == 1)
             assert line["nats"] == -line["log_likelihoods"][1]
+
+
+def test_the_previous_model_is_freed_before_the_next_one_loads(
+    tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, comparing two models would need the memory of both."""
+    scorer = _scorer(tiny_model_dir)
+    previous = weakref.ref(scorer._module)
+    was_freed = []
+
+    def load_next(*arguments: Any) -> Any:
+        gc.collect()
+        was_freed.append(previous() is None)
+        return load_checked(*arguments)
+
+    monkeypatch.setattr("raylm.objectives.load.load_checked", load_next)
+    scorer.load(str(tiny_model_dir), needs_chat=False)
+    assert was_freed == [True]
 
 
 def test_choices_are_not_scored_as_thinking_that_the_prompt_opens(tiny_model_dir: Path) -> None:
