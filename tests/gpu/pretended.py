@@ -320,7 +320,7 @@ def pretended_gpu(*, has_flash: bool = False, tensors: bool = True) -> Iterator[
     with ExitStack() as stack:
         for name, value in CUDA.items():
             stack.enter_context(mock.patch.object(torch.cuda, name, value))
-        stack.enter_context(mock.patch.object(metrics, "matmul_peak_flops", return_value=1e12))
+        stack.enter_context(mock.patch.object(metrics, "measure_peak_flops", return_value=1e12))
         stack.enter_context(mock.patch.object(flex_module, "compile_friendly_flex_attention", flex))
         stack.enter_context(mock.patch("torch.nn.attention.varlen.varlen_attn", varlen))
         if has_flash:

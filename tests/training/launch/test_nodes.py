@@ -123,7 +123,7 @@ def test_nodes_without_local_inputs_of_the_run_are_found(ray_cluster: Any, tmp_p
 def other_node(ray_cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     """Lets the only node of the cluster be another one than that of the driver. Returns a run directory that it
     sees."""
-    monkeypatch.setattr(nodes, "other_nodes", ray_cluster.nodes)
+    monkeypatch.setattr(nodes, "list_other_nodes", ray_cluster.nodes)
     run = RunDir(tmp_path, "token")
     run.ranks.mkdir()
     run.attempt_marker.touch()
