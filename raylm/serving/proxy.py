@@ -68,8 +68,8 @@ def run_proxy(config: ServeConfig) -> Iterator[HttpProxy]:
 def start_proxy(config: ServeConfig, *, detached: bool) -> HttpProxy:
     """Starts Serve on the connected cluster. If Serve already runs, uses it with its address and proxy.
 
-    Raises ServingError if the port is in use, HAProxy is
-    requested but not installed, TLS is requested and the running Serve has none, or the proxy does not start in time.
+    Raises ServingError if the port is in use, HAProxy is requested but not installed, TLS is requested and the running
+    Serve has none, or the proxy does not start in time.
 
     detached: whether Serve keeps running after this process.
     """

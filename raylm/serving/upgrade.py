@@ -52,7 +52,9 @@ def list_explicit_settings(config: ServeConfig) -> set[str]:
 def list_explicit_overrides(changes: Mapping[str, Any]) -> set[str]:
     """Returns the same as `list_explicit_settings` for the settings of a command line. changes: dotted key -> value."""
     keys = set(flatten(changes))
-    return keys | {f"limits.{name}" for name in LimitsConfig.model_fields if "limits" in keys}
+    if "limits" in keys:
+        keys |= {f"limits.{name}" for name in LimitsConfig.model_fields}
+    return keys
 
 
 def check_upgrade(running: ServePlan, plan: ServePlan, explicit: Collection[str]) -> None:
@@ -76,8 +78,11 @@ def check_upgrade(running: ServePlan, plan: ServePlan, explicit: Collection[str]
 
 
 def _find_dropped_keys(running: ServePlan, plan: ServePlan, explicit: Collection[str]) -> Iterator[_DroppedFeature]:
-    """Compares the API keys. A key in the environment may be there by accident, so it replaces such a key only with
-    `api_key_file=null`, and never the keys of a file."""
+    """Compares the API keys.
+
+    A key in the environment may be there by accident. So it replaces another key from the environment only with
+    `api_key_file=null`, and it never replaces the keys of a file.
+    """
     file = running.config.api_key_file
     if not running.admission.keys or running.admission.keys == plan.admission.keys:
         return

@@ -46,8 +46,10 @@ class Verification:
 
 
 def verify_server(model_url: str, model: Path, api_key: str | None) -> Verification:
-    """Compares the models of a server with an exported model or adapter, and returns the best match. model_url: `URL`
-    or `URL#NAME`, which compares only that model."""
+    """Compares the models of a server with an exported model or adapter, and returns the best match.
+
+    model_url: `URL`, or `URL#NAME` to compare only that model.
+    """
     if not model.is_dir():
         raise ModelError(str(model), "is not a folder.", "Use a run directory, or an exported model or adapter.")
     url, _, requested_name = model_url.partition("#")

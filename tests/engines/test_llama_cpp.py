@@ -1,4 +1,4 @@
-"""`raylm chat FILE.gguf` answers with llama.cpp where vLLM is not installed."""
+"""`raylm chat FILE.gguf` runs with llama.cpp where vLLM is not installed."""
 
 import importlib.util
 import io

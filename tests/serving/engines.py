@@ -1,4 +1,4 @@
-"""Runs vLLM engines one after the other and answers requests with each: JSON in, JSON out.
+"""Runs vLLM engines one after the other and runs requests with each: JSON in, JSON out.
 
     python engines.py JOBS.json ANSWERS.json
 

@@ -1,4 +1,4 @@
-"""Requests that a server must answer as the bare vLLM server of the same version does. Plain data.
+"""Requests to which a server must respond as the bare vLLM server of the same version does. Plain data.
 
 A row is sent to both servers; the status stands in the row, and the rest of the answer is the bare server's. Greedy
 answers are compared word for word, `shape_only` ones by their keys and types. The model's context is 256 tokens.
@@ -29,7 +29,8 @@ SCHEMA: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """One request. body: a JSON value, or bytes sent as they are. text: what the answer says, where that is forced.
+    """One request. body: a JSON value, or bytes sent as they are. text: the text of the completion, where that is
+    forced.
 
     stream_too: the request is sent streamed as well, and the joined text must be that of the whole answer.
     """
@@ -68,12 +69,12 @@ def user(content: Any) -> dict[str, Any]:
 
 
 def exactly(text: str) -> dict[str, Any]:
-    """Returns fields that force this answer."""
+    """Returns fields that force this completion."""
     return {"structured_outputs": {"choice": [text]}, "max_tokens": 120}
 
 
 REQUESTS: dict[str, Request] = {
-    # Routes without a model's answer.
+    # Routes without a completion.
     "health": Request(path="/health", method="GET"),
     "version": Request(path="/version", method="GET"),
     "models": Request(path="/v1/models", method="GET"),
@@ -282,7 +283,7 @@ ODD_REQUESTS: dict[str, Request] = {
     "template of the request that does not parse": chat(400, chat_template="{% if %}"),
 }
 
-# Bare vLLM 0.32 answers these 500, or its process runs out of memory.
+# Bare vLLM 0.32 responds to these with 500, or its process runs out of memory.
 REFUSED_BY_US: dict[str, Request] = {
     "grammar without an end": completion(400, structured_outputs={"grammar": "root ::= root"}),
     "schema without an end": chat(400, structured_outputs={"json": {"$ref": "#"}}),

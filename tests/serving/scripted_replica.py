@@ -1,5 +1,5 @@
-"""The middleware and routes of a replica around a chat route whose answers a test chooses. The tokens pass vLLM's own
-output processor."""
+"""The middleware and routes of a replica around a chat route whose completions a test chooses. The tokens pass vLLM's
+own output processor."""
 
 import asyncio
 import json

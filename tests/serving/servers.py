@@ -33,7 +33,7 @@ ENGINE: dict[str, Any] = {
     "structured_outputs_config": {"backend": "xgrammar", "disable_any_whitespace": True},
 }
 PLAIN: dict[str, Any] = {"trust_env": False, "verify": False}
-"""Options of httpx for addresses without TLS. Reading the certificates of a client takes as long as a request."""
+"""Options of httpx for URLs without TLS. Reading the certificates of a client takes as long as a request."""
 PROGRAM = """
 import logging
 import sys
@@ -238,7 +238,7 @@ def replica_process(vllm: VllmPrograms, options: Sequence[str], folder: Path, **
 
 @contextmanager
 def bare_server(arguments: Sequence[str], environment: dict[str, str], log_file: Path) -> Iterator[str]:
-    """vLLM's own server with these arguments; yields its address. Raises AssertionError with its log when it ends."""
+    """vLLM's own server with these arguments; yields its URL. Raises AssertionError with its log when it ends."""
     port = free_port()
     command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", *arguments]
     with log_file.open("w") as log:

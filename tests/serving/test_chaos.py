@@ -121,7 +121,7 @@ def test_a_model_that_loads_for_long_is_not_ready_and_starts_once(slow_start: Sl
 
 
 def test_an_engine_that_is_killed_is_noticed_and_replaced(slow_start: SlowStart, server: Running) -> None:
-    """After the kill, the health route no longer answers 200. Later answers come from the new
+    """After the kill, the health route no longer returns 200. Later responses come from the new
     replica. Another server on the machine must not answer, which could happen if both had Ray's default port for the
     fallback proxy."""
     single = slow_start.server
@@ -145,7 +145,7 @@ def test_an_engine_that_is_killed_is_noticed_and_replaced(slow_start: SlowStart,
         # For a load balancer, after two seconds. Other requests wait for the new replica.
         assert httpx.get(f"{single.url}/health", timeout=15, **PLAIN).status_code == 503
     status = in_flight.result()
-    assert status == 0 or status >= 500  # the connection closes, or HAProxy answers; the openai client repeats both
+    assert status == 0 or status >= 500  # the connection closes, or HAProxy responds; the openai client repeats both
     wait_until(lambda: answers(single), "a new engine answers")
     (new_engine,) = processes(single, "EngineCore")
     (new_replica,) = processes(single, "ray::ServeReplica")
@@ -161,8 +161,8 @@ def count_answering_replicas(server: Running) -> int:
 def test_two_replicas_lose_only_the_requests_of_a_killed_replica_or_engine(
     served_model_dir: Path, tmp_path: Path
 ) -> None:
-    """A replica with a dead engine that answers every request immediately with an error would look like the least busy
-    one. With 16 concurrent requests, 85 of 200 failed for this reason."""
+    """A replica with a dead engine that responds to every request immediately with an error would look like the least
+    busy one. With 16 concurrent requests, 85 of 200 failed for this reason."""
     with running_server(served_model_dir, tmp_path, TWO_REPLICAS) as server:
         for victim, max_failures in (("ray::ServeReplica", 16), ("EngineCore", 24)):
             wait_until(lambda: count_answering_replicas(server) == 2, "two replicas answer", interval_s=2)

@@ -220,7 +220,7 @@ def internal_ports(environment: dict[str, str]) -> set[int]:
 
 
 def test_each_haproxy_has_its_own_folder_and_ports() -> None:
-    """With Ray's default port for the fallback proxy, one server would answer for the other. Neither an outgoing
+    """With Ray's default port for the fallback proxy, one server would respond for the other. Neither an outgoing
     connection nor a worker or replica of Ray can take these."""
     one, other = (make_controller_environment("haproxy", scratch, port=8000) for scratch in ("/tmp/a", "/tmp/b"))
     assert one["RAY_SERVE_HAPROXY_SOCKET_PATH"] == "/tmp/a/admin.sock"

@@ -1,4 +1,4 @@
-"""The official `openai` client with its helpers for streams and for structured answers."""
+"""The official `openai` client with its helpers for streams and for structured outputs."""
 
 import json
 from typing import Any, Literal
@@ -66,7 +66,7 @@ def test_a_tool_call_is_parsed_whole_and_streamed(client: OpenAI, choice: Any) -
 
 
 def test_a_call_that_the_model_chose_is_the_same_whole_and_in_deltas(client: OpenAI) -> None:
-    """The text of the answer is forced. The parser has to recognize it as a tool call."""
+    """The text of the completion is forced. The parser has to recognize it as a tool call."""
     request: dict[str, Any] = {"model": MODEL, "messages": MESSAGES, "max_tokens": 120, "temperature": 0}
     request |= {"tools": [TOOL], "tool_choice": "auto", "extra_body": {"structured_outputs": {"choice": [CALL_TEXT]}}}
     choice = client.chat.completions.create(**request).choices[0]

@@ -167,7 +167,7 @@ class Servers:
         self._urls: dict[Layout, str] = {}
 
     def start(self, layout: Layout) -> str:
-        """Returns the address of a server."""
+        """Returns the URL of a server."""
         if layout not in self._urls:
             self.stop()
             self._urls[layout] = self._stack.enter_context(raylm.serve(configure(self._runs, layout))).url
@@ -246,7 +246,7 @@ def check_verify(cell: Cell) -> None:
     if cell.name == "embeddings":
         assert result.verdict == "cannot tell", result.text
         return
-    is_quantized = cell.name in ("int8", "int4")  # the error of their kernels depends on the processor
+    is_quantized = cell.name in ("int8", "int4")  # the error of their kernels depends on the CPU
     assert result.verdict == "yes" or (is_quantized and result.verdict == "cannot tell"), result.text
     near_miss = raylm.verify(cell.address, cell.runs / ("full" if cell.model.adapter else "lora"), KEY)
     assert near_miss.verdict == "no", near_miss.text

@@ -33,8 +33,8 @@ def send(url: str, request: Request, *, key: str | None = None, stream: bool = F
     headers = {**({"authorization": f"Bearer {key}"} if key else {}), **request.headers}
     body = {**request.body, "stream": True} if stream else request.body
     content: dict[str, Any] = {} if body is None else {"content": body} if isinstance(body, bytes) else {"json": body}
-    answer = httpx.request(request.method, url + request.path, headers=headers, timeout=60, **PLAIN, **content)
-    return answer_of(answer, shape_only=request.shape_only)
+    response = httpx.request(request.method, url + request.path, headers=headers, timeout=60, **PLAIN, **content)
+    return answer_of(response, shape_only=request.shape_only)
 
 
 @pytest.mark.slow
@@ -87,10 +87,10 @@ def test_odd_requests_get_their_4xx_and_disturb_no_stream(server: Running) -> No
     wrong = {}
     try:
         for name, request in (ODD_REQUESTS | REFUSED_BY_US).items():
-            answer = send(server.url, request, key=KEY)
+            response = send(server.url, request, key=KEY)
             # `detail` is FastAPI's own, before any of vLLM's code: a wrong method, bytes that are no text.
-            if answer.status != request.status or not {"error", "detail"} & answer.body.keys():
-                wrong[name] = (answer.status, answer.body)
+            if response.status != request.status or not {"error", "detail"} & response.body.keys():
+                wrong[name] = (response.status, response.body)
     finally:
         done.set()
         thread.join()

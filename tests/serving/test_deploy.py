@@ -224,7 +224,7 @@ def text_of(url: str, model: str) -> str:
 
 @pytest.fixture(scope="module")
 def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Two models with different answers, and one with a file without weights."""
+    """Two models with different completions, and one with a file without weights."""
     folder = tmp_path_factory.mktemp("versions")
     built = {
         name: build_tiny_model(folder / name, hidden_size=128, initializer_range=spread)

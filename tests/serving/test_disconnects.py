@@ -35,7 +35,7 @@ def wait_until_idle(server: Running) -> None:
 
 
 async def go_away(url: str, count: int, seed: int) -> int:
-    """Starts `count` streams, and closes each at a random time, before or during the answer."""
+    """Starts `count` streams, and closes each at a random time, before or during the response."""
     generator = random.Random(seed)
     delays = [generator.uniform(0, 1.5) for _ in range(count)]
     gone = 0
@@ -73,7 +73,7 @@ def test_clients_that_go_away_leave_nothing_running(server: Running, count: int)
 
 
 def test_a_client_that_reads_slowly_stalls_nobody(server: Running) -> None:
-    """The client reads one byte per second of a long answer, with a small receive buffer. Meanwhile, others get
+    """The client reads one byte per second of a long response, with a small receive buffer. Meanwhile, others get
     their answers."""
     parts = urlsplit(server.url)
     with socket.socket() as slow:
@@ -88,7 +88,7 @@ def test_a_client_that_reads_slowly_stalls_nobody(server: Running) -> None:
         assert slow.recv(1) == b"H"
         for _ in range(4):
             assert len(slow.recv(1)) == 1
-            for _ in range(3):  # the slow one would take hours to the end of its answer
+            for _ in range(3):  # the slow one would take hours to the end of its response
                 assert server.get("/v1/completions", "POST", json=SHORT).status_code == 200
             time.sleep(1)
     wait_until_idle(server)

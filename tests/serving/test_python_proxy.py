@@ -36,7 +36,7 @@ def test_the_python_proxy_on_a_ray_that_runs_already(
             **{"model": str(served_model_dir), "name": "tiny", "port": free_port(), "kv_cache_gib": 0.1},
             **{"tls_cert_file": str(certificate), "tls_key_file": str(key)},
             "limits": {"max_concurrent": 2, "max_queue": 1, "request_timeout_s": 5},
-            "engine": {"max_num_seqs": 4},  # many answers take long and cost little
+            "engine": {"max_num_seqs": 4},  # many completions take long and cost little
         }
     )
     with run_server(config) as endpoint:

@@ -116,12 +116,12 @@ def test_the_routes_of_vllm_refuse_it_in_their_own_form(path: str, content: byte
         async with httpx.AsyncClient(transport=transport, base_url="http://t") as client:
             return await client.post(path, content=content, headers={"content-type": "application/json"})
 
-    answer = asyncio.run(ask())
+    response = asyncio.run(ask())
     if message is None:
-        assert "entries" not in answer.text
+        assert "entries" not in response.text
     else:
-        assert answer.status_code == 400
-        error = answer.json()["error"]
+        assert response.status_code == 400
+        error = response.json()["error"]
         assert message in error["message"]
         assert (error["type"], error["code"]) == ("BadRequestError", 400) or message == "JSON"
 

@@ -16,9 +16,9 @@ pytestmark = pytest.mark.slow
 
 
 def ask(url: str, body: dict[str, Any]) -> dict[str, Any]:
-    answer = httpx.post(f"{url}/v1/completions", json=body, timeout=300, trust_env=False)
-    assert answer.status_code == 200, answer.text
-    return dict(answer.json())
+    response = httpx.post(f"{url}/v1/completions", json=body, timeout=300, trust_env=False)
+    assert response.status_code == 200, response.text
+    return dict(response.json())
 
 
 @pytest.mark.parametrize("gateway", ["auto", "always"])
@@ -36,7 +36,7 @@ def test_an_idle_model_scales_to_zero_and_back(ray_cluster: Any, served_model_di
     with run_server(load_config(ServeConfig, {**settings, **scaled})) as server:
         before = ask(server.url, {"prompt": [5, 6, 7], "max_tokens": 4, "temperature": 0})
         wait_until(lambda: replicas() == 0, "the replica has stopped", interval_s=0.5)
-        if gateway == "always":  # answers by itself; without a gateway any request wakes the model
+        if gateway == "always":  # responds by itself; without a gateway any request wakes the model
             assert httpx.get(f"{server.url}/health", trust_env=False, timeout=60).status_code == 200
             cards = httpx.get(f"{server.url}/v1/models", trust_env=False, timeout=60).json()["data"]
             assert ([(card["id"], card["owned_by"]) for card in cards], replicas()) == ([("m", "vllm")], 0)

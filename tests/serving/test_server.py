@@ -33,7 +33,7 @@ MESSAGES: list[Any] = [{"role": "user", "content": "hello, who are you? ✓ 你�
 
 
 def greedy_chat(client: OpenAI, model: str, tokenizer: Any, *, stream: bool) -> str:
-    """Returns an answer of 24 printable tokens, because random weights prefer bytes that are not text."""
+    """Returns a completion of 24 printable tokens, because random weights prefer bytes that are not text."""
     printable = [token for token in range(3, len(tokenizer)) if tokenizer.decode([token]).isascii()]
     request: dict[str, Any] = {"model": model, "messages": MESSAGES, "temperature": 0, "max_tokens": 24}
     request["extra_body"] = {"allowed_token_ids": printable}
@@ -179,7 +179,7 @@ def test_a_prompt_over_the_context_is_400_and_the_next_request_works(server: Run
 
 
 def test_chatting_in_the_terminal(server: Running) -> None:
-    """A first answer, a reset, a second answer, and /quit. The answers of the tiny model are random text."""
+    """A first turn, a reset, a second turn, and /quit. The completions of the tiny model are random text."""
     lines = iter(["hello", "/reset", "", "/what", "hello", "/quit"])
     shown: list[str] = []
     prompts: list[str] = []

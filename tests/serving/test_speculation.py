@@ -1,4 +1,4 @@
-"""Speculative decoding answers what the model alone would answer.
+"""Speculative decoding generates what the model alone would generate.
 
 Real engines in float32 over tiny models: the same tokens at temperature 0 with every feature of a request, the same
 distribution at temperature 1, against engines without speculation and against transformers.
@@ -33,7 +33,7 @@ RUNNING = 16
 
 
 def run_engines(vllm: VllmPrograms, jobs: list[dict[str, Any]], folder: Path) -> dict[str, Any]:
-    """Returns the answers of engines.py by the name of the job."""
+    """Returns the results of engines.py by the name of the job."""
     folder.mkdir(parents=True, exist_ok=True)
     files = folder / "jobs.json", folder / "answers.json"
     files[0].write_text(json.dumps(jobs))
@@ -91,7 +91,7 @@ FEATURES: dict[str, dict[str, Any]] = {
     "words": {**GREEDY, "min_tokens": 8, "bad_words": ["hello"], "allowed_token_ids": list(range(3, 200))},
     "stops": {"max_tokens": 24, "temperature": 0, "stop_token_ids": list(range(20, 60)), "min_tokens": 3},
 }
-"""What a request may ask for, each answered by every engine."""
+"""What a request may ask for, each run by every engine."""
 STEP = {"max_num_batched_tokens": 64, "enable_lora": True, "worker_extension_cls": CPU_LORA_WORKER_EXTENSION}
 """An engine that splits prompts across steps, and may have adapters."""
 SEEDED = {"max_tokens": 12, "temperature": 1.0, "seed": 7, "ignore_eos": True}
@@ -296,7 +296,7 @@ def test_every_method_gives_the_same_200_completions(
 def test_an_adapter_on_the_target_keeps_its_completions(
     vllm: VllmPrograms, target: Path, vocabulary: int, tmp_path: Path
 ) -> None:
-    """The draft proposes tokens without the adapter, and the answers are those of the adapted model."""
+    """The draft proposes tokens without the adapter, and the completions are those of the adapted model."""
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM
 
@@ -326,7 +326,7 @@ def test_an_adapter_on_the_target_keeps_its_completions(
 def test_an_extended_target_is_drafted_for_by_its_base(
     vllm: VllmPrograms, target: Path, vocabulary: int, tmp_path: Path
 ) -> None:
-    """The target has tokens that the draft lacks, and its answers contain them."""
+    """The target has tokens that the draft lacks, and its completions contain them."""
     import raylm
 
     extended = tmp_path / "extended"

@@ -71,7 +71,7 @@ def test_a_system_that_refuses_amx_is_reported_with_the_remedy() -> None:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="the kernel is that of the CPU engine")
 def test_settings_of_a_request_are_repeated_for_each_of_its_tokens(vllm: VllmPrograms, tmp_path: Path) -> None:
-    """Answers are sampled at the requested temperature."""
+    """Tokens are sampled at the requested temperature."""
     *expanded, needed = vllm.run(CODE, tmp_path).splitlines()[-3:]
     assert expanded == ["[0.5, 0.5, 1.0, 1.5, 1.5, 1.5]", "[7, 7, 1, 9, 9, 9]"]
     # When this fails, drop `skip_discarded_draws`; tests/serving/test_speculation.py has its own test.

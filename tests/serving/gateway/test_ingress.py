@@ -124,7 +124,7 @@ def ask(app: Any, path: str, body: bytes = b"", *, query: bytes = b"", **options
 
 
 def named(name: str, *adapters: str) -> Any:
-    """Returns an engine that answers with its name, and lists adapters."""
+    """Returns an engine that responds with its name, and lists adapters."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         cards = [{"id": each} for each in (name, *(f"{name}:{adapter}" for adapter in adapters))]
@@ -280,7 +280,7 @@ def engine(tokenizer: Any) -> Engine:
 @pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize("how", ["complete", "left", "late", "cancelled"])
 def test_tokens_that_were_received_are_charged(engine: Engine, tmp_path: Path, how: str, stream: bool) -> None:
-    """A prompt of 3 tokens, and two parts of the answer with 2 tokens each. If a response that is not a stream
+    """A prompt of 3 tokens, and two parts of the response with 2 tokens each. If a response that is not a stream
     breaks off, only the prompt is charged."""
 
     async def app(_scope: Any, receive: Any, send: Any) -> None:

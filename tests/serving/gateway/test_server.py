@@ -42,7 +42,7 @@ MESSAGES: list[Any] = [{"role": "user", "content": "hello"}]
 
 @dataclass
 class Running:
-    """The server's address, its proxy, and the folders of the two models."""
+    """The server's URL, its proxy, and the folders of the two models."""
 
     url: str
     proxy: str
@@ -138,9 +138,9 @@ def test_a_name_leads_to_its_model(server: Running, name: str) -> None:
     """The tokens are the same as those of transformers with the weights of that folder."""
     expected = greedy(server.long)
     body = {"model": name, "prompt": PROMPT, "max_tokens": 8, "temperature": 0, "ignore_eos": True}
-    answer = server.get("/v1/completions", "POST", json={**body, "return_token_ids": True}).json()
-    assert answer["choices"][0]["token_ids"] == expected
-    assert answer["model"] == "org/long"  # not the alias, as in vLLM
+    response = server.get("/v1/completions", "POST", json={**body, "return_token_ids": True}).json()
+    assert response["choices"][0]["token_ids"] == expected
+    assert response["model"] == "org/long"  # not the alias, as in vLLM
 
 
 @pytest.mark.parametrize("name", ["org/long", "gpt-4o"])
@@ -170,10 +170,10 @@ def test_the_first_token_does_not_wait_for_the_last(server: Running) -> None:
 def test_an_unknown_model_is_404_in_the_shape_of_vllm(server: Running) -> None:
     """The error object is the same as that of an engine for the unknown adapter `small:x`."""
     for body in ({"prompt": PROMPT}, {"prompt": PROMPT, "stream": True}):
-        answer = server.get("/v1/completions", "POST", json={"model": "other", **body})
+        response = server.get("/v1/completions", "POST", json={"model": "other", **body})
         own = server.get("/v1/completions", "POST", json={"model": "small:x", **body})
-        assert (answer.status_code, own.status_code) == (404, 404)
-        ours = answer.json()["error"]
+        assert (response.status_code, own.status_code) == (404, 404)
+        ours = response.json()["error"]
         engines = own.json()["error"]
         assert ours.keys() == engines.keys()
         assert [ours[key] for key in ("type", "param", "code")] == [engines[key] for key in ("type", "param", "code")]
@@ -183,24 +183,24 @@ def test_an_unknown_model_is_404_in_the_shape_of_vllm(server: Running) -> None:
 
 
 def test_a_request_that_names_no_model_is_refused_with_the_names(server: Running) -> None:
-    answer = server.get("/v1/completions", "POST", json={"prompt": PROMPT})
-    assert answer.status_code == 400
-    assert NAMES in answer.json()["error"]["message"]
+    response = server.get("/v1/completions", "POST", json={"prompt": PROMPT})
+    assert response.status_code == 400
+    assert NAMES in response.json()["error"]["message"]
 
 
 @pytest.mark.parametrize(
     "content", [b"", b"{", b"[]", b'"text"', b"\xff\xfe", b'{"model": ["small"]}', b'{"model": {}}']
 )
 def test_odd_bodies_are_4xx(server: Running, content: bytes) -> None:
-    answer = server.get("/v1/completions", "POST", content=content)
-    assert 400 <= answer.status_code < 500, answer.text
+    response = server.get("/v1/completions", "POST", content=content)
+    assert 400 <= response.status_code < 500, response.text
 
 
 def test_other_routes_go_by_the_model_too(server: Running, tokenizer: Any) -> None:
     ids = tokenizer("hello world", add_special_tokens=False)["input_ids"]
     for name, limit in (("small", 32768), ("embed", 256)):
-        answer = server.get("/tokenize", "POST", json={"model": name, "prompt": "hello world"}).json()
-        assert (answer["tokens"], answer["max_model_len"]) == (ids, limit)
+        response = server.get("/tokenize", "POST", json={"model": name, "prompt": "hello world"}).json()
+        assert (response["tokens"], response["max_model_len"]) == (ids, limit)
         back = server.get("/detokenize", "POST", json={"model": name, "tokens": ids}).json()
         assert back["prompt"] == "hello world"
     assert "version" in server.get("/version").json()
@@ -211,8 +211,8 @@ def test_other_routes_go_by_the_model_too(server: Running, tokenizer: Any) -> No
 def test_a_prompt_over_the_context_is_400(server: Running) -> None:
     body = {"model": "small", "prompt": [5] * 32769, "max_tokens": 4}
     for stream in (False, True):
-        answer = server.get("/v1/completions", "POST", json={**body, "stream": stream})
-        assert (answer.status_code, "32768" in answer.text) == (400, True)
+        response = server.get("/v1/completions", "POST", json={**body, "stream": stream})
+        assert (response.status_code, "32768" in response.text) == (400, True)
 
 
 def test_only_health_is_open_without_the_key(server: Running) -> None:
@@ -226,8 +226,8 @@ def test_metrics_are_those_of_the_model_that_is_named(server: Running) -> None:
     for model in ("org/long", "embed"):
         page = server.get(f"/metrics?model={model}").text
         assert set(re.findall(r'^vllm:.*model_name="(.*?)"', page, re.M)) == {model}
-    answer = server.get("/metrics")
-    assert (answer.status_code, answer.json()["error"]["param"]) == (400, "model")
+    response = server.get("/metrics")
+    assert (response.status_code, response.json()["error"]["param"]) == (400, "model")
 
 
 def test_ray_exports_requests_and_tokens_by_key(server: Running) -> None:
@@ -289,12 +289,12 @@ def test_forced_calls_of_a_model_without_tools_in_its_template(server: Running) 
     body = {"model": "small", "messages": MESSAGES, "tools": [tool], "max_tokens": 120}
     body |= {"parallel_tool_calls": False, "logit_bias": spaces}
     for choice in ("required", {"type": "function", "function": {"name": "pick"}}):
-        answer = server.get("/v1/chat/completions", "POST", json={**body, "tool_choice": choice})
-        assert answer.status_code == 200, answer.text
-        function = answer.json()["choices"][0]["message"]["tool_calls"][0]["function"]
+        response = server.get("/v1/chat/completions", "POST", json={**body, "tool_choice": choice})
+        assert response.status_code == 200, response.text
+        function = response.json()["choices"][0]["message"]["tool_calls"][0]["function"]
         assert (function["name"], json.loads(function["arguments"])) == ("pick", {"n": 7})
-    answer = server.get("/v1/chat/completions", "POST", json=body)
-    assert (answer.status_code, answer.json()["error"]["param"]) == (400, "tool_choice")
+    response = server.get("/v1/chat/completions", "POST", json=body)
+    assert (response.status_code, response.json()["error"]["param"]) == (400, "tool_choice")
 
 
 def embedding(folder: Path, text: str) -> list[float]:
@@ -314,10 +314,10 @@ def test_embeddings_are_those_of_the_model_and_charged(server: Running, tokenize
     tokens = sum(len(tokenizer(text)["input_ids"]) for text in texts)
     request_id = f"embeds-{server.proxy}"
     create = server.client().embeddings.create
-    answer = create(model="embed", input=texts, extra_headers={"x-request-id": request_id})
-    for item, text in zip(answer.data, texts, strict=True):
+    response = create(model="embed", input=texts, extra_headers={"x-request-id": request_id})
+    for item, text in zip(response.data, texts, strict=True):
         assert item.embedding == pytest.approx(embedding(server.embed, text), abs=1e-4)
-    assert (answer.model, answer.usage.prompt_tokens) == ("embed", tokens)
+    assert (response.model, response.usage.prompt_tokens) == ("embed", tokens)
 
     def charged() -> list[tuple[str, int, int]]:
         lines = [line for line in access_lines() if line["request_id"] == request_id]

@@ -14,7 +14,7 @@ LINEAR = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_
 
 
 def build_adapter(folder: Path, model: Path, *, seed: int, scale: float = 0.3, **options: Any) -> Path:
-    """Writes a PEFT adapter with random matrices that are large enough to change the answers."""
+    """Writes a PEFT adapter with random matrices that are large enough to change the completions."""
     import torch
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -33,7 +33,7 @@ def build_adapter(folder: Path, model: Path, *, seed: int, scale: float = 0.3, *
 
 
 def merged_model(model: Path, adapter: Path | None) -> Any:
-    """Returns the base model in fp32, merged with an adapter. The server must give the same answers."""
+    """Returns the base model in fp32, merged with an adapter. The server must give the same completions."""
     import torch
     from peft import PeftModel
     from transformers import AutoModelForCausalLM
@@ -62,7 +62,7 @@ def greedy(model: Any, prompt: list[int], count: int) -> tuple[list[int], list[f
 
 
 def is_greedy(model: Any, prompt: list[int], answer: list[int]) -> bool:
-    """Returns whether each token of an answer is the most likely one, up to rounding. Needs one forward pass."""
+    """Returns whether each token of a completion is the most likely one, up to rounding. Needs one forward pass."""
     import torch
 
     with torch.no_grad():

@@ -1,4 +1,4 @@
-"""Adapters over HTTP: answers are compared with those of PEFT's merged model in fp32.
+"""Adapters over HTTP: completions are compared with those of PEFT's merged model in fp32.
 
 The server of this module is a replica without Ray Serve.
 """
@@ -55,7 +55,8 @@ def made(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def expected(base: Path, made: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Answer]:
-    """Returns a function that gives the answer of the base model merged with an adapter. None: of the base model."""
+    """Returns a function that gives the completion of the base model merged with an adapter. None: of the base
+    model."""
 
     @cache
     def answer(name: str | None) -> Answer:

@@ -36,12 +36,12 @@ def test_each_request_leaves_one_line_without_its_prompt(log_file: Path) -> None
         clock.now += 0.25
         await send({"type": "raylm.usage", "model": "m", "prompt_tokens": 7, "completion_tokens": 9})
 
-    guard = behind(app, clock=clock, keys=KEYS, log=True)
+    middleware = behind(app, clock=clock, keys=KEYS, log=True)
     run_in_virtual_time(
-        ask(guard, "/llm/v1/x\n", root_path="/llm", key="al1ce", body=[b"sentinel"], length=8, x_request_id="r1")
+        ask(middleware, "/llm/v1/x\n", root_path="/llm", key="al1ce", body=[b"sentinel"], length=8, x_request_id="r1")
     )
-    run_in_virtual_time(ask(guard, key="sentinel"))
-    run_in_virtual_time(ask(guard, "/health", method="GET", length=0))
+    run_in_virtual_time(ask(middleware, key="sentinel"))
+    run_in_virtual_time(ask(middleware, "/health", method="GET", length=0))
     ok, unknown = lines(log_file)  # none for a health check that finds nothing
     assert ok.pop("time").endswith("Z")
     assert ok == {
@@ -105,12 +105,12 @@ def test_the_log_says_how_a_request_ended(log_file: Path) -> None:
         await send({"type": "http.response.body", "body": b"half", "more_body": True})
 
     async def test() -> None:
-        guard = behind(app, log=True, request_timeout_s=0.3)
+        middleware = behind(app, log=True, request_timeout_s=0.3)
         with pytest.raises(RuntimeError):
-            await ask(guard, "/fails")
-        await ask(guard, "/hangs")
-        await ask(guard, "/breaks")
-        cancelled = asyncio.create_task(ask(guard, "/hangs"))
+            await ask(middleware, "/fails")
+        await ask(middleware, "/hangs")
+        await ask(middleware, "/breaks")
+        cancelled = asyncio.create_task(ask(middleware, "/hangs"))
         await settled()
         cancelled.cancel()
         await asyncio.wait([cancelled])

@@ -24,9 +24,9 @@ from tests.waiting import run_in_virtual_time
 def test_every_route_but_health_needs_a_key(path: str) -> None:
     app = behind(echo, keys=KEYS)
     for wrong in ({}, {"key": "wrong"}, {"authorization": "Basic al1ce"}, {"authorization": "al1ce"}):
-        answer = run_in_virtual_time(ask(app, path, method="GET", **wrong))
-        assert (answer.status, answer.headers["www-authenticate"]) == (401, "Bearer")
-        assert answer.error["code"] == 401
+        response = run_in_virtual_time(ask(app, path, method="GET", **wrong))
+        assert (response.status, response.headers["www-authenticate"]) == (401, "Bearer")
+        assert response.error["code"] == 401
     for key in ("al1ce", "b0b"):
         assert run_in_virtual_time(ask(app, path, method="GET", key=key)).status == 200
         assert (
@@ -43,9 +43,9 @@ def test_health_is_open_also_below_a_route_prefix() -> None:
 def test_the_chat_page_is_open_and_asks_for_the_key() -> None:
     app = behind(echo, keys=KEYS)
     for path, root in (("/", ""), ("/llm/", "/llm")):
-        answer = run_in_virtual_time(ask(app, path, method="GET", root_path=root))
-        assert (answer.status, answer.headers["content-type"]) == (200, "text/html; charset=utf-8")
-        assert b'placeholder="API key' in answer.body
+        response = run_in_virtual_time(ask(app, path, method="GET", root_path=root))
+        assert (response.status, response.headers["content-type"]) == (200, "text/html; charset=utf-8")
+        assert b'placeholder="API key' in response.body
     assert run_in_virtual_time(ask(app, "/", method="POST")).status == 401
 
 
@@ -60,7 +60,7 @@ def test_only_a_cors_preflight_passes_without_key() -> None:
     app = behind(echo, keys=KEYS)
     asked = {"access_control_request_method": "POST", "origin": "https://page.example"}
     assert run_in_virtual_time(ask(app, method="OPTIONS", **asked)).status == 200
-    for name in asked:  # half of one is answered by a route
+    for name in asked:  # half of one is handled by a route
         assert run_in_virtual_time(ask(app, "/metrics", method="OPTIONS", **{name: asked[name]})).status == 401
     assert run_in_virtual_time(ask(app, method="OPTIONS")).status == 401
     assert run_in_virtual_time(ask(app, method="GET", **asked)).status == 401
@@ -79,10 +79,12 @@ def of_websockets(keys: Any, *authorizations: bytes, **limits: Any) -> list[str]
     async def send(message: Any) -> None:
         sent.append(message["type"])
 
-    guard = behind(app, keys=keys, **limits)
+    middleware = behind(app, keys=keys, **limits)
     for value in authorizations:
         run_in_virtual_time(
-            guard({"type": "websocket", "path": "/v1/realtime", "headers": [(b"authorization", value)]}, receive, send)
+            middleware(
+                {"type": "websocket", "path": "/v1/realtime", "headers": [(b"authorization", value)]}, receive, send
+            )
         )
     return sent
 
@@ -120,17 +122,17 @@ def test_the_pickled_settings_contain_no_keys(tmp_path: Path) -> None:
 @pytest.mark.parametrize("size", [2**20, 2**20 + 1])
 def test_a_body_over_the_limit_is_413_by_its_announced_length(size: int) -> None:
     app = behind(echo, max_request_mib=1)
-    answer = run_in_virtual_time(ask(app, body=[b"x" * size], length=size))
-    assert answer.status == (413 if size > 2**20 else 200)
+    response = run_in_virtual_time(ask(app, body=[b"x" * size], length=size))
+    assert response.status == (413 if size > 2**20 else 200)
     if size > 2**20:
-        assert answer.error["code"] == "request_too_large"
-        assert "1 MiB" in answer.error["message"]
-        assert len(answer.messages) == 2
+        assert response.error["code"] == "request_too_large"
+        assert "1 MiB" in response.error["message"]
+        assert len(response.messages) == 2
 
 
 @pytest.mark.parametrize("extra", [{}, {"transfer_encoding": "chunked", "length": 10}])
 def test_a_body_without_announced_length_is_counted(extra: dict[str, Any]) -> None:
-    """If the app answers the incomplete body itself, its answer is ignored."""
+    """If the app responds to the incomplete body itself, its response is ignored."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         try:
@@ -138,12 +140,12 @@ def test_a_body_without_announced_length_is_counted(extra: dict[str, Any]) -> No
         except ConnectionError:
             await respond(send, b"There was an error parsing the body", status=400)
 
-    guard = behind(app, max_request_mib=1)
+    middleware = behind(app, max_request_mib=1)
     half = b"x" * 2**19
-    assert run_in_virtual_time(ask(guard, body=[half, half], **extra)).body == half * 2
-    answer = run_in_virtual_time(ask(guard, body=[half, half, b"x", half], **extra))
-    assert (answer.status, answer.error["code"]) == (413, "request_too_large")
-    assert [message["type"] for message in answer.messages] == ["http.response.start", "http.response.body"]
+    assert run_in_virtual_time(ask(middleware, body=[half, half], **extra)).body == half * 2
+    response = run_in_virtual_time(ask(middleware, body=[half, half, b"x", half], **extra))
+    assert (response.status, response.error["code"]) == (413, "request_too_large")
+    assert [message["type"] for message in response.messages] == ["http.response.start", "http.response.body"]
     assert (
         run_in_virtual_time(ask(behind(app, max_request_mib=1, max_concurrent=1), body=[half, half, b"x"])).status
         == 413
@@ -152,13 +154,13 @@ def test_a_body_without_announced_length_is_counted(extra: dict[str, Any]) -> No
 
 def test_an_ordinary_client_sees_ordinary_http() -> None:
     async def test() -> None:
-        guard = behind(echo, keys=KEYS, max_concurrent=2, requests_per_minute=100, request_timeout_s=10)
-        transport = httpx.ASGITransport(app=guard)
+        middleware = behind(echo, keys=KEYS, max_concurrent=2, requests_per_minute=100, request_timeout_s=10)
+        transport = httpx.ASGITransport(app=middleware)
         headers = {"authorization": "Bearer al1ce"}
         async with httpx.AsyncClient(transport=transport, base_url="http://t", headers=headers) as client:
-            answers = await asyncio.gather(*(client.post("/v1/x", content=f"n{n}") for n in range(4)))
-        assert [answer.text for answer in answers] == ["n0", "n1", "n2", "n3"]
-        assert answers[-1].headers["x-ratelimit-remaining-requests"] == "96"
+            responses = await asyncio.gather(*(client.post("/v1/x", content=f"n{n}") for n in range(4)))
+        assert [response.text for response in responses] == ["n0", "n1", "n2", "n3"]
+        assert responses[-1].headers["x-ratelimit-remaining-requests"] == "96"
 
     run_in_virtual_time(test())
 

@@ -51,16 +51,16 @@ def test_tokens_are_counted_as_vllm_reports_them(server: Running, number: int) -
     route, body = COUNTED[number]
     streamed = {"stream_options": {"include_usage": True}} if body.get("stream") else {}
     request_id = f"counted-{number}"
-    answer = server.get(
+    response = server.get(
         f"/v1/{route}", "POST", json={"model": "tiny-llama", **body, **streamed}, headers={"x-request-id": request_id}
     )
-    assert answer.status_code == 200, answer.text
-    assert answer.headers.get_list("x-request-id") == [request_id]
+    assert response.status_code == 200, response.text
+    assert response.headers.get_list("x-request-id") == [request_id]
     if streamed:
-        *_, last, _done = (line for line in answer.text.splitlines() if line)
+        *_, last, _done = (line for line in response.text.splitlines() if line)
         usage = json.loads(last.removeprefix("data: "))["usage"]
     else:
-        usage = answer.json()["usage"]
+        usage = response.json()["usage"]
     names = ("input_tokens", "output_tokens") if route == "responses" else ("prompt_tokens", "completion_tokens")
     reported = [usage[name] for name in names]
     line = logged(server, request_id)
@@ -68,7 +68,7 @@ def test_tokens_are_counted_as_vllm_reports_them(server: Running, number: int) -
     assert min(reported) > 0
     assert (line["key"], line["status"], line["outcome"]) == ("main", 200, "complete")
     assert line["path"] == f"/v1/{route}"
-    assert line["response_bytes"] == len(answer.content)
+    assert line["response_bytes"] == len(response.content)
     assert 0 < line["first_byte_s"] <= line["seconds"]
 
 
@@ -77,7 +77,7 @@ def test_a_client_that_hangs_up_ends_its_request_in_the_engine(server: Running, 
     """What was generated until then is booked."""
     body = {"model": "tiny-llama", "prompt": "hello", "max_tokens": 250, "ignore_eos": True, "stream": stream}
     body |= {"n": 100, "temperature": 1}
-    if stream:  # which keeps the replica so busy that it answers /metrics only afterwards
+    if stream:  # which keeps the replica so busy that it serves /metrics only afterwards
         body["logprobs"] = 5
     request_id = f"hangs-up-{stream}"
     content = json.dumps(body).encode()
@@ -107,12 +107,12 @@ def test_a_client_that_hangs_up_ends_its_request_in_the_engine(server: Running, 
 
 def test_a_key_has_limits_of_its_own(server: Running) -> None:
     body = {"model": "tiny-llama", "prompt": "hello", "max_tokens": 4}
-    answers = [server.get("/v1/completions", "POST", key=LIMITED_KEY, json=body) for _ in range(3)]
-    assert [answer.status_code for answer in answers] == [200, 200, 429]
-    assert answers[2].json()["error"]["code"] == "rate_limit_exceeded"
-    assert 1 <= int(answers[2].headers["retry-after"]) <= 30
-    assert [answer.headers["x-ratelimit-remaining-requests"] for answer in answers] == ["1", "0", "0"]
-    assert answers[0].headers["x-ratelimit-limit-tokens"] == "60000"
+    responses = [server.get("/v1/completions", "POST", key=LIMITED_KEY, json=body) for _ in range(3)]
+    assert [response.status_code for response in responses] == [200, 200, 429]
+    assert responses[2].json()["error"]["code"] == "rate_limit_exceeded"
+    assert 1 <= int(responses[2].headers["retry-after"]) <= 30
+    assert [response.headers["x-ratelimit-remaining-requests"] for response in responses] == ["1", "0", "0"]
+    assert responses[0].headers["x-ratelimit-limit-tokens"] == "60000"
     assert server.get("/v1/models", key=LIMITED_KEY).status_code == 200
     assert server.get("/v1/completions", "POST", json=body).status_code == 200
     with pytest.raises(RateLimitError, match="2 requests per minute"):
@@ -120,17 +120,17 @@ def test_a_key_has_limits_of_its_own(server: Running) -> None:
 
 
 def test_a_body_that_is_too_large_is_413(server: Running) -> None:
-    answer = server.get("/v1/completions", "POST", content=b"x" * (16 * 2**20 + 1))
-    assert (answer.status_code, answer.json()["error"]["code"]) == (413, "request_too_large")
+    response = server.get("/v1/completions", "POST", content=b"x" * (16 * 2**20 + 1))
+    assert (response.status_code, response.json()["error"]["code"]) == (413, "request_too_large")
     chunks = (b"x" * 2**20 for _ in range(17))
-    answer = server.get("/v1/completions", "POST", content=chunks)
-    assert (answer.status_code, answer.json()["error"]["code"]) == (413, "request_too_large")
+    response = server.get("/v1/completions", "POST", content=chunks)
+    assert (response.status_code, response.json()["error"]["code"]) == (413, "request_too_large")
 
 
 def test_a_request_for_too_many_completions_is_400(server: Running) -> None:
     body = {"model": "tiny-llama", "prompt": "hello", "max_tokens": 1, "temperature": 1}
-    answer = server.get("/v1/completions", "POST", json={**body, "n": 129})
-    assert answer.status_code == 400
-    assert "n must be at most 128, got 129." in answer.json()["error"]["message"]
-    answer = server.get("/v1/completions", "POST", json={**body, "prompt": ["hello"] * 2049})
-    assert (answer.status_code, answer.json()["error"]["param"]) == (400, "prompt")
+    response = server.get("/v1/completions", "POST", json={**body, "n": 129})
+    assert response.status_code == 400
+    assert "n must be at most 128, got 129." in response.json()["error"]["message"]
+    response = server.get("/v1/completions", "POST", json={**body, "prompt": ["hello"] * 2049})
+    assert (response.status_code, response.json()["error"]["param"]) == (400, "prompt")

@@ -23,8 +23,8 @@ def test_more_than_the_queue_holds_is_429_at_once() -> None:
         assert (refused.error["type"], refused.error["code"]) == ("rate_limit_error", "queue_full")
         assert int(refused.headers["retry-after"]) >= 1
         slow.go_on.set()
-        answers = await asyncio.gather(*tasks)
-        assert [answer.body for answer in answers] == [b"a0", b"a1", b"a2", b"a3", b"a4"]
+        responses = await asyncio.gather(*tasks)
+        assert [response.body for response in responses] == [b"a0", b"a1", b"a2", b"a3", b"a4"]
         assert slow.order == ["0", "1", "2", "3", "4"]
         assert slow.most == 2
         assert (await ask(app)).status == 200
@@ -41,7 +41,7 @@ def test_the_queue_is_fair_among_keys_also_when_full() -> None:
             tasks.append(asyncio.create_task(ask(app, key=key, x_request_id=str(number))))
             await settled()
         slow.go_on.set()
-        statuses = [answer.status for answer in await asyncio.gather(*tasks)]
+        statuses = [response.status for response in await asyncio.gather(*tasks)]
         assert statuses == [200, 200, 200, 429, 429, 429, 200, 200]
         assert slow.order == ["0", "1", "6", "2", "7"]
 
@@ -55,11 +55,11 @@ def test_get_requests_bypass_a_full_queue() -> None:
         async def app(scope: Any, receive: Any, send: Any) -> None:
             await (slow if scope["method"] == "POST" else echo)(scope, receive, send)
 
-        guard = behind(app, max_concurrent=1, max_queue=0)
-        held = asyncio.create_task(ask(guard))
+        middleware = behind(app, max_concurrent=1, max_queue=0)
+        held = asyncio.create_task(ask(middleware))
         await settled()
-        assert (await ask(guard)).status == 429
-        assert (await ask(guard, "/metrics", method="GET")).status == 200
+        assert (await ask(middleware)).status == 429
+        assert (await ask(middleware, "/metrics", method="GET")).status == 200
         slow.go_on.set()
         assert (await held).status == 200
 
@@ -105,11 +105,11 @@ def test_a_disconnect_after_waiting_reaches_the_app() -> None:
             assert (await receive())["type"] == "http.disconnect"
             noticed.set()
 
-        guard = behind(app, max_concurrent=1)
-        held = asyncio.create_task(ask(guard, x_request_id="held"))
+        middleware = behind(app, max_concurrent=1)
+        held = asyncio.create_task(ask(middleware, x_request_id="held"))
         await settled()
         gone = asyncio.Event()
-        waiting = asyncio.create_task(ask(guard, gone=gone))
+        waiting = asyncio.create_task(ask(middleware, gone=gone))
         await settled()
         slow.go_on.set()
         await held
@@ -125,12 +125,12 @@ def test_clients_that_send_no_body_take_no_slot(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("raylm.serving.middleware.admission.BODY_IDLE_S", 0.05)
 
     async def test() -> None:
-        guard = behind(echo, max_concurrent=2, max_queue=0, requests_per_minute=1)
-        silent = [asyncio.create_task(ask(guard, body=[])) for _ in range(2)]
+        middleware = behind(echo, max_concurrent=2, max_queue=0, requests_per_minute=1)
+        silent = [asyncio.create_task(ask(middleware, body=[])) for _ in range(2)]
         await settled()
-        assert (await ask(guard, body=[b"a", b"b"])).body == b"ab"
+        assert (await ask(middleware, body=[b"a", b"b"])).body == b"ab"
         refused = await asyncio.gather(*silent)
-        assert [answer.status for answer in refused] == [408, 408]
+        assert [response.status for response in refused] == [408, 408]
         assert refused[0].error["message"] == "No part of the request body arrived for 0.05 s."
 
     run_in_virtual_time(test())
@@ -139,17 +139,17 @@ def test_clients_that_send_no_body_take_no_slot(monkeypatch: pytest.MonkeyPatch)
 def test_a_request_that_gets_no_slot_does_not_count_against_the_rate_limit() -> None:
     async def test() -> None:
         slow = Slow()
-        guard = behind(slow, max_concurrent=1, max_queue=1, requests_per_minute=3)
-        held = asyncio.create_task(ask(guard, x_request_id="held"))
+        middleware = behind(slow, max_concurrent=1, max_queue=1, requests_per_minute=3)
+        held = asyncio.create_task(ask(middleware, x_request_id="held"))
         await settled()
         gone = asyncio.Event()
-        left = asyncio.create_task(ask(guard, gone=gone, x_request_id="left"))
+        left = asyncio.create_task(ask(middleware, gone=gone, x_request_id="left"))
         await settled()
-        assert [(await ask(guard)).error["code"] for _ in range(4)] == ["queue_full"] * 4
+        assert [(await ask(middleware)).error["code"] for _ in range(4)] == ["queue_full"] * 4
         gone.set()
         await left
         slow.go_on.set()
-        statuses = [(await held).status, *[(await ask(guard, x_request_id="later")).status for _ in range(3)]]
+        statuses = [(await held).status, *[(await ask(middleware, x_request_id="later")).status for _ in range(3)]]
         assert statuses == [200, 200, 200, 429]
 
     run_in_virtual_time(test())

@@ -73,9 +73,13 @@ def test_each_key_has_its_own_request_limit_and_gets_retry_after() -> None:
     clock = Clock()
     app = behind(echo, keys=KEYS, clock=clock, requests_per_minute=1)
     first, second, third = (run_in_virtual_time(ask(app, key="b0b")) for _ in range(3))
-    assert [answer.status for answer in (first, second, third)] == [200, 200, 429]
+    assert [response.status for response in (first, second, third)] == [200, 200, 429]
     assert first.headers["x-ratelimit-limit-requests"] == "2"
-    assert [answer.headers["x-ratelimit-remaining-requests"] for answer in (first, second, third)] == ["1", "0", "0"]
+    assert [response.headers["x-ratelimit-remaining-requests"] for response in (first, second, third)] == [
+        "1",
+        "0",
+        "0",
+    ]
     assert third.headers["x-ratelimit-reset-requests"] == "60s"
     assert third.headers["retry-after"] == "30"
     assert third.error["type"] == "rate_limit_error"

@@ -17,10 +17,10 @@ def test_a_timeout_is_504_and_cancels_the_work(waiting: bool) -> None:
         app = behind(slow, request_timeout_s=0.2, max_concurrent=1 if waiting else None)
         first = asyncio.create_task(ask(app))
         second = asyncio.create_task(ask(app))
-        for answer in (await first, await second):
-            assert answer.status == 504
-            assert (answer.error["type"], answer.error["code"]) == ("timeout_error", "request_timeout")
-            assert "0.2 s" in answer.error["message"]
+        for response in (await first, await second):
+            assert response.status == 504
+            assert (response.error["type"], response.error["code"]) == ("timeout_error", "request_timeout")
+            assert "0.2 s" in response.error["message"]
         assert slow.running == 0
         assert slow.most == (1 if waiting else 2)
         slow.go_on.set()
@@ -42,16 +42,16 @@ def test_a_timeout_ends_a_stream_with_an_error_event(kind: bytes) -> None:
             ended.append(True)
             await send({"type": "http.response.body", "body": b"data: late\n\n", "more_body": True})
 
-    answer = run_in_virtual_time(ask(behind(app, request_timeout_s=0.1)))
-    assert answer.status == 200
+    response = run_in_virtual_time(ask(behind(app, request_timeout_s=0.1)))
+    assert response.status == 200
     assert ended
     if kind == b"text/plain":  # nothing can be added to it: the server sees a response without end, and hangs up
-        assert all(message.get("more_body", True) for message in answer.messages)
+        assert all(message.get("more_body", True) for message in response.messages)
         return
-    *_, event, done, rest = answer.body.decode().split("\n\n")
+    *_, event, done, rest = response.body.decode().split("\n\n")
     assert json.loads(event.removeprefix("data: "))["error"]["code"] == "request_timeout"
     assert (done, rest) == ("data: [DONE]", "")
-    assert answer.messages[-1].get("more_body", False) is False
+    assert response.messages[-1].get("more_body", False) is False
 
 
 @pytest.mark.parametrize("waiting", [False, True])
@@ -66,9 +66,9 @@ def test_tasks_that_outlive_a_timeout_get_a_disconnect(waiting: bool) -> None:
             listening.append(asyncio.create_task(receive()))
             await asyncio.sleep(60)
 
-        guard = behind(app, request_timeout_s=0.2, max_concurrent=1 if waiting else None)
-        first = asyncio.create_task(ask(guard))
-        second = asyncio.create_task(ask(guard))
+        middleware = behind(app, request_timeout_s=0.2, max_concurrent=1 if waiting else None)
+        first = asyncio.create_task(ask(middleware))
+        second = asyncio.create_task(ask(middleware))
         assert [(await first).status, (await second).status] == [504, 504]
         assert [message["type"] for message in await asyncio.gather(*listening)] == ["http.disconnect"] * len(listening)
         assert len(listening) >= (1 if waiting else 2)  # the place of the first may go to the second in its last moment

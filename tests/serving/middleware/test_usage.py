@@ -29,7 +29,7 @@ class Engine:
         self.aborted += self.output_processor.abort_requests(ids, internal)
 
     def add(self, name: str, *, n: int = 1, lora: Any = None, **fields: Any) -> Any:
-        """Adds a request as AsyncLLM does: with several answers, each one is a child request. Returns the queue of
+        """Adds a request as AsyncLLM does: with several completions, each one is a child request. Returns the queue of
         its outputs. fields: of the EngineCoreRequest."""
         from vllm import SamplingParams
         from vllm.sampling_params import RequestOutputKind
@@ -37,7 +37,7 @@ class Engine:
         from vllm.v1.engine.output_processor import RequestOutputCollector
         from vllm.v1.engine.parallel_sampling import ParentRequest
 
-        kind = RequestOutputKind.FINAL_ONLY  # a whole answer: no output tells how far it is
+        kind = RequestOutputKind.FINAL_ONLY  # not streamed: no output tells how far it is
         request = EngineCoreRequest(
             request_id=name,
             prompt_token_ids=[5, 6, 7],
@@ -86,7 +86,7 @@ def engine(tokenizer: Any) -> Engine:
 
 
 def test_a_cancelled_request_is_counted_and_ends_in_the_engine(engine: Engine) -> None:
-    """One answer is complete, two others are in progress, and a third request is sent later."""
+    """One completion is complete, two others are in progress, and a third request is sent later."""
     left_behind: list[asyncio.Task[None]] = []
     sent: list[Any] = []
 

@@ -1,4 +1,4 @@
-"""vLLM's own routes behind the guard, in this process and without an engine: vLLM has an app that only renders prompts.
+"""vLLM's own routes behind admission control, without an engine: vLLM has an app that only renders prompts.
 
 tests/serving/middleware/test_admission_server.py asks a server with an engine.
 """
@@ -77,8 +77,8 @@ def test_every_route_of_vllm_but_health_needs_a_key(served_model_dir: Path) -> N
             for path, method in [*found, ("/nothing", "GET"), ("/", "POST"), ("/health/", "GET")]:
                 if path != "/health":
                     for headers in ({}, {"authorization": "Bearer wrong"}):
-                        answer = await client.request(method, path, headers=headers)
-                        assert answer.status_code == 401, (method, path)
+                        response = await client.request(method, path, headers=headers)
+                        assert response.status_code == 401, (method, path)
 
     asyncio.run(test())
 
@@ -99,12 +99,12 @@ def test_templates_of_requests_are_refused_unless_trusted(served_model_dir: Path
         for route in ("/tokenize", "/v1/chat/completions/render"):
             assert (await client.post(route, json=body)).status_code == 200
             for own in ({"chat_template": "{{ 1 }}"}, {"chat_template_kwargs": {"chat_template": "{{ 1 }}"}}):
-                answer = await client.post(route, json={**body, **own})
+                response = await client.post(route, json={**body, **own})
                 if trusted:
-                    assert "chat template is passed with request" not in answer.text.lower()
+                    assert "chat template is passed with request" not in response.text.lower()
                 else:
-                    assert (answer.status_code, answer.json()["error"]["code"]) == (400, 400)
-                    assert "untrusted chat template" in answer.json()["error"]["message"]
+                    assert (response.status_code, response.json()["error"]["code"]) == (400, 400)
+                    assert "untrusted chat template" in response.json()["error"]["message"]
 
     ask_renderer(served_model_dir, test, **({"trust_request_chat_template": True} if trusted else {}))
 
@@ -114,13 +114,13 @@ def test_cors_allows_only_the_listed_origins(served_model_dir: Path, origins: An
     async def test(client: httpx.AsyncClient) -> None:
         for origin in ("http://page.example", "http://other.example"):
             allowed = origin if origins and origin == "http://page.example" else None
-            answer = await client.get("/version", headers={"origin": origin})
-            assert answer.status_code == 200
-            assert answer.headers.get("access-control-allow-origin") == allowed
+            response = await client.get("/version", headers={"origin": origin})
+            assert response.status_code == 200
+            assert response.headers.get("access-control-allow-origin") == allowed
             asked = {"origin": origin, "access-control-request-method": "POST", "authorization": ""}
-            answer = await client.options("/tokenize", headers=asked)
-            assert answer.status_code == (200 if allowed else 400)
-            assert answer.headers.get("access-control-allow-origin") == allowed
+            response = await client.options("/tokenize", headers=asked)
+            assert response.status_code == (200 if allowed else 400)
+            assert response.headers.get("access-control-allow-origin") == allowed
 
     ask_renderer(served_model_dir, test, **({"allowed_origins": origins} if origins else {}))
 
@@ -131,11 +131,11 @@ def test_a_body_over_the_limit_is_413_on_vllms_routes(served_model_dir: Path) ->
             for _ in range(3):
                 yield b" " * 2**19
 
-        answer = await client.post("/tokenize", content=chunks(), headers={"content-type": "application/json"})
-        assert (answer.status_code, answer.json()["error"]["code"]) == (413, "request_too_large")
-        answer = await client.post("/tokenize", json={"model": "tiny", "prompt": "hello" * 300_000})
-        assert (answer.status_code, answer.json()["error"]["code"]) == (413, "request_too_large")
-        answer = await client.post("/tokenize", json={"model": "tiny", "prompt": "hello"})
-        assert answer.status_code == 200
+        response = await client.post("/tokenize", content=chunks(), headers={"content-type": "application/json"})
+        assert (response.status_code, response.json()["error"]["code"]) == (413, "request_too_large")
+        response = await client.post("/tokenize", json={"model": "tiny", "prompt": "hello" * 300_000})
+        assert (response.status_code, response.json()["error"]["code"]) == (413, "request_too_large")
+        response = await client.post("/tokenize", json={"model": "tiny", "prompt": "hello"})
+        assert response.status_code == 200
 
     ask_renderer(served_model_dir, test, limits=LimitsConfig(max_request_mib=1))

@@ -74,7 +74,8 @@ def stored_text(folder: Path, tokenizer: Any) -> str:
 
 
 def assert_rows_or_reasons(folder: Path, num_answers: int, model_dir: Path) -> None:
-    """Asserts for SFT, DPO, KTO and online training that each answer is a row or is counted, and that a run starts."""
+    """Asserts for SFT, DPO, KTO and online training that each completion is a row or is counted, and that a run
+    starts."""
     traffic = Traffic(folder)
     model = TokenizerSource(str(model_dir), "tiny")
     for form in ("tokens", "conversation", "preference", "kto", "auto"):

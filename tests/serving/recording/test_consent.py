@@ -1,4 +1,4 @@
-"""A real server records what it has answered, for the API keys that allow it, and training uses exactly these tokens.
+"""A real server records its completions, for the API keys that allow it, and training uses exactly these tokens.
 
 The server is shared: of its keys (admission_support.py), only `main` has `record: true`.
 """
@@ -175,7 +175,8 @@ def test_keys_do_not_share_a_prefix_cache(server: Running, route: str) -> None:
 def test_every_response_of_the_server_becomes_a_row_or_a_reason(
     server: Running, served_model_dir: Path, tokenizer: Any, tmp_path: Path
 ) -> None:
-    """With vLLM's own validation, template and parsers; test_recorder.py has the same test with scripted answers."""
+    """With vLLM's own validation, template and parsers; test_recorder.py has the same test with scripted
+    completions."""
     num_choices: dict[str, int] = {}
 
     @settings(max_examples=60, suppress_health_check=list(HealthCheck))

@@ -1,4 +1,4 @@
-"""Feedback is stored for the model and the key of its answer, or is refused with the reason."""
+"""Feedback is stored for the model and the key of its completion, or is refused with the reason."""
 
 from dataclasses import replace
 from pathlib import Path

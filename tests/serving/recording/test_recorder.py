@@ -104,7 +104,7 @@ def test_if_the_filter_drops_or_fails_only_the_reason_is_stored(
 
 
 def test_completions_with_another_filtered_request_are_dropped(tokenizer: Any, tmp_path: Path) -> None:
-    """The request is stored once, and each answer must fit it."""
+    """The request is stored once, and each completion must fit it."""
     code = "    record.get('request', {})['user'] = record.get('completion')\n    return record"
     replica = ScriptedReplica(tmp_path / "traffic", tokenizer, write_filter(tmp_path, code))
     answer_id = replica.chat(answers=["a", "b", "a"])
@@ -122,7 +122,7 @@ def test_completions_with_another_filtered_request_are_dropped(tokenizer: Any, t
 def test_the_filter_gets_a_large_request_only_a_few_times(
     answers: Any, num_kept: int, tokenizer: Any, tmp_path: Path
 ) -> None:
-    """The answers of all other clients wait for it."""
+    """The responses of all other clients wait for it."""
     calls = tmp_path / "calls"
     calls.touch()
     code = f"    with open({str(calls)!r}, 'a') as file:\n        file.write('.')\n    return record"
