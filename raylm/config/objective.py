@@ -11,9 +11,9 @@ from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
 
-SUPERVISED = "sequences"
+SUPERVISED = "supervised"
 PAIRS = "pairs"
-LABELED = "labeled answers"
+LABELED = "labeled"
 PROMPTS = "prompts"
 ROW_KINDS = {
     SUPERVISED: "conversations or texts",

@@ -57,9 +57,8 @@ class ModelUse:
 
 def make_policy_use(config: TrainConfig) -> ModelUse:
     """Returns the use of the model that a run trains."""
-    has_groups = (
-        config.objective.spec.row_kind != SUPERVISED
-    )  # pairs and rollouts share a micro-batch, also without data.packing
+    # Pairs and rollouts share a micro-batch, also without data.packing.
+    has_groups = config.objective.spec.row_kind != SUPERVISED
     always_packs = has_groups or config.evaluation is not None
     use = ModelUse(
         POLICY,

@@ -4,7 +4,7 @@ import fnmatch
 import importlib
 import inspect
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from raylm.config.trainer import OptimizerConfig
@@ -128,7 +128,7 @@ def _has_heads(name: str, shape: Sequence[int], head_dim: int) -> bool:
     return is_query_or_key and len(shape) == 2 and shape[0] % head_dim == 0
 
 
-def _import_optimizer_class(name: str) -> type["Optimizer"]:
+def _import_optimizer_class(name: str) -> Callable[..., "Optimizer"]:
     module, _, attribute = get_optimizer_spec(name).factory.partition(":")
     try:
         return getattr(importlib.import_module(module), attribute)

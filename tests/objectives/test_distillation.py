@@ -26,15 +26,15 @@ def test_value_and_gradients_are_those_of_autograd(reverse: bool, cap: float | N
     known = torch.randn(7, 6)
     teacher = OutputLayer(torch.randn(18, 6), None, 3.0)
     logits = linear(hidden, weight, bias)
-    own = (cap * torch.tanh(logits / cap) if cap else logits).log_softmax(-1)
+    student = (cap * torch.tanh(logits / cap) if cap else logits).log_softmax(-1)
     other = (3 * torch.tanh(linear(known, teacher.weight) / 3))[:, :16].log_softmax(-1)
-    pair = (other, own) if reverse else (own, other)
+    pair = (other, student) if reverse else (student, other)
     expected = kl_div(*pair, reduction="sum", log_target=True)
     found, agrees = compute_kl_divergence(
         hidden, OutputLayer(weight, bias, cap), known, teacher, reverse=reverse, chunk_tokens=3
     )
     torch.testing.assert_close(found, expected)
-    assert agrees == (own.argmax(-1) == other.argmax(-1)).sum()
+    assert agrees == (student.argmax(-1) == other.argmax(-1)).sum()
     wanted = [hidden, weight, bias]
     for one, right in zip(
         torch.autograd.grad(2 * found, wanted), torch.autograd.grad(2 * expected, wanted), strict=True

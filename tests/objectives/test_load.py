@@ -139,7 +139,7 @@ def test_a_teacher_gets_the_attention_that_the_policy_would_get(tmp_path: Path) 
     assert distill(model, model, tmp_path / "run") == pytest.approx(0, abs=1e-5)
 
 
-def test_the_answers_of_a_pair_share_a_row_also_without_packing(tmp_path: Path) -> None:
+def test_the_completions_of_a_pair_share_a_micro_batch_also_without_packing(tmp_path: Path) -> None:
     model = build_family(tmp_path / "falcon", "falcon")
     config = make_config(model, tmp_path / "run", "objective.name=simpo", "data.packing=false")
     with pytest.raises(ModelError, match=r"across the boundaries .* Use another model"):

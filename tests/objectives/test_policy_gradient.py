@@ -1,4 +1,4 @@
-"""Policy gradients against enumerated answers of a model that is small enough, and the batches of a round."""
+"""Policy gradients against enumerated completions of a small model, and the micro-batches of a step."""
 
 import math
 from dataclasses import replace
@@ -26,8 +26,8 @@ from raylm.rollouts.collector import ROLLOUT_SCHEMA
 
 VOCABULARY = 6
 WIDTH = 5
-ANSWERS = torch.tensor(list(product(range(VOCABULARY), repeat=2)))
-"""All answers of two tokens, (36, 2)."""
+COMPLETIONS = torch.tensor(list(product(range(VOCABULARY), repeat=2)))
+"""All completions of two tokens, (36, 2)."""
 POLICIES = [name for name, spec in OBJECTIVES.items() if isinstance(spec.defaults, PolicyGradientSettings)]
 
 
@@ -46,22 +46,22 @@ class TinyPolicy(nn.Module):
         return self.head
 
     def hidden(self) -> Tensor:
-        """States that predict the two tokens of each answer, (72, width)."""
-        return self.states[torch.stack([torch.zeros(len(ANSWERS), dtype=torch.int64), 1 + ANSWERS[:, 0]], 1)].flatten(
-            0, 1
-        )
+        """States that predict the two tokens of each completion, (72, width)."""
+        return self.states[
+            torch.stack([torch.zeros(len(COMPLETIONS), dtype=torch.int64), 1 + COMPLETIONS[:, 0]], 1)
+        ].flatten(0, 1)
 
     def logits(self) -> Tensor:
         return 2 * torch.tanh(self.head(self.hidden()) / 2)
 
     def log_probs(self, temperature: float = 1.0) -> Tensor:
-        """Of each token of each answer, (36, 2)."""
-        return log_softmax(self.logits() / temperature, -1).gather(1, ANSWERS.view(-1, 1)).view(-1, 2)
+        """Of each token of each completion, (36, 2)."""
+        return log_softmax(self.logits() / temperature, -1).gather(1, COMPLETIONS.view(-1, 1)).view(-1, 2)
 
 
 def batch_of_all(samples: RolloutInputs) -> PackedBatch:
-    labels = ANSWERS.flatten()
-    lengths = torch.full((len(ANSWERS),), 2)
+    labels = COMPLETIONS.flatten()
+    lengths = torch.full((len(COMPLETIONS),), 2)
     return PackedBatch(
         torch.zeros(1, len(labels), dtype=torch.int64),
         labels[None],
@@ -83,7 +83,7 @@ def per_token(values: Tensor) -> Tensor:
 @pytest.mark.parametrize("name", POLICIES)
 def test_the_expected_gradient_is_that_of_the_expected_reward(name: str) -> None:
     policy = TinyPolicy(0)
-    rewards = torch.randn(len(ANSWERS), dtype=torch.float64)
+    rewards = torch.randn(len(COMPLETIONS), dtype=torch.float64)
     log_probs = policy.log_probs(temperature=0.6)
     probabilities = log_probs.sum(1).exp()
     expected = gradient(-(probabilities * rewards).sum(), policy)
@@ -101,7 +101,9 @@ def test_the_gradient_of_the_kl_term_is_that_of_the_divergence_at_each_token() -
     logits = log_softmax(policy.logits(), -1)
     before = log_softmax(first.logits(), -1).detach()
     divergences = (logits.exp() * (logits - before)).sum(-1).view(-1, 2)
-    prefixes = torch.stack([torch.ones(len(ANSWERS)), log_probs[:, 0].detach().exp()], 1) / torch.tensor([36.0, 6.0])
+    prefixes = torch.stack([torch.ones(len(COMPLETIONS)), log_probs[:, 0].detach().exp()], 1) / torch.tensor(
+        [36.0, 6.0]
+    )
     expected = gradient((prefixes * divergences).sum(), policy)
     weights = log_probs.detach().sum(1).exp()
     samples = RolloutInputs(log_probs.detach().flatten(), torch.zeros(72), per_token(weights), reference.flatten())
@@ -139,21 +141,21 @@ def test_ratios_are_limited_as_in_the_papers(
 
 
 def make_round(rewards: list[list[float]], *, truncated: tuple[int, int] = (-1, -1)) -> pa.Table:
-    """A round of one step. Prompt p has p + 2 tokens, and its answer a has a + 1 tokens."""
+    """A generation batch of one step. Prompt p has p + 2 tokens, and its completion c has c + 1 tokens."""
     rows = [
         {
             "step": 0,
             "group": prompt,
-            "sample": answer,
+            "sample": completion,
             "prompt_ids": list(range(10, 12 + prompt)),
-            "completion_ids": [100 + prompt] * (answer + 1),
-            "log_probs": [-1.0 - answer] * (answer + 1),
-            "weights_steps": [0] * (answer + 1),
-            "is_truncated": (prompt, answer) == truncated,
+            "completion_ids": [100 + prompt] * (completion + 1),
+            "log_probs": [-1.0 - completion] * (completion + 1),
+            "weights_steps": [0] * (completion + 1),
+            "is_truncated": (prompt, completion) == truncated,
             "reward": reward,
         }
         for prompt, group in enumerate(rewards)
-        for answer, reward in enumerate(group)
+        for completion, reward in enumerate(group)
     ]
     return pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
 
@@ -174,12 +176,12 @@ NAN = math.nan
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("rloo", [1 / 36] * 6),  # 9 answers of at most 4 tokens
+        ("rloo", [1 / 36] * 6),  # 9 completions of at most 4 tokens
         ("grpo", [1 / 9, 1 / 18, 1 / 18, 1 / 27, 1 / 27, 1 / 27]),
-        ("cispo", [1 / 18] * 6),  # 9 answers with 18 tokens
+        ("cispo", [1 / 18] * 6),  # 9 completions with 18 tokens
     ],
 )
-def test_weights_average_over_all_answers_of_a_step(name: str, expected: list[float]) -> None:
+def test_weights_average_over_all_completions_of_a_step(name: str, expected: list[float]) -> None:
     table = make_round([[1, 0, 0], [1, 1, 1], [NAN, 1, 1]])
     [batch] = build_step_batches(table, 0, config_of(name), rank=0, world_size=1)
     assert batch.rollout_inputs is not None
@@ -217,14 +219,14 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
     torch.testing.assert_close(weights, torch.tensor([1 / 3, 1 / 6, 1 / 6, *[1 / 15] * 5]))
 
 
-def test_truncated_answers_can_be_masked() -> None:
+def test_truncated_completions_can_be_masked() -> None:
     table = make_round([[1, 0, 0]], truncated=(0, 2))
     [batch] = build_step_batches(table, 0, config_of("dapo"), rank=0, world_size=1)
     assert batch.rollout_inputs is not None
     torch.testing.assert_close(batch.rollout_inputs.weights / batch.loss_tokens, torch.full((3,), 1 / 3))
 
 
-def test_online_dpo_gets_the_best_and_the_worst_answer() -> None:
+def test_online_dpo_gets_the_best_and_the_worst_completion() -> None:
     table = make_round([[0.5, 0, 1], [1, 1, 1], [NAN, 0, 1]])
     [batch] = build_step_batches(table, 0, config_of("online_dpo"), rank=0, world_size=1, shares_prompts=True)
     chosen = [ids.tolist() for ids in batch.input_ids[0].split(batch.seq_lengths.tolist())]
@@ -257,7 +259,7 @@ def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None
 def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
     name: str, first_tokens: list[int], shares_prompts: bool, expected: list[int]
 ) -> None:
-    """Prompts of 10 tokens, answers of 1 to 3, and rows of 16."""
+    """Prompts of 10 tokens, completions of 1 to 3, and packed sequences of 16."""
     rows = [
         row | {"prompt_ids": [token] * 10, "completion_ids": [100 + row["sample"]] * len(row["completion_ids"])}
         for row, token in zip(make_round([[1, 0, 0]]).to_pylist(), first_tokens, strict=True)

@@ -104,7 +104,9 @@ def gather_sequences(table: TokenTable, rows: np.ndarray) -> Sequences:
     )
 
 
-class _Block(NamedTuple):  # views of the columns of TOKENS_SCHEMA in the object store
+class _Block(NamedTuple):
+    """The columns of a block of TOKENS_SCHEMA. Its tokens are read from the object store without a copy."""
+
     origins: np.ndarray
     offsets: np.ndarray
     ids: np.ndarray

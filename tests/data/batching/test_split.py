@@ -44,22 +44,24 @@ def test_copies_and_pieces_of_a_row_stay_together() -> None:
     assert (chosen == chosen[:1, :, :1]).all()
 
 
-def _answers(kind: str, prompt: str) -> list[dict[str, Any]]:
+def _make_rows(kind: str, prompt: str) -> list[dict[str, Any]]:
     """Returns two rows with the same prompt."""
-    own = chr(ord("b") + len(prompt) % 20)
+    completion = chr(ord("b") + len(prompt) % 20)
     return {
-        "copies of labeled answers": [{"prompt": prompt, "completion": own, "label": True}] * 2,
-        "labeled answers": [{"prompt": prompt, "completion": text, "label": text == "b"} for text in "bc"],
+        "copies of labeled completions": [{"prompt": prompt, "completion": completion, "label": True}] * 2,
+        "labeled completions": [{"prompt": prompt, "completion": text, "label": text == "b"} for text in "bc"],
         "pairs": [{"prompt": prompt, "chosen": text, "rejected": "d"} for text in "bc"],
         "conversations": [chat(prompt, text) for text in "bc"],
         "texts": [{"text": prompt}] * 2,
     }[kind]
 
 
-@pytest.mark.parametrize("kind", ["copies of labeled answers", "labeled answers", "pairs", "conversations", "texts"])
-def test_all_answers_to_a_prompt_are_on_the_same_side(tiny_model_dir: Path, tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize(
+    "kind", ["copies of labeled completions", "labeled completions", "pairs", "conversations", "texts"]
+)
+def test_all_completions_of_a_prompt_are_on_the_same_side(tiny_model_dir: Path, tmp_path: Path, kind: str) -> None:
     """Each prompt has another length, and its two rows have different neighbors."""
-    prompts = [_answers(kind, "a" * number) for number in range(1, 101)]
+    prompts = [_make_rows(kind, "a" * number) for number in range(1, 101)]
     rows = [*(first for first, _ in prompts), *(second for _, second in reversed(prompts))]
     (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     section = DataConfig.model_validate({"train": str(tmp_path / "a.jsonl"), "eval_ratio": 0.2, "cache": False})

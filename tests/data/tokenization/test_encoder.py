@@ -108,7 +108,7 @@ def test_indentation_carries_loss(typed: bool) -> None:
     assert _decoded(tokenizer, row) == CODE + "<|endoftext|>"
 
 
-def test_white_space_of_a_prompt_may_begin_an_answer_with_offsets() -> None:
+def test_white_space_of_a_prompt_may_begin_a_completion_with_offsets() -> None:
     (row,) = _encoded(_like_gpt_neox(), [Segment("if x:\n       ", False), Segment(" return 1", True)])
     assert _decoded(_like_gpt_neox(), row) == " return 1"
     (row,) = _encoded(_like_gpt_neox(), [Segment("if x:\n        ", False), Segment("return 1", True)])
@@ -132,8 +132,8 @@ def test_pad_equal_to_eos_does_not_unlabel_the_end(tokenizer: Any) -> None:
     assert row.loss_mask[ends].tolist() == [False, True]
 
 
-def test_a_token_that_spans_the_start_of_an_answer_carries_no_loss(tokenizer: Any) -> None:
-    """'he' belongs to the prompt and 'llo' to the answer, but 'hello' is a single token."""
+def test_a_token_that_spans_the_start_of_a_completion_carries_no_loss(tokenizer: Any) -> None:
+    """'he' belongs to the prompt and 'llo' to the completion, but 'hello' is a single token."""
     (row,) = _encoded(tokenizer, [Segment("world he", False), Segment("llo world", True)])
     assert "llo" not in _decoded(tokenizer, row)
     assert _decoded(tokenizer, row).endswith("world")
@@ -236,5 +236,5 @@ def _check_mask(tokenizer: Any, row: list[Segment], tokens: TokenSequence) -> No
         if tokens.loss_mask[place]:
             assert inside.any(), (text[max(0, start - 20) : end + 5], start, end)
         elif inside.all() and start:
-            # Only a token that begins before the answer, in the bytes of a shared character, may be left out.
+            # Only a token that begins before the completion, in the bytes of a shared character, may be left out.
             assert not text[start:end].isascii() or not carries[start - 1], (text[max(0, start - 20) : end + 5],)

@@ -28,7 +28,7 @@ def test_a_fault_of_a_whole_file_stops_always() -> None:
         _report(fault).check("data.train", on_bad_row="quarantine", max_bad_ratio=1)
 
 
-def test_quarantine_goes_on_below_the_limit_and_writes_the_rows(tmp_path: Path) -> None:
+def test_quarantine_continues_below_the_limit_and_writes_the_rows(tmp_path: Path) -> None:
     report = _report(BAD, LONG)
     report.check("data.train", on_bad_row="quarantine", max_bad_ratio=0.2)
     assert report.rejected_by_reason == {"malformed": 1, "too_long": 1}

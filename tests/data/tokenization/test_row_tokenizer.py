@@ -36,7 +36,7 @@ def test_every_row_is_accounted_for(tokenizer: Any) -> None:
     assert [bool(ids) for ids in columns["input_ids"]] == [not reason for reason in columns["reason"]]
     assert columns["length"][1] == 0
     assert columns["length"][2] > 60, "the length of a row that is too long is known"
-    assert columns["loss_tokens"][4] == 1  # an empty answer trains its end token
+    assert columns["loss_tokens"][4] == 1  # an empty completion trains its end token
     assert "more than data.max_seq_len=40" in columns["problem"][2]
     assert columns["problem"][3].startswith("column 2: not valid JSON")
     assert columns["line"] == [1, 2, 3, 4, 5, 6]
@@ -109,7 +109,7 @@ def test_conversations_without_a_system_text_get_that_of_the_settings(tokenizer:
 GENERATED = {"id": "a:0", "file": "a", "row": 0, "finish_reason": "stop", "completion_tokens": 2, "prompt_tokens": 9}
 
 
-def test_answers_of_generate_are_trained(tokenizer: Any) -> None:
+def test_completions_of_generate_are_trained(tokenizer: Any) -> None:
     """Conversations, and texts with template=none. The other keys of the output are no columns of a dataset."""
     question = {"messages": [user("hi")]}
     rows = [{**GENERATED, **question, "completion": "yes"}, {**GENERATED, "prompt": "hi", "completion": " yes"}]
@@ -130,12 +130,12 @@ def test_answers_of_generate_are_trained(tokenizer: Any) -> None:
         ({"completion": "finalhi", "full_completion": "hi"}, {"content": "hi"}),
     ],
 )
-def test_the_thinking_in_answers_of_generate_stays_separate(keys: dict[str, str], answer: dict[str, str]) -> None:
+def test_the_thinking_in_completions_of_generate_stays_separate(keys: dict[str, str], answer: dict[str, str]) -> None:
     text = json.dumps({**GENERATED, "messages": [user("hello")], "final_answer": "hi", **keys})
     assert parse_text(text, "", SourceFile("a"), {}).value["messages"][-1] == {"role": "assistant", **answer}
 
 
-def test_rows_that_generate_has_not_answered_are_not_used(tokenizer: Any) -> None:
+def test_rows_that_generate_has_not_completed_are_not_used(tokenizer: Any) -> None:
     failed = {"id": 1, "completion": None, "error": "it is too long.", "error_kind": "too_long"}
     question = {"messages": [user("hi")]}
     rows = [
@@ -146,7 +146,7 @@ def test_rows_that_generate_has_not_answered_are_not_used(tokenizer: Any) -> Non
     ]
     columns = _table(rows_of(tokenizer), *rows)
     assert columns["reason"] == ["no_completion", "no_completion", "cut", "malformed"]
-    assert columns["problem"][0] == "has no answer: it is too long."
+    assert columns["problem"][0] == "has no completion: it is too long."
 
 
 def test_plain_text_carries_loss_everywhere_and_ends(tokenizer: Any) -> None:
@@ -156,7 +156,7 @@ def test_plain_text_carries_loss_everywhere_and_ends(tokenizer: Any) -> None:
     assert _said(tokenizer, columns, 1) == " you?<|im_end|>"
 
 
-def test_white_space_before_an_answer_does_not_take_its_first_token_from_the_loss(tokenizer: Any) -> None:
+def test_white_space_before_a_completion_does_not_take_its_first_token_from_the_loss(tokenizer: Any) -> None:
     """The tokenizer joins the space with the first word, wherever the space comes from."""
     rows = [{"input": "the answer is ", "output": "world"}, {"prompt": "the answer is", "completion": " world"}]
     columns = _table(rows_of(tokenizer), *rows)
@@ -174,15 +174,16 @@ def test_white_space_before_an_answer_does_not_take_its_first_token_from_the_los
     assert _said(tokenizer, columns, 1) == " world<|im_end|> yes<|im_end|>"
 
 
-def test_an_answer_that_loses_its_first_token_is_counted(tokenizer: Any) -> None:
-    """'he' belongs to the prompt and 'llo' to the answer, but 'hello' is a single token."""
+def test_a_completion_that_loses_its_first_token_is_counted(tokenizer: Any) -> None:
+    """'he' belongs to the prompt and 'llo' to the completion, but 'hello' is a single token."""
     columns = _table(rows_of(tokenizer), {"input": "world he", "output": "llo world"})
     assert columns["omitted"] == [["the first token of a completion, which contains the end of its prompt"]]
 
 
 @pytest.mark.parametrize("allowed", [False, True])
 def test_an_end_token_that_a_dataset_writes_is_the_end_token(tokenizer: Any, allowed: bool) -> None:
-    """Many datasets end texts and answers with `tokenizer.eos_token`. The model must not learn to spell its name."""
+    """Many datasets end texts and completions with `tokenizer.eos_token`. The model must not learn to spell its
+    name."""
     ended = [
         {"text": "hello world<|im_end|>\n"},
         {"input": "who", "output": "yes<|im_end|>"},
@@ -212,7 +213,7 @@ def test_control_tokens_that_stay_text_are_counted(tokenizer: Any) -> None:
 
 
 def test_texts_without_an_end_are_counted(tokenizer: Any) -> None:
-    """The answers of a chat end with the token of the template."""
+    """The assistant turns of a chat end with the token of the template."""
     other = copy.deepcopy(tokenizer)
     other.eos_token = None
     columns = _table(rows_of(other), {"text": "hello world"}, {"input": "who", "output": "yes"}, chat("who", "yes"))
@@ -231,8 +232,8 @@ LONG = chat("hello", "yes", "who are you?", "the answer is yes " * 3, "world", "
 
 
 @pytest.mark.parametrize("limit", range(8, 80, 3))
-def test_keep_start_cuts_behind_an_answer_token(tokenizer: Any, limit: int) -> None:
-    """The part of an answer that fits is trained. No header is split, and no end token is added."""
+def test_keep_start_cuts_behind_a_completion_token(tokenizer: Any, limit: int) -> None:
+    """The part of an assistant turn that fits is trained. No header is split, and no end token is added."""
     whole = _table(rows_of(tokenizer), LONG)
     columns = _table(rows_of(tokenizer, max_seq_len=limit, truncation="keep_start"), LONG)
     kept = columns["input_ids"][0]
@@ -324,7 +325,7 @@ def test_keys_of_rows_that_are_not_used_are_listed(tokenizer: Any) -> None:
     ids=lambda row: "-".join(row),
 )
 def test_an_empty_cell_is_a_missing_value(tokenizer: Any, row: dict[str, str]) -> None:
-    """In a message, an empty answer can be deliberate."""
+    """In a message, an empty completion can be deliberate."""
     columns = _table(rows_of(tokenizer), row, chat("q", ""))
     assert columns["reason"] == ["empty", ""]
     assert "has no text in the column" in columns["problem"][0]
@@ -336,7 +337,7 @@ def test_of_a_prompt_and_its_completion_only_the_completion_is_trained(tokenizer
 
 
 def test_a_text_with_a_rendered_chat_is_trained_as_this_chat(tokenizer: Any) -> None:
-    """Its control tokens are recognized, its answers are trained, and only a missing end token is appended."""
+    """Its control tokens are recognized, its assistant turns are trained, and only a missing end token is appended."""
     conversation = chat("hello", "yes", "who are you?", "the answer")
     rendered = tokenizer.apply_chat_template(conversation["messages"], tokenize=False)
     texts = [{"text": rendered}, {"text": "<|im_start|> ends"}, {"text": rendered.removesuffix("<|im_end|>\n")}]

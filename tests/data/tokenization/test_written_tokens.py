@@ -15,9 +15,14 @@ def tokenize(tokenizer: Any, *rows: Any, **options: Any) -> list[tuple[Any, ...]
 
 @pytest.mark.parametrize("end", ["<|im_end|><|im_end|>", "<|endoftext|>", "<|im_end|>\n<|endoftext|>\n"])
 def test_all_end_tokens_at_the_end_become_one(tokenizer: Any, end: str) -> None:
-    def rows(answer: str) -> list[Any]:
-        pair = {"prompt": "who", "chosen": answer, "rejected": "no"}
-        return [{"text": answer}, {"input": "who", "output": answer}, chat("who", answer, "who", answer), pair]
+    def rows(completion: str) -> list[Any]:
+        pair = {"prompt": "who", "chosen": completion, "rejected": "no"}
+        return [
+            {"text": completion},
+            {"input": "who", "output": completion},
+            chat("who", completion, "who", completion),
+            pair,
+        ]
 
     assert tokenize(tokenizer, *rows(f"yes{end}")) == tokenize(tokenizer, *rows("yes"))
 
