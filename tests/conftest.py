@@ -22,6 +22,7 @@ from examples.vision.tiny import build_model as build_vision_model
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.sockets import create_short_link
 from tests.ranks import Ranks
+from tests.serving.servers import set_default_sampling
 from tests.suites import SharedProcesses, suite_of
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.vllm_programs import VllmPrograms
@@ -89,6 +90,23 @@ def root_log_level() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def tokenizer() -> Any:
     return build_tokenizer()
+
+
+@pytest.fixture(scope="session")
+def served_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The tiny model with attention heads of size 32, because vLLM supports no smaller ones on CPUs."""
+    return set_default_sampling(build_tiny_model(tmp_path_factory.mktemp("served") / "tiny-llama", hidden_size=128))
+
+
+@pytest.fixture(scope="session")
+def two_versions(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Two versions of one adapter, with ranks 4 and 12."""
+    from tests.serving.lora.support import build_adapter
+
+    folder = tmp_path_factory.mktemp("versions")
+    build_adapter(folder / "v1", served_model_dir, seed=1)
+    build_adapter(folder / "v2", served_model_dir, seed=2, r=12)
+    return folder
 
 
 @pytest.fixture(scope="session")

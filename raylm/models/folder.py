@@ -94,9 +94,8 @@ def resolve_model_folder(path: str, revision: str | None = None) -> str:
         return location.path
     target = get_user_cache() / f"{Path(location.path).stem}-{digest_file(Path(location.path))[:12]}-{_CONVERSION}"
     if not target.is_dir():
-        with lock_file(
-            get_user_cache() / "locks" / target.name, wait_s=math.inf
-        ):  # held while another process converts it
+        # Waits while another process converts it.
+        with lock_file(get_user_cache() / "locks" / target.name, wait_s=math.inf):
             if not target.is_dir():
                 _convert_gguf(Path(location.path), target)
     return str(target)
@@ -351,7 +350,7 @@ def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None
     config = read_json(folder / "config.json")
     tokenizer_config = read_json(folder / "tokenizer_config.json")
     base = {}
-    if hf_config is not None and getattr(hf_config, "name_or_path", ""):
+    if hf_config is not None and hf_config.name_or_path:
         with contextlib.suppress(ValueError):  # a folder that was deleted is no valid hub id
             base = read_config_json(hf_config.name_or_path)
     add_config_keys(config, base, hf_config)

@@ -1,4 +1,7 @@
-"""Loads models and their configurations, and makes the checks that need no weights."""
+"""Loads models and their configurations, and makes the checks that need no weights.
+
+In models/, `config` is raylm's configuration, such as a ModelConfig, and `hf_config` is that of transformers.
+"""
 
 import contextlib
 import io
@@ -51,13 +54,6 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
     return hf_config
 
 
-def _make_load_error(path: str, error: Exception) -> ModelError:
-    remedy = "Check model.path."
-    if "/" not in path:
-        remedy = "Names on the hub have the form ORGANIZATION/NAME: check model.path."
-    return ModelError(path, f"cannot be loaded: {first_line(error)}", remedy)
-
-
 def check_max_seq_len(
     config: ModelConfig,
     hf_config: "PreTrainedConfig",
@@ -91,11 +87,9 @@ def check_quantization(hf_config: "PreTrainedConfig", name: str) -> None:
     """Raises ModelError if the weights are quantized in a format that transformers cannot read, such as MLX's."""
     # Older files of MLX have only the second key.
     quantization_config = getattr(hf_config, "quantization_config", None) or getattr(hf_config, "quantization", None)
-    if (
-        isinstance(quantization_config, Mapping)
-        and quantization_config
-        and get_quantization_method(quantization_config) is None
-    ):
+    if not quantization_config or not isinstance(quantization_config, Mapping):
+        return
+    if get_quantization_method(quantization_config) is None:
         problem = "is quantized in an unknown format, such as MLX's: its config.json has no quant_method."
         raise ModelError(name, problem, "Use the original model.")
 
@@ -366,6 +360,13 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
     return model
 
 
+def _make_load_error(path: str, error: Exception) -> ModelError:
+    remedy = "Check model.path."
+    if "/" not in path:
+        remedy = "Names on the hub have the form ORGANIZATION/NAME: check model.path."
+    return ModelError(path, f"cannot be loaded: {first_line(error)}", remedy)
+
+
 def _from_pretrained(
     auto_class: "type[AutoModelForCausalLM | AutoModelForImageTextToText | AutoModelForSequenceClassification]",
     model_config: ModelConfig,
@@ -375,9 +376,8 @@ def _from_pretrained(
     quantization_config = getattr(load_model_config(model_config), "quantization_config", None) or {}
     is_compressed = quantization_config.get("quant_method") == COMPRESSED_TENSORS
     try:
-        folder = resolve_model_folder(
-            model_config.path, model_config.revision
-        )  # with a progress bar, because it can download the model
+        # With a progress bar, because it can download the model.
+        folder = resolve_model_folder(model_config.path, model_config.revision)
         with contextlib.ExitStack() as stack:
             stack.enter_context(hide_progress_bars())
             if is_compressed:  # this library has no switch for its progress bar

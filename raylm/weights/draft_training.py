@@ -210,9 +210,8 @@ def _generate_rows(config: DistillDraftConfig, work: Path) -> list[dict[str, Any
     )
     logger.info("Generating completions with %s", config.model)
     run_generation(generation)
-    with completions_file.open(
-        encoding="utf-8"
-    ) as file:  # str.splitlines would split at U+2028, which is valid in JSON
+    # str.splitlines would split at U+2028, which is valid in JSON.
+    with completions_file.open(encoding="utf-8") as file:
         rows = [json.loads(line) for line in file]
     return [row for row in rows if row.get("completion")]
 

@@ -101,7 +101,7 @@ def test_the_folder_keeps_what_the_file_says_of_its_tokenizer(
     assert len(tokenizer) == 31
 
 
-def test_answers_end_with_any_token_that_the_file_names(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_completions_end_with_any_token_that_the_file_names(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Gemma's chat models end a turn with another token than a text."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     tokens = ["<unk>", "<bos>", "<eos>", "<end_of_turn>", "▁", *TOKENS]

@@ -1,4 +1,4 @@
-"""Sample answers of a model to rows of a dataset."""
+"""Greedy completions of a model for rows of a dataset."""
 
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ def _row(tokenizer: Any, question: str, answer: str = "yes") -> tuple[np.ndarray
     return np.array(prompt), np.array(tokenizer(answer)["input_ids"])
 
 
-def test_the_last_answer_of_a_conversation_is_split_off() -> None:
+def test_the_last_assistant_turn_of_a_conversation_is_split_off() -> None:
     ids = np.arange(8)
     before, answer = split_last_turn(ids, np.array([0, 0, 1, 0, 0, 1, 1, 0], bool)) or ([], [])
     assert (list(before), list(answer)) == ([0, 1, 2, 3, 4], [5, 6])
@@ -29,7 +29,7 @@ def test_the_last_answer_of_a_conversation_is_split_off() -> None:
 
 
 @pytest.mark.parametrize("attention", ["segments", "sdpa", "eager"])
-def test_answers_are_the_most_likely_ones_for_prompts_of_different_lengths(
+def test_completions_are_the_most_likely_ones_for_prompts_of_different_lengths(
     tiny_model_dir: Path, attention: Any
 ) -> None:
     model = load_model(ModelConfig(path=str(tiny_model_dir), attention=attention), torch.device("cpu")).eval()

@@ -1,4 +1,4 @@
-"""Models with additional rows: unchanged old rows, new rows, and loading with transformers and vLLM."""
+"""Models with new tokens: unchanged old embeddings, new embeddings, and loading with transformers and vLLM."""
 
 import json
 from pathlib import Path
@@ -39,7 +39,7 @@ def _weights(folder: Path) -> dict[str, torch.Tensor]:
 
 @pytest.mark.parametrize("tied", [True, False])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_new_rows_are_the_mean_of_what_their_text_was_and_all_else_is_the_same(
+def test_new_embeddings_are_the_mean_of_what_their_text_was_and_all_else_is_the_same(
     tmp_path: Path, corpus: Path, tied: bool, dtype: torch.dtype
 ) -> None:
     base = build_tiny_model(tmp_path / "base", tie_word_embeddings=tied)
@@ -191,7 +191,7 @@ def test_the_folder_is_whole_or_absent_and_keeps_what_lay_beside(
     assert not list(output.glob("*.bin"))
 
 
-def test_a_second_extension_adds_to_the_new_rows(tmp_path: Path, corpus: Path) -> None:
+def test_a_second_extension_adds_to_the_new_tokens(tmp_path: Path, corpus: Path) -> None:
     base = build_tiny_model(tmp_path / "base")
     one = _extend(base, tmp_path / "one", special=["<|act|>"])
     two = _extend(tmp_path / "one", tmp_path / "two", corpus=str(corpus), size=8)

@@ -8,25 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.serving.admission_support import KEYS, PRIVACY_FILTER
-from tests.serving.lora.support import build_adapter
-from tests.serving.servers import ENGINE, Running, running_server, set_default_sampling
+from tests.serving.servers import ENGINE, Running, running_server
 from tests.suites import SharedProcesses
-from tests.tiny import build_tiny_model
-
-
-@pytest.fixture(scope="session")
-def served_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The tiny model with attention heads of size 32, because vLLM supports no smaller ones on CPUs."""
-    return set_default_sampling(build_tiny_model(tmp_path_factory.mktemp("served") / "tiny-llama", hidden_size=128))
-
-
-@pytest.fixture(scope="session")
-def two_versions(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Two versions of one adapter, with ranks 4 and 12."""
-    folder = tmp_path_factory.mktemp("versions")
-    build_adapter(folder / "v1", served_model_dir, seed=1)
-    build_adapter(folder / "v2", served_model_dir, seed=2, r=12)
-    return folder
 
 
 @pytest.fixture

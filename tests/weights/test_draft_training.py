@@ -54,7 +54,7 @@ def answered(text: str, *, finish_reason: str = "stop", **more: Any) -> dict[str
     return {"messages": messages, "completion": "yes", "finish_reason": finish_reason, "completion_tokens": 3, **more}
 
 
-def test_prompts_that_are_measured_with_and_cut_answers_are_not_trained_on() -> None:
+def test_prompts_that_are_measured_with_and_truncated_completions_are_not_trained_on() -> None:
     tools = [{"type": "function", "function": {"name": "f"}}]
     rows = [
         *(answered(text) for text in ("a", "b", "c")),
@@ -99,7 +99,7 @@ WORDS = SPOKEN.split()
 
 
 def questions(count: int) -> list[tuple[str, str]]:
-    """A small artificial language: an answer repeats the words of the question in a fixed order."""
+    """A small artificial language: a completion repeats the words of the prompt in a fixed order."""
     draw = random.Random(0)
     pairs = []
     for _ in range(count):
@@ -111,7 +111,7 @@ def questions(count: int) -> list[tuple[str, str]]:
 
 
 def trained_model(folder: Path, pairs: list[tuple[str, str]]) -> Path:
-    """A tiny trained model, whose answers a draft can learn."""
+    """A tiny trained model, whose completions a draft can learn."""
     from transformers import AutoModelForCausalLM
 
     build_tiny_model(folder, hidden_size=128, intermediate_size=256, num_hidden_layers=4)
@@ -139,7 +139,7 @@ def trained_model(folder: Path, pairs: list[tuple[str, str]]) -> Path:
 
 
 @pytest.mark.slow
-def test_a_distilled_draft_is_accepted_more_often_and_changes_no_answer(
+def test_a_distilled_draft_is_accepted_more_often_and_changes_no_completion(
     ray_cluster: Any, tmp_path: Path, write_dataset: Any
 ) -> None:
     pairs = questions(96)

@@ -168,8 +168,8 @@ def test_llama_cpp_has_the_same_token_ids(build: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_answers_are_those_of_transformers(tmp_path: Path) -> None:
-    """SmolLM2 gives the same greedy answers, unless the two best tokens are within 0.05 nats."""
+def test_completions_are_those_of_transformers(tmp_path: Path) -> None:
+    """SmolLM2 gives the same greedy completions, unless the two best tokens are within 0.05 nats."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     folder = Path(resolve_model_folder(str(smollm2_gguf())))

@@ -144,9 +144,8 @@ def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: b
         text = f"the exported files keep only {probe.kept_ratio:.0%} of the training's change"
         if not probe.is_quantized:
             return Comparison("no", difference, f"{text}. Set export.dtype=auto")
-        is_certain = (
-            fraction is not None and probe.kept_ratio + 2 * fraction.error < MIN_KEPT_RATIO
-        )  # quantization adds noise
+        # Quantization adds noise.
+        is_certain = fraction is not None and probe.kept_ratio + 2 * fraction.error < MIN_KEPT_RATIO
         return Comparison("no" if is_certain else "cannot tell", difference, f"{text}. Choose a more precise type")
     if not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
         return Comparison("no", difference, "the exported files give other log-probabilities than the trainer")

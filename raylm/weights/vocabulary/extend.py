@@ -65,10 +65,12 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     if config.corpus:
         assert config.size is not None
         extension.learn(iterate_texts(config.corpus), min_frequency=config.min_frequency, limit=config.size)
-        learned = extension.num_learned
-        if learned < config.size:
-            problem = f"has only {learned} possible tokens that would save at least {config.min_frequency} tokens each"
-            if not learned:
+        num_learned = extension.num_learned
+        if num_learned < config.size:
+            problem = (
+                f"has only {num_learned} possible tokens that would save at least {config.min_frequency} tokens each"
+            )
+            if not num_learned:
                 raise DataError("corpus", f"{problem}.", "Use more text, or lower min_frequency.")
             logger.warning("corpus: %s, instead of %d", problem, config.size)
     num_listed = len(extension.added) - extension.num_learned

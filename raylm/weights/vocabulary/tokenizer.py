@@ -219,7 +219,7 @@ class _UnitSplitter:
     def split(self, encoding: "Encoding") -> Iterator[tuple[str, ...]]:
         """Yields the units of a text. Tokens are written as in the vocabulary."""
         symbols = encoding.tokens
-        words = encoding.word_ids
+        words: Sequence[int | None] = encoding.word_ids
         if not self._has_words:
             symbols = list(self._join_byte_tokens(symbols))
             words = self._find_word_indices(symbols)

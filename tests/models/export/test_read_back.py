@@ -54,7 +54,7 @@ def log_probs(model: Any, prompts: list[list[int]]) -> np.ndarray:
 
 
 def share_of(model: Any, trained: Any, base: Any) -> float:
-    """Returns the share of the change in all weights together."""
+    """Returns the kept fraction of the change in all weights together."""
     stored, after, before = (torch.cat([w.detach().flatten() for w in m.parameters()]) for m in (model, trained, base))
     return float((stored - before) @ (after - before) / (after - before).square().sum())
 

@@ -66,7 +66,7 @@ def sentence_tokenizer(*, metaspace: bool = True, ignore_merges: bool = False) -
 
 
 def byte_level_tokenizer(*, ignore_merges: bool) -> Any:
-    """A tokenizer like those of Llama 3 and Qwen: a pattern splits words, and control tokens are not in the model's
+    """A tokenizer like those of Llama 3 and Qwen: a pattern splits words, and special tokens are not in the model's
     vocabulary."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
@@ -250,7 +250,7 @@ def test_tokens_are_refused_where_a_space_would_follow_each() -> None:
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.sampled_from([*"whales 猫と4,. ", "the", " whales", "🙂"]), min_size=1).map("".join))
-def test_loss_masks_find_the_answer_among_new_pieces(extended: Extended, answer: str) -> None:
+def test_loss_masks_find_the_assistant_turn_among_new_pieces(extended: Extended, answer: str) -> None:
     end = str(extended.new.eos_token)
     encoder = Encoder(extended.new)
     assert (encoder._token_bytes is None) == bool(extended.old.backend_tokenizer.model.byte_fallback)
