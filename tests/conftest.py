@@ -22,7 +22,6 @@ from examples.vision.tiny import build_model as build_vision_model
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.sockets import create_short_link
 from tests.ranks import Ranks
-from tests.serving.servers import set_default_sampling
 from tests.suites import SharedProcesses, suite_of
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.vllm_programs import VllmPrograms
@@ -95,6 +94,8 @@ def tokenizer() -> Any:
 @pytest.fixture(scope="session")
 def served_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The tiny model with attention heads of size 32, because vLLM supports no smaller ones on CPUs."""
+    from tests.serving.servers import set_default_sampling  # it imports this file
+
     return set_default_sampling(build_tiny_model(tmp_path_factory.mktemp("served") / "tiny-llama", hidden_size=128))
 
 
