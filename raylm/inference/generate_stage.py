@@ -81,7 +81,7 @@ class GenerateStage:
     def __init__(self, config: GenerateConfig, folder: str, files: Sequence[SourceFile], use_gpu: bool) -> None:
         self._error: RaylmError | None = None
         try:
-            lora: dict[str, int] = {}
+            lora: dict[str, int | None] = {}
             if config.adapter is not None:
                 rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
                 lora = {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}

@@ -197,9 +197,12 @@ class ScoreStage:
                 if isinstance(tokens, RowProblem):
                     raise tokens
                 sequences.append(tokens)
+            assert isinstance(row, dict)  # other rows cannot be parsed
             return row, sequences
         except Exception as error:
-            return row if isinstance(row, dict) else {}, as_row_problem(error)
+            if not isinstance(row, dict):
+                row = {}
+            return row, as_row_problem(error)
 
 
 def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:

@@ -201,12 +201,8 @@ def _estimate_memory(
     gradients = _count_elements(shapes) * FP32
     exchanged = 0
     if stage:  # DeepSpeed's buffers include the blocks that LISA freezes
-        gradients = (
-            _count_elements(
-                _compute_shard_shapes([p for _, p in module.named_trainable_parameters()], ranks, by_rows=False)
-            )
-            * FP32
-        )
+        trainable = [parameter for _, parameter in module.named_trainable_parameters()]
+        gradients = _count_elements(_compute_shard_shapes(trainable, ranks, by_rows=False)) * FP32
     if shards_state and get_optimizer_spec(config.optimizer.name).from_full_weight:
         optimizer, exchanged = estimate_sharded_optimizer_bytes(named_parameters, config, ranks)
     else:
@@ -220,9 +216,8 @@ def _estimate_memory(
     device_state = 0 if offloads_state else optimizer
     host = (weights - device_weights) + (gradients - device_gradients) + (optimizer - device_state)
     if config.checkpoint.asynchronous:
-        host += (
-            _count_bytes(trained) + estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
-        ) // shards
+        full_state = estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
+        host += (_count_bytes(trained) + full_state) // shards
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     buffers = _estimate_buffers(config, module, blocks, zero_settings, FP32 // 2 if converted else None)
     accumulated = config.count_gradient_accumulation_steps(ranks) > 1
@@ -236,11 +231,10 @@ def _estimate_memory(
     if stage == 3:  # other strategies allocate their buckets after they have released the activations
         pass_peak += buffers.buckets
     loading = _estimate_loading_bytes(
-        config, module, blocks, full_bytes=full_bytes, choose_rank_bytes=weights, shards=shards, on_gpu=on_gpu
+        config, module, blocks, full_bytes=full_bytes, rank_bytes=weights, shards=shards, on_gpu=on_gpu
     )
-    update_peak = (
-        device_weights + device_gradients + device_state + buffers.buckets + max(exchanged, buffers.last_reduction)
-    )
+    update_buffers = buffers.buckets + max(exchanged, buffers.last_reduction)
+    update_peak = device_weights + device_gradients + device_state + update_buffers
     return Memory(
         name=format_strategy(config),
         workers=ranks,

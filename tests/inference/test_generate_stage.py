@@ -125,11 +125,11 @@ def test_a_template_that_fails_on_a_row_fails_that_row(tmp_path: Path, template:
 def test_completions_that_the_context_cuts_off_are_one_warning(
     tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def answer_batches(ray: Any, config: GenerateConfig, folder: str, files: Any, answers: Any) -> Iterator[Any]:
+    def generate_batches(config: GenerateConfig, folder: str, files: Any, result_log: Any) -> Iterator[Any]:
         generator = BatchGenerator(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
-        yield from map(generator.answer, split_into_batches(read_rows(files[0].path), 0, (), 1))
+        yield from map(generator.generate, split_into_batches(read_rows(files[0].path), 0, (), 1))
 
-    monkeypatch.setattr("raylm.inference.generate._generate_batches", answer_batches)
+    monkeypatch.setattr("raylm.inference.generate._generate_batches", generate_batches)
     monkeypatch.setattr("raylm.inference.generate.connect_to_ray", lambda *_, **__: nullcontext())
     (tmp_path / "a.jsonl").write_text(row() * 3)
     given = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl")}

@@ -43,7 +43,7 @@ class Holder:
 
         files = list_files(config.data)
         try:
-            answerer = BatchGenerator(self._loop, config, self._tokenizer, files)
+            generator = BatchGenerator(self._loop, config, self._tokenizer, files)
         except RaylmError as error:
             return error
         batches = [
@@ -55,7 +55,7 @@ class Holder:
         steps = self._loop.steps
         scheduled = self._loop.scheduled
         with ThreadPoolExecutor(8) as pool:
-            found = list(pool.map(answerer.answer, batches))
+            found = list(pool.map(generator.generate, batches))
         return found, (self._loop.scheduled - scheduled) / max(1, self._loop.steps - steps)
 
 
