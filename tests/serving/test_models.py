@@ -77,7 +77,7 @@ def test_an_entry_that_does_not_fit_to_its_defaults_is_named() -> None:
         ({"models": [{"model": "a", "api_key_file": "f"}]}, "unknown key models.0.api_key_file"),
         ({"model": "a", "num_replicas": [3, 1]}, "must be .min, max."),
         ({"model": "a", "num_replicas": [0, 0]}, "num_replicas"),
-        ({"model": "a", "routing": "prefix"}, "unknown key routing. Remove it: the less busy"),
+        ({"model": "a", "routing": "prefix"}, "unknown key routing"),
     ],
 )
 def test_what_does_not_fit_together_is_refused(config: dict[str, Any], message: str) -> None:

@@ -43,7 +43,7 @@ class ResolvedAdapters:
     accepted: name -> `digest_probe` of each adapter that can be served.
     """
 
-    settings: dict[str, int]
+    settings: dict[str, int | None]
     accepted: dict[str, str]
 
 

@@ -82,9 +82,9 @@ def assert_rows_or_reasons(folder: Path, num_answers: int, model_dir: Path) -> N
         section = DataConfig(train=(traffic.source(form),))
         files = list_files(section.train)
         if form == "auto":
-            convert = PromptReader(files, section, model, max_tokens=200).table
+            convert = PromptReader(files, section, model, max_tokens=200).tokenize
         else:
-            convert = build_row_tokenizer(files, section, model).table
+            convert = build_row_tokenizer(files, section, model).tokenize
         _, report = make_table([convert(raw) for raw in read_files([0], files, section, 0)], files, section.train)
         report.check("data.train", on_bad_row="error", max_bad_ratio=0)
         unused = traffic.unused(form)
