@@ -84,7 +84,12 @@ def __getattr__(name: str) -> Any:
         from raylm.training.session import Session
 
         return Session
-    raise AttributeError(f"module 'raylm' has no attribute {name!r}")
+    from raylm.config.migration import FORMER_NAMES, describe_renaming
+
+    message = f"module 'raylm' has no attribute {name!r}"
+    if new_name := FORMER_NAMES.get(f"raylm.{name}"):
+        message += f". {describe_renaming(new_name)}"
+    raise AttributeError(message)
 
 
 def train(

@@ -34,11 +34,6 @@ _COMMANDS = (
     runs.add,
     training.add_config,
 )
-_REMOVED = {
-    "checkpoints": "Use `raylm report RUN`, which lists them.",
-    "track": "Use `raylm train CONFIG training.resume=auto`, which sends missing metrics.",
-}
-"""Commands of earlier versions -> what to use instead."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -99,13 +94,11 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 
 def _suggest_setting(unknown: Sequence[str], options: argparse.Namespace) -> str:
     """Returns `. Did you mean training.max_steps=3?` for `--max_steps=3`. Empty if no setting is similar."""
-    from raylm.config.load import REMOVED, find_nearest_key
+    from raylm.config.load import find_nearest_key
 
     if not unknown or "config_class" not in options:
         return ""
     name, _, value = unknown[0].lstrip("-").partition("=")
-    if name in REMOVED:
-        return f". {REMOVED[name]}"
     key = find_nearest_key(name.replace("-", "_").split("."), find_class(options.config_class))
     return f". Did you mean {key}={value or '…'}?" if key else ""
 
@@ -122,7 +115,7 @@ class _Parser(argparse.ArgumentParser):
 
     def _check_value(self, action: argparse.Action, value: str) -> None:
         if action.choices is not None and value not in action.choices:
-            remedy = _REMOVED.get(value) or suggest_name(str(value), action.choices)
+            remedy = suggest_name(str(value), action.choices)
             raise argparse.ArgumentError(action, f"unknown value {value!r}. {remedy}")
 
 

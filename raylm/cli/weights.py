@@ -52,7 +52,7 @@ def _extend(options: Namespace) -> None:
         return
     print(f"model           {result.output}")
     print(f"new tokens      {result.tokens} given, {result.pieces} learned, ids from {result.first_new_id}")
-    print(f"rows            {result.rows} (before: {result.rows_before})")
+    print(f"vocabulary size {result.vocab_size} (before: {result.vocab_size_before})")
 
 
 def _list_optimizers(options: Namespace) -> None:

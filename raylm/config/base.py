@@ -4,11 +4,14 @@ import os
 import re
 from collections.abc import Mapping
 from functools import cache
-from typing import Annotated, Any, get_args, get_origin
+from typing import Annotated, Any, TypeVar, get_args, get_origin
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo, field_validator
 
 from raylm.utils.urls import hide_secrets
+
+ValueT = TypeVar("ValueT")
+"""The input of a validator that runs before pydantic's own, and that returns most values unchanged."""
 
 
 class PlainScalar(str):
@@ -17,14 +20,17 @@ class PlainScalar(str):
     @property
     def value(self) -> bool | int | float:
         """The number or boolean."""
-        if (word := self.lower()) in ("true", "yes", "on", "false", "no", "off"):
+        word = self.lower()
+        if word in ("true", "yes", "on", "false", "no", "off"):
             return word in ("true", "yes", "on")
-        return int(self) if self.lstrip("+-").isdecimal() else float(self.replace(".inf", "inf").replace(".nan", "nan"))
+        if self.lstrip("+-").isdecimal():
+            return int(self)
+        return float(self.replace(".inf", "inf").replace(".nan", "nan"))
 
     __repr__ = str.__str__  # for messages
 
 
-def _expand(path: str) -> str:
+def _expand_variables(path: str) -> str:
     path = os.path.expandvars(path)
     if os.path.expanduser(path).startswith("~"):
         raise ValueError(f"there is no user {path.partition('/')[0]}")
@@ -35,8 +41,8 @@ def _expand(path: str) -> str:
     return path
 
 
-Location = Annotated[str, AfterValidator(_expand)]
-"""A path, an address or a model, with environment variables such as `$SCRATCH/runs`."""
+Location = Annotated[str, AfterValidator(_expand_variables)]
+"""A path, a URL or a model, with environment variables such as `$SCRATCH/runs`."""
 
 
 class BaseConfig(BaseModel):
@@ -53,24 +59,31 @@ class BaseConfig(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def read_scalars(cls, value: Any, info: ValidationInfo) -> Any:
-        return read_scalars(value, _field_types(cls, str(info.field_name)))
+        return read_scalars(value, _collect_field_types(cls, str(info.field_name)))
 
 
 @cache
-def _field_types(section: type[BaseConfig], name: str) -> set[Any]:
-    return collect_types(section.model_fields[name].annotation)
+def _collect_field_types(config_class: type[BaseConfig], name: str) -> set[type]:
+    return collect_types(config_class.model_fields[name].annotation)
 
 
-_ACCEPTING: Any = {bool: {bool}, int: {int, float}, float: {int, float}, list: {list, tuple}, dict: {dict, BaseConfig}}
+_ACCEPTING: dict[type, set[type]] = {
+    bool: {bool},
+    int: {int, float},
+    float: {int, float},
+    list: {list, tuple},
+    dict: {dict, BaseConfig},
+}
+"""Type of a YAML value -> the types of fields that accept it."""
 
 
-def accepts(types: set[Any], value: Any) -> bool:
+def accepts(types: set[type], value: object) -> bool:
     """Returns whether a field with these types can have this number, boolean, list or mapping. Booleans are not
     numbers."""
     return Any in types or not types.isdisjoint(_ACCEPTING.get(type(value), types))
 
 
-def read_scalars(value: Any, types: set[Any]) -> Any:
+def read_scalars(value: Any, types: set[type]) -> Any:
     """Returns a value with numbers and booleans if a field with these types accepts them, else with their text."""
     if isinstance(value, list | tuple):
         return [read_scalars(item, types) for item in value]
@@ -80,11 +93,15 @@ def read_scalars(value: Any, types: set[Any]) -> Any:
     return scalar if accepts(types, scalar) else PlainScalar(value)
 
 
-def collect_types(annotation: Any) -> set[Any]:
-    """Returns the types in the annotation of a field, such as {dict, str, int} for dict[str, int]."""
-    kind = get_origin(annotation) or annotation
-    kind = kind if isinstance(kind, type) else type(kind)  # `Literal["auto"]` contains a str
-    return {BaseConfig if issubclass(kind, BaseConfig) else kind}.union(*map(collect_types, get_args(annotation)))
+def collect_types(annotation: Any) -> set[type]:
+    """Returns the types in the annotation of a field, such as {dict, str, int} for dict[str, int]. Every section counts
+    as BaseConfig."""
+    outer = get_origin(annotation) or annotation
+    if not isinstance(outer, type):  # `Literal["auto"]` contains a str
+        outer = type(outer)
+    if issubclass(outer, BaseConfig):
+        outer = BaseConfig
+    return {outer}.union(*map(collect_types, get_args(annotation)))
 
 
 def flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -94,7 +111,10 @@ def flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     for name, value in tree.items():
         if isinstance(value, list) and value and isinstance(value[0], Mapping):
             value = dict(enumerate(value))
-        flat |= flatten(value, f"{prefix}{name}.") if isinstance(value, Mapping) else {f"{prefix}{name}": value}
+        if isinstance(value, Mapping):
+            flat |= flatten(value, f"{prefix}{name}.")
+        else:
+            flat[f"{prefix}{name}"] = value
     return flat
 
 

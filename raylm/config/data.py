@@ -1,4 +1,4 @@
-"""The `data` section: datasets, and how their rows become packed rows of tokens."""
+"""The `data` section: datasets, and how their rows become packed sequences of tokens."""
 
 import datetime
 import re
@@ -6,24 +6,24 @@ from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, Location, ValueT
 
 
-def wrap_in_list(value: object) -> object:
+def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
     """Accepts a single item in place of a list."""
     return [value] if isinstance(value, str | dict) else value
 
 
-def wrap_path_in_section(value: object) -> object:
+def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, str]:
     """Accepts a path in place of a section."""
     return {"path": value} if isinstance(value, str) else value
 
 
 class SourceConfig(BaseConfig):
-    """One dataset: a file, a folder, a glob pattern, an address, or a dataset on the Hugging Face hub."""
+    """One dataset: a file, a folder, a glob pattern, a URL, or a dataset on the Hugging Face hub."""
 
     path: Location = Field(min_length=1)
-    """File, folder, pattern with `*`, address (`s3://`, `gs://`, `abfs://`, `https://`), or `hf://ORG/NAME`."""
+    """File, folder, pattern with `*`, URL (`s3://`, `gs://`, `abfs://`, `https://`), or `hf://ORG/NAME`."""
     format: str = "auto"
     """Format of the rows (`raylm data templates` lists them). `auto` detects it from the keys of each row, and stops if
     this format would leave a column with content unused."""
@@ -34,7 +34,7 @@ class SourceConfig(BaseConfig):
     """How often an epoch uses each row: with 2, twice; with 0.5, half of the rows are used, and the other half in the
     next epoch."""
     template: str | None = None
-    """Conversation template for this dataset, in place of `data.template`."""
+    """Chat template for this dataset, in place of `data.template`."""
     config: str | None = None
     """Configuration (subset) of a hub dataset."""
     split: str = "train"
@@ -44,15 +44,16 @@ class SourceConfig(BaseConfig):
     streaming: bool = True
     """Stream a hub dataset instead of downloading it first. Parts of splits are always downloaded."""
     model: str | None = None
-    """Of the answers that a server has recorded (docs/feedback.md), use only those of this model, or MODEL:ADAPTER."""
+    """For completions that a server has recorded (docs/feedback.md): use only those of this model, or of
+    MODEL:ADAPTER."""
     rating: Literal[1, -1] | None = None
-    """Of recorded answers, use only those with this rating."""
+    """For recorded completions: use only those with this rating."""
     since: datetime.datetime | None = None
-    """Of recorded answers, use only those from this time on, such as 2026-12-24 or 2026-12-24T18:00 (UTC)."""
+    """For recorded completions: use only those from this time on, such as 2026-12-24 or 2026-12-24T18:00 (UTC)."""
     until: datetime.datetime | None = None
-    """Of recorded answers and feedback, use only those before this time. Default: the first start of the run."""
+    """For recorded completions and feedback: use only those before this time. Default: the first start of the run."""
     exclude_keys: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
-    """Of recorded answers and feedback, leave out those of the API keys with these names."""
+    """For recorded completions and feedback: omit those of the API keys with these names."""
 
 
 class EvalSourceConfig(SourceConfig):
@@ -80,7 +81,7 @@ EvalSources = Annotated[
 
 
 class DataConfig(BaseConfig):
-    """Datasets, and how their rows become packed rows of tokens."""
+    """Datasets, and how their rows become packed sequences of tokens."""
 
     train: Sources
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
@@ -90,28 +91,28 @@ class DataConfig(BaseConfig):
     """Fraction of the rows of `data.train` that is held out for evaluation, such as 0.05; selected with `run.seed`. 0
     disables evaluation. Cannot be combined with `data.eval`."""
     template: str = "auto"
-    """Conversation template: `auto` (the tokenizer's own), a preset (`raylm data templates` lists them), a YAML file,
+    """Chat template: `auto` (the tokenizer's own), a preset (`raylm data templates` lists them), a YAML file,
     or one line with {input_text}."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the template, such as {enable_thinking: false}. A row can override them with `chat_template_kwargs`.
+    """Variables of the chat template, such as {enable_thinking: false}. A column of this name overrides them for a row.
     They become defaults of the exported template, so servers use them too."""
     system: str | None = None
-    """System text for conversations that have none, in training and evaluation. The exported model does not contain it:
-    send it with each request, as `raylm chat --system` and `raylm generate system=` do."""
+    """System prompt for conversations that have none, in training and evaluation. The exported model does not contain
+    it: send it with each request, as `raylm chat --system` and `raylm generate system=` do."""
     date: datetime.date = Field(default_factory=lambda: datetime.date.today())
     """Date that a chat template writes if it shows the current date, such as 2026-12-24. Default: the day of the first
     start, which resumed runs and the trials of a sweep keep."""
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
-    """Tokens that carry loss: those of every answer, of the last answer, or all. Plain text always carries loss on
+    """Tokens that carry loss: those of every assistant turn, of the last one, or all. Plain text always carries loss on
     every token."""
     max_seq_len: int = Field(1024, ge=8)
-    """Length of a packed row in tokens, and maximum length of a sequence."""
+    """Length of a packed sequence in tokens, and maximum length of each sequence in it."""
     truncation: Literal["drop", "keep_start", "keep_end", "split"] = "drop"
     """What happens to a sequence longer than `max_seq_len`. `drop`: it is skipped and counted. `keep_start`: it ends
-    after the last answer token that fits. `keep_end`: the system text and the last turns that fit are kept. `split`:
-    plain text is split into several sequences."""
+    after the last assistant token that fits. `keep_end`: the system prompt and the last turns that fit are kept.
+    `split`: plain text is split into several sequences."""
     packing: bool = True
-    """Pack several sequences into a row. Attention never crosses from one sequence to another."""
+    """Pack several sequences into one, without padding. Attention never crosses from one sequence to another."""
     shuffle: bool = True
     """Shuffle the rows in each epoch, with `run.seed`. If false, rows keep the order of the files."""
     role_map: dict[str, str] = {}
@@ -132,7 +133,7 @@ class DataConfig(BaseConfig):
     after the first window; the next ones are tokenized in the meantime. Rows are shuffled within a window, and nothing
     is cached. Default: all rows are tokenized before the first step."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
-    """Keep tokenized rows for later runs: in ~/.cache/raylm/data (true), in the given folder or address, or not at all
+    """Keep tokenized rows for later runs: in ~/.cache/raylm/data (true), in the given folder or URI, or not at all
     (false). A cluster of several nodes needs a shared location."""
 
     @property

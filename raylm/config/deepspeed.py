@@ -50,24 +50,33 @@ REPLACED = {"scheduler": "schedule", **dict.fromkeys(("fp16", "bf16", "torch_aut
 def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size: int | None = None) -> dict[str, Any]:
     """Returns the configuration for `deepspeed.initialize`.
 
-    hidden_size: of the model; determines the size of the buckets. world_size: number of ranks; default: the maximum
-    that the configuration allows. Raises ConfigError if the JSON cannot be read, contradicts a setting of raylm, or has
-    an unsupported key.
+    hidden_size: of the model; determines the size of the buckets.
+    world_size: number of ranks; default: the maximum that the configuration allows.
+
+    Raises ConfigError if the JSON cannot be read, contradicts a setting of raylm, or has an unsupported key.
     """
-    section = config.deepspeed_or_default
-    user_config = read_deepspeed_json(section.config) if isinstance(section.config, str) else section.config or {}
-    _check(user_config, config)
-    accumulation = config.count_gradient_accumulation_steps(world_size)
-    per_step = config.training.micro_batch_size * accumulation * (world_size or config.cluster.max_workers)
+    deepspeed = config.deepspeed_or_default
+    if isinstance(deepspeed.config, str):
+        user_config = read_deepspeed_json(deepspeed.config)
+    else:
+        user_config = deepspeed.config or {}
+    _check_user_config(user_config, config)
+    accumulation_steps = config.count_gradient_accumulation_steps(world_size)
+    global_batch_size = (
+        config.training.micro_batch_size * accumulation_steps * (world_size or config.cluster.max_workers)
+    )
     zero: dict[str, Any] = {
-        "stage": section.stage,
+        "stage": deepspeed.stage,
         # With the size of small models, every few tensors would need a collective.
         "reduce_bucket_size": max(hidden_size**2, 5_000_000),
         "stage3_prefetch_bucket_size": hidden_size**2 * 9 // 10,
         "stage3_param_persistence_threshold": hidden_size * 10,
         **_select_passed_on(user_config, "zero_optimization"),
     }
-    for name, enabled in (("offload_optimizer", section.offload_optimizer), ("offload_param", section.offload_param)):
+    for name, enabled in (
+        ("offload_optimizer", deepspeed.offload_optimizer),
+        ("offload_param", deepspeed.offload_param),
+    ):
         if enabled:
             offload = user_config.get("zero_optimization", {}).get(name, {})
             zero[name] = {**{key: value for key, value in offload.items() if value != AUTO}, "device": "cpu"}
@@ -75,9 +84,9 @@ def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size:
         "steps_per_print": None,
         **_select_passed_on(user_config, ""),
         # DeepSpeed only checks that these three agree; raylm decides where a step ends.
-        "train_batch_size": per_step,
+        "train_batch_size": global_batch_size,
         "train_micro_batch_size_per_gpu": config.training.micro_batch_size,
-        "gradient_accumulation_steps": accumulation,
+        "gradient_accumulation_steps": accumulation_steps,
         "zero_optimization": zero,
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,
@@ -100,9 +109,9 @@ def _select_passed_on(user_config: Mapping[str, Any], section: str) -> dict[str,
     return {key: value for key, value in values.items() if key in PASSED_ON[section] and value != AUTO}
 
 
-def _check(user_config: Mapping[str, Any], config: TrainConfig) -> None:
+def _check_user_config(user_config: Mapping[str, Any], config: TrainConfig) -> None:
     """Raises ConfigError for values that contradict raylm's settings, and for unsupported keys."""
-    section = config.deepspeed_or_default
+    deepspeed = config.deepspeed_or_default
     optimizer = config.optimizer
     settings = {
         "train_batch_size": ("training.global_batch_size", config.training.global_batch_size),
@@ -112,18 +121,24 @@ def _check(user_config: Mapping[str, Any], config: TrainConfig) -> None:
             config.count_gradient_accumulation_steps(),
         ),
         "gradient_clipping": ("optimizer.max_grad_norm", optimizer.max_grad_norm),
-        "zero_optimization.stage": ("deepspeed.stage", section.stage),
+        "zero_optimization.stage": ("deepspeed.stage", deepspeed.stage),
         "optimizer.type": ("optimizer.name", optimizer.name),
         "optimizer.params.lr": ("optimizer.learning_rate", optimizer.learning_rate),
         "optimizer.params.weight_decay": ("optimizer.weight_decay", optimizer.weight_decay),
     }
-    for kind, enabled in (("offload_optimizer", section.offload_optimizer), ("offload_param", section.offload_param)):
+    for kind, enabled in (
+        ("offload_optimizer", deepspeed.offload_optimizer),
+        ("offload_param", deepspeed.offload_param),
+    ):
         settings[f"zero_optimization.{kind}.device"] = (f"deepspeed.{kind}", "cpu" if enabled else "none")
     for key, value in flatten(user_config).items():
         head, _, option = key.partition(".params.")
         if head == "optimizer" and option:
-            ours = optimizer.options.get(option)
-            settings.setdefault(key, (f"optimizer.options.{option}", list(ours) if isinstance(ours, tuple) else ours))
+            raylm_value = optimizer.options.get(option)
+            settings.setdefault(
+                key,
+                (f"optimizer.options.{option}", list(raylm_value) if isinstance(raylm_value, tuple) else raylm_value),
+            )
         if value == AUTO:
             continue
         if key in settings:

@@ -14,16 +14,16 @@ class DistillDraftConfig(BaseConfig):
     model: Location = Field(min_length=1)
     """Target model: hub id, folder or GGUF file."""
     data: Sources = Field(min_length=1)
-    """Datasets with prompts. The model answers each row up to its last user message, and the draft is trained on the
-    answers."""
+    """Datasets with prompts. The target model generates a completion after the last user message of each row, and the
+    draft model is trained on them."""
     output: Location = Field(min_length=1)
-    """Folder for the draft. It must not exist, or be empty."""
+    """Folder for the draft model. It must not exist, or be empty."""
     num_layers: Annotated[int, Field(ge=1)] | None = None
-    """Number of blocks to copy, evenly spaced from the first to the last. Default: an eighth of the model's blocks."""
+    """Number of decoder blocks to copy, evenly spaced from the first to the last. Default: an eighth of them."""
     max_tokens: int = Field(256, ge=1)
-    """Maximum length of an answer in tokens."""
+    """Maximum length of a completion in tokens."""
     temperature: float = Field(0.0, ge=0)
-    """Sampling temperature of the answers; 0 is greedy."""
+    """Sampling temperature of the completions; 0 is greedy."""
     steps: int = Field(300, ge=1)
     """Optimizer steps."""
     learning_rate: float = Field(5e-4, gt=0)
@@ -31,17 +31,17 @@ class DistillDraftConfig(BaseConfig):
     train: dict[str, Any] = {}
     """Further settings of `raylm train`, such as `training.global_batch_size`. They take precedence."""
     num_speculative_tokens: int = Field(4, ge=1, le=128)
-    """Tokens that the draft proposes per step when its acceptance is measured."""
+    """Tokens that the draft model proposes per step when its acceptance rate is measured."""
     eval_rows: int = Field(16, ge=1)
-    """Number of rows, taken from the end, that are held out to measure the acceptance."""
+    """Number of rows, taken from the end, that are held out to measure the acceptance rate."""
     max_model_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum length of prompt and answer in tokens. Default: the model's own."""
+    """Maximum length of prompt and completion in tokens. Default: the model's own."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """Data type of the engines, as in `raylm generate`."""
     kv_cache_gib: float = Field(1.0, gt=0)
-    """Size of the key-value cache in GiB on a machine without GPU."""
+    """Size of the KV cache in GiB on a machine without GPU."""
     num_replicas: int = Field(1, ge=1)
-    """Number of engines that answer in parallel."""
+    """Number of engines that generate in parallel."""
     seed: int = Field(0, ge=0, lt=2**31)
     """Seed of sampling, training and new weights."""
     cluster_address: str | None = None

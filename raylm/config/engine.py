@@ -14,18 +14,21 @@ _SECRET = re.compile(r"(?!max_|min_|num_).*(token(?!s|_id|iz)|secret|password|ap
 def check_no_secrets(arguments: Mapping[str, Any], where: str) -> None:
     """Raises ConfigError if the name of an argument looks like that of a secret. Configurations are written to run
     directories, reports, trackers and the store of the cluster."""
-    for path in _paths(arguments, where):
+    for path in _iter_key_paths(arguments, where):
         if _SECRET.match(path.rpartition(".")[2]):
             remedy = "Set it in the environment of all nodes instead, such as HF_TOKEN."
             raise ConfigError(path, "looks like a secret, which raylm would write to files.", remedy)
 
 
-def _paths(value: Any, where: str) -> Iterator[str]:
+def _iter_key_paths(value: object, where: str) -> Iterator[str]:
     """Yields the dotted path of every key in nested mappings and lists."""
-    items = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, list | tuple) else ()
-    for key, inner in items:
+    if isinstance(value, list | tuple):
+        value = dict(enumerate(value))
+    if not isinstance(value, Mapping):
+        return
+    for key, inner in value.items():
         yield f"{where}.{key}"
-        yield from _paths(inner, f"{where}.{key}")
+        yield from _iter_key_paths(inner, f"{where}.{key}")
 
 
 def check_engine_keys(engine: Mapping[str, Any], reserved: Mapping[str, str]) -> None:
@@ -55,5 +58,5 @@ def count_engine_gpus(engine: Mapping[str, Any]) -> int:
 
 
 def spans_nodes(engine: Mapping[str, Any]) -> bool:
-    """Whether the ranks of an engine are Ray actors, which can run on several nodes."""
+    """Returns whether the ranks of an engine are Ray actors, which can run on several nodes."""
     return engine.get("distributed_executor_backend") == "ray"

@@ -21,13 +21,14 @@ class TaskConfig(BaseConfig):
     """
 
     data: Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)]
-    """File, address or hub dataset with the rows. `lm_eval:NAME`: a task of lm-evaluation-harness, with its prompts,
+    """File, URL or hub dataset with the rows. `lm_eval:NAME`: a task of lm-evaluation-harness, with its prompts,
     choices and answers."""
     prompt: str = ""
     """Text of the question. It can contain {{ choice }} if the choices are in the middle of the text."""
     choices: str | None = None
     """Expression for the list of possible answers, such as `options` or `['no', 'yes']`. If there is only one, the
-    answer counts as correct if each of its tokens is the most likely one. Without choices, the model writes an answer.
+    answer counts as correct if each of its tokens is the most likely one. Without choices, the model generates a
+    completion.
     """
     completion: str = " {{ choice }}"
     """Text that follows the prompt, and whose log-likelihood is compared."""
@@ -38,20 +39,20 @@ class TaskConfig(BaseConfig):
     """Choose the answer with the highest log-likelihood per character instead of the highest one. Long answers then
     have no disadvantage."""
     chat: bool = False
-    """Ask in the model's chat format: the prompt is a user message, and the choice is the answer to it."""
+    """Ask in the model's chat format: the prompt is a user message, and the choice is the assistant turn after it."""
     pattern: str = r"(?s)\S.*\S|\S"
-    """Regular expression for the answer in a text that the model writes. The last match counts. Default: all of it."""
+    """Regular expression for the answer in the completion. The last match counts. Default: all of it."""
     max_tokens: int = Field(256, ge=1)
-    """Maximum length of a text that the model writes."""
+    """Maximum length of a completion in tokens."""
     stop: tuple[str, ...] = ()
-    """Strings that end a text that the model writes."""
+    """Strings that end a completion."""
     rewards: RewardSources = ()
-    """Reward functions or reward models that rate the text that the model writes, in place of `answer`."""
+    """Reward functions or reward models that score the completion, in place of `answer`."""
     code: str = ""
-    """Template of a Python program, in which {{ text }} is what the model has written. The answer is correct if the
+    """Template of a Python program, in which {{ text }} is the generated code. The answer is correct if the
     last line of the program runs without an error; a program that exits is wrong. Needs `allow_code=true`."""
     num_fewshot: int | None = Field(None, ge=0)
-    """Number of examples in the prompt, for a task of lm-evaluation-harness. Default: that of the task."""
+    """Number of few-shot examples in the prompt, for a task of lm-evaluation-harness. Default: that of the task."""
 
     @model_validator(mode="after")
     def check_prompt(self) -> Self:
@@ -61,7 +62,7 @@ class TaskConfig(BaseConfig):
 
 
 class TaskFile(BaseConfig):
-    """A YAML file with tasks. suites: name -> tasks of a group."""
+    """A YAML file with tasks. `suites` maps the name of a group to its tasks."""
 
     tasks: dict[str, TaskConfig]
     suites: dict[str, tuple[str, ...]] = {}
@@ -83,10 +84,10 @@ class EvaluateConfig(BaseConfig):
     """Configuration of `raylm evaluate`: a model, tasks or datasets, and a model to compare with."""
 
     model: Location = Field(min_length=1)
-    """Model: run directory, hub id, folder or GGUF file. Or the address of a server with OpenAI's API, such as
+    """Model: run directory, hub id, folder or GGUF file. Or the URL of a server with OpenAI's API, such as
     `https://api.openai.com/v1#gpt-4.1-mini`; the part after # is the name of the model."""
     against: Annotated[Location, Field(min_length=1)] | None = None
-    """Second model, such as the model before training. Both answer the same questions, and the report has the
+    """Second model, such as the base model. Both answer the same questions, and the report has the
     differences."""
     tasks: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = ()
     """Names of tasks (docs/evaluation.md lists them), YAML files with your own ones, and tasks of lm-evaluation-harness
@@ -97,17 +98,17 @@ class EvaluateConfig(BaseConfig):
     task_data: Location | None = None
     """Folder with the files of tasks. Default: they are read from the Hugging Face hub."""
     data: EvalSources = ()
-    """Datasets in any format that `data.train` accepts, for the loss on their answers. Default without tasks:
+    """Datasets in any format that `data.train` accepts, for the loss on their assistant turns. Default without tasks:
     `data.eval` of the run, if the model is a run directory."""
     sample_completions: int = Field(10, ge=0)
-    """Number of rows of each dataset to which the model also writes a short answer, for the report."""
+    """Number of rows of each dataset for which the model also generates a short completion, for the report."""
     rewards: RewardSources = ()
-    """Reward functions, as `file.py:name`, or reward models. The model then answers the rows of `data`, and the metric
-    is the mean reward of its answers instead of the loss."""
+    """Reward functions, as `file.py:name`, or reward models. The model then generates completions for the rows of
+    `data`, and the metric is their mean reward instead of the loss."""
     max_tokens: int = Field(256, ge=1)
-    """With `rewards`: maximum length of an answer."""
+    """With `rewards`: maximum length of a completion in tokens."""
     system: str | None = None
-    """System text for conversations that have none, as `data.system`."""
+    """System prompt for conversations that have none, as `data.system`."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""
@@ -118,12 +119,12 @@ class EvaluateConfig(BaseConfig):
     overwrite: bool = False
     """Replace results of another version of the model, the data or the task. Results that are still valid are kept."""
     resume: bool = False
-    """Keep the answers that a server gave to an interrupted evaluation. Set it only if the same model still answers at
-    the address. Other models always resume."""
+    """Keep the completions that a server gave to an interrupted evaluation. Set it only if the URL still serves the
+    same model. Other models always resume."""
     template: str = "auto"
-    """Conversation template, as `data.template`."""
+    """Chat template, as `data.template`."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the template, such as {enable_thinking: false}. A server gets them as `chat_template_kwargs`."""
+    """Variables of the chat template, such as {enable_thinking: false}. A server gets them with each request."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
@@ -133,9 +134,9 @@ class EvaluateConfig(BaseConfig):
     num_replicas: int = Field(1, ge=1)
     """Copies of the model that work in parallel, each on its own GPU if the cluster has enough."""
     allow_code: bool = False
-    """Allow tasks that run programs that the model has written, such as `humaneval`."""
+    """Allow tasks that run generated code, such as `humaneval`."""
     api_key_env: str = "OPENAI_API_KEY"
-    """Environment variable with the API key, if the model is the address of a server."""
+    """Environment variable with the API key, if the model is the URL of a server."""
     request_options: dict[str, Any] = {"temperature": 0}
     """Parameters of the requests to a server. Set {} if it does not support a temperature. null omits a parameter that
     raylm would send."""
@@ -145,25 +146,25 @@ class EvaluateConfig(BaseConfig):
     @model_validator(mode="after")
     def check_tasks(self) -> Self:
         if self.rewards and not self.data and (self.tasks or self.suite):
-            raise ValueError("rewards rate answers to the rows of data. Set data")
+            raise ValueError("rewards score completions for the rows of data. Set data")
         return self
 
 
 class JudgeConfig(BaseConfig):
-    """Configuration of `raylm judge`: two files of answers to the same questions, and the judge."""
+    """Configuration of `raylm judge`: two files of completions for the same prompts, and the LLM judge."""
 
     old: Location = Field(min_length=1)
-    """Answers of the old model, written by `raylm generate`."""
+    """Completions of the old model, written by `raylm generate`."""
     new: Location = Field(min_length=1)
-    """Answers of the new model to the same data."""
+    """Completions of the new model for the same data."""
     url: str = "https://api.openai.com/v1"
-    """Address of an OpenAI-compatible endpoint, such as that of `raylm serve`."""
+    """URL of an OpenAI-compatible endpoint, such as that of `raylm serve`."""
     model: str = Field(min_length=1)
     """Name of the judge at this endpoint."""
     api_key_env: str = "OPENAI_API_KEY"
     """Environment variable with the API key."""
     criteria: str = "Judge whether it is correct, helpful and clear, not its length."
-    """Instruction that says which answer is better."""
+    """Instruction that says which completion is better."""
     options: dict[str, Any] = {"temperature": 0}
     """Further parameters of the requests. Remove temperature with {} if the judge does not support it."""
     num_requests: int = Field(8, ge=1)
@@ -171,4 +172,4 @@ class JudgeConfig(BaseConfig):
     output: Location = Field("verdicts.jsonl", pattern=r"\.jsonl$")
     """JSON Lines file for the verdicts with their reasons."""
     overwrite: bool = False
-    """Replace verdicts about other answers or by another judge."""
+    """Replace verdicts about other completions or by another judge."""

@@ -1,4 +1,4 @@
-"""Configuration of `raylm generate`."""
+"""Configuration of `raylm generate`: offline batch inference."""
 
 from typing import Annotated, Any, Literal, Self
 
@@ -18,35 +18,35 @@ class GenerateConfig(BaseConfig):
     adapter: Annotated[Location, Field(min_length=1)] | None = None
     """LoRA adapter to use: a PEFT adapter folder."""
     prompts: tuple[str, ...] = ()
-    """User messages to answer."""
+    """Prompts, each as one user message."""
     data: Sources = ()
-    """Datasets to answer, in the form of `data.train`: a path, or a list of paths and mappings with `path`, `format`,
-    `columns`, `template`, …"""
+    """Datasets with prompts, in the form of `data.train`: a path, or a list of paths and mappings with `path`,
+    `format`, `columns`, `template`, …"""
     output: Location = "generations.jsonl"
     """File that ends with .jsonl or .jsonl.gz. It gets one object per row, in the order of the input."""
     system: str | None = None
-    """System message for conversations that have none."""
+    """System prompt for conversations that have none."""
     template: str = "auto"
-    """Conversation template, as `data.template`. `none` continues plain text without a template."""
+    """Chat template, as `data.template`. `none` continues plain text without a template."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the template, such as {enable_thinking: false}. A row can override them with `chat_template_kwargs`.
+    """Variables of the chat template, such as {enable_thinking: false}. A column of this name overrides them for a row.
     """
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     turns: Literal["last", "all"] = "last"
-    """`last`: answer the last turn of a conversation. `all`: answer each assistant turn in order, with the generated
-    answers as history."""
+    """`last`: generate the last assistant turn of a conversation. `all`: generate each assistant turn in order, with
+    the earlier completions as history."""
     max_rows: int | None = Field(None, ge=1)
-    """Maximum number of rows to answer: the first ones in the order of the files."""
+    """Maximum number of rows to read: the first ones in the order of the files."""
     on_error: Literal["keep", "stop"] = "keep"
-    """`keep`: a row that cannot be answered is counted and written with the reason. `stop`: it stops the run."""
+    """`keep`: a row that fails is counted and written with the reason. `stop`: it stops the run."""
     overwrite: bool = False
-    """Start from scratch if the output has answers made with other settings or other input."""
+    """Start from scratch if the output has completions made with other settings or other input."""
 
     n: int = Field(1, ge=1)
-    """Number of answers per prompt."""
+    """Number of completions per prompt."""
     max_tokens: int = Field(256, ge=1)
-    """Maximum length of an answer in tokens."""
+    """Maximum length of a completion in tokens."""
     temperature: float = Field(0.0, ge=0)
     """Sampling temperature; 0 is greedy. The model's generation_config.json is not used."""
     top_p: float = Field(1.0, gt=0, le=1)
@@ -56,29 +56,29 @@ class GenerateConfig(BaseConfig):
     min_p: float = Field(0.0, ge=0, le=1)
     """Minimum probability of a token, relative to the most likely one."""
     repetition_penalty: float = Field(1.0, gt=0)
-    """Values above 1 make tokens less likely that occur in the prompt or in the answer so far."""
+    """Values above 1 make tokens less likely that occur in the prompt or in the completion so far."""
     presence_penalty: float = Field(0.0, ge=-2, le=2)
-    """Subtracted from the logits of tokens that occur in the answer so far."""
+    """Subtracted from the logits of tokens that occur in the completion so far."""
     frequency_penalty: float = Field(0.0, ge=-2, le=2)
-    """Subtracted from the logit of a token once for each of its occurrences in the answer so far."""
+    """Subtracted from the logit of a token once for each of its occurrences in the completion so far."""
     stop: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
-    """Strings that end an answer. They are not part of it."""
+    """Strings that end a completion. They are not part of it."""
     seed: int = Field(0, ge=0)
     """Seed of sampling. The seed of each row is derived from it and the row's id."""
     logprobs: int | None = Field(None, ge=0)
-    """Return the log-probability of each token of the answer, and of this many of the most likely tokens at its
+    """Return the log-probability of each token of the completion, and of this many of the most likely tokens at its
     position. They are computed before temperature and top_p are applied."""
     token_ids: bool | None = None
-    """`true`: return the token ids of each answer."""
+    """`true`: return the token ids of each completion."""
     structured_outputs: dict[str, Any] = {}
-    """Constraint for the answers: {json: SCHEMA}, {regex: PATTERN}, {choice: [TEXT, …]} or {grammar: EBNF}."""
+    """Constraint for the completions: {json: SCHEMA}, {regex: PATTERN}, {choice: [TEXT, …]} or {grammar: EBNF}."""
 
     max_model_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum length of prompt and answer in tokens. Default: the model's own."""
+    """Maximum length of prompt and completion in tokens. Default: the model's own."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """Data type of the engine. `auto`: the model's own, or float32 on a CPU without bfloat16 arithmetic."""
     kv_cache_gib: float = Field(1.0, gt=0)
-    """Size of the key-value cache in GiB on a machine without GPU."""
+    """Size of the KV cache in GiB on a machine without GPU."""
     engine: dict[str, Any] = {}
     """Further engine arguments under vLLM's own names, such as `tensor_parallel_size`."""
     num_replicas: int = Field(1, ge=1)
@@ -96,15 +96,12 @@ class GenerateConfig(BaseConfig):
         if not self.prompts and not self.data:
             raise ValueError("set prompts or data")
         if self.n > 1 and self.temperature == 0:
-            raise ValueError(f"n={self.n} with temperature=0 gives {self.n} equal answers. Set temperature")
+            raise ValueError(f"n={self.n} with temperature=0 gives {self.n} equal completions. Set temperature")
         if self.n > 1 and self.turns == "all":
-            raise ValueError(f"turns=all continues each conversation with one answer, so it excludes n={self.n}")
+            raise ValueError(f"turns=all continues each conversation with one completion, so it excludes n={self.n}")
         if self.template == "none" and self.system:
             raise ValueError("template=none continues plain text, so it excludes system")
-        if self.structured_outputs and (
-            len(self.structured_outputs) > 1 or next(iter(self.structured_outputs)) not in STRUCTURES
-        ):
-            raise ValueError(
-                f"structured_outputs needs one of {', '.join(STRUCTURES)}, not {', '.join(self.structured_outputs)}"
-            )
+        kinds = list(self.structured_outputs)
+        if kinds and (len(kinds) > 1 or kinds[0] not in STRUCTURES):
+            raise ValueError(f"structured_outputs needs one of {', '.join(STRUCTURES)}, not {', '.join(kinds)}")
         return self

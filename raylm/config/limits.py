@@ -1,10 +1,10 @@
 """The `limits` section of a server: queue, rates, sizes and timeouts of requests."""
 
-from typing import Annotated, Any, Self
+from typing import Annotated, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig
+from raylm.config.base import BaseConfig, ValueT
 
 Positive = Annotated[int, Field(ge=1)]
 
@@ -30,7 +30,7 @@ class LimitsConfig(BaseConfig):
 
     @field_validator("*", mode="before")
     @classmethod
-    def read_none(cls, value: Any) -> Any:
+    def read_none(cls, value: ValueT) -> ValueT | None:
         return None if value == "none" else value
 
     @model_validator(mode="after")
@@ -42,8 +42,11 @@ class LimitsConfig(BaseConfig):
     @property
     def max_waiting(self) -> int:
         """Number of requests that may wait; 0 if `max_concurrent` is not set."""
-        return (self.max_concurrent or 0) if self.max_queue is None else self.max_queue
+        if self.max_queue is not None:
+            return self.max_queue
+        return self.max_concurrent or 0
 
     @property
     def max_request_bytes(self) -> int:
+        """`max_request_mib` in bytes."""
         return int(self.max_request_mib * 2**20)

@@ -11,17 +11,27 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types
-from raylm.config.migration import find_counterpart, refuse_other_tool
+from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, flatten
+from raylm.config.migration import (
+    FORMER_NAMES,
+    OTHER_FORMAT_PROBLEM,
+    OTHER_FORMAT_REMEDY,
+    describe_renaming,
+    find_counterpart,
+    find_renamed_key,
+    refuse_other_tool,
+)
 from raylm.errors import ConfigError
 from raylm.utils.urls import hide_secrets
 
 ConfigT = TypeVar("SectionT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]
+RUN_MARKER = ".raylm-run"
+"""File that marks a folder as a run directory (runs/run_dir.py)."""
 
 
 def load_config(
-    kind: type[ConfigT], source: str | Path | Mapping[str, Any] | ConfigT, overrides: Overrides = ()
+    config_class: type[ConfigT], source: str | Path | Mapping[str, Any] | ConfigT, overrides: Overrides = ()
 ) -> ConfigT:
     """Reads a YAML file or a mapping, applies overrides, and validates the result.
 
@@ -29,31 +39,36 @@ def load_config(
     changes only the keys that are named; all other values, including mappings, are replaced.
     Raises ConfigError with the file, the key and, for an unknown key, the nearest known one.
     """
-    where = str(source) if isinstance(source, str | Path) else kind.__name__
     tree: dict[str, Any] = {}
-    _merge(tree, read_yaml(Path(source)) if isinstance(source, str | Path) else source, kind)
-    if "training" in kind.model_fields:
+    if isinstance(source, str | Path):
+        where = str(source)
+        _merge(tree, read_yaml(Path(source)), config_class)
+        _refuse_older_run(Path(source), tree)
+    else:
+        where = config_class.__name__
+        _merge(tree, source, config_class)
+    if "training" in config_class.model_fields:
         refuse_other_tool(tree, where)
-    for changes in [overrides] if isinstance(overrides, Mapping) else [_parse_override(o, kind) for o in overrides]:
-        _merge(tree, changes, kind)
-    for key, default in FORMER_DEFAULTS.items():
-        section, _, name = key.partition(".")
-        if isinstance(inner := tree.get(section), dict) and str(inner.get(name, "")).lower() == default:
-            del inner[name]
+    for changes in _list_changes(config_class, overrides):
+        _merge(tree, changes, config_class)
     try:
-        return kind.model_validate(tree)
+        return config_class.model_validate(tree)
     except ValidationError as error:
-        raise ConfigError(where, _describe(error.errors(), kind, tree)) from None
+        raise ConfigError(where, _describe(error.errors(), config_class, tree)) from None
 
 
-def parse_overrides(kind: type[BaseConfig], overrides: Overrides) -> dict[str, Any]:
+def parse_overrides(config_class: type[BaseConfig], overrides: Overrides) -> dict[str, Any]:
     """Returns overrides as dotted key -> value, without validating them. Raises ConfigError."""
-    parts = [overrides] if isinstance(overrides, Mapping) else [_parse_override(item, kind) for item in overrides]
-    return {key: value for part in parts for key, value in part.items()}
+    return {key: value for changes in _list_changes(config_class, overrides) for key, value in changes.items()}
+
+
+def has_former_settings(tree: Mapping[str, Any]) -> bool:
+    """Returns whether a configuration has settings that have been renamed since it was written."""
+    return not FORMER_NAMES.keys().isdisjoint(flatten(tree))
 
 
 def dump_yaml(config: BaseConfig) -> str:
-    """Returns the resolved configuration as YAML, from which `load_config` restores it. Secrets in addresses are
+    """Returns the resolved configuration as YAML, from which `load_config` restores it. Secrets in URLs are
     hidden."""
     return to_yaml(hide_secrets(config.model_dump(mode="json")))
 
@@ -78,7 +93,7 @@ class UniqueKeyLoader(yaml.SafeLoader):
         ]
     }
 
-    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+    def compose_mapping_node(self, anchor: dict[str, yaml.Node]) -> yaml.MappingNode:
         node = super().compose_mapping_node(anchor)
         seen: set[str] = set()
         for key, _ in node.value:
@@ -119,7 +134,20 @@ def read_yaml(path: Path) -> dict[str, Any]:
     return tree
 
 
-def _parse_override(item: str, kind: type[BaseModel]) -> dict[str, Any]:
+def _refuse_older_run(file: Path, tree: Mapping[str, Any]) -> None:
+    """Raises ConfigError for the config.yaml of a run of an older version. New names would not make the run usable."""
+    if file.name == "config.yaml" and file.with_name(RUN_MARKER).is_file() and has_former_settings(tree):
+        raise ConfigError(str(file.parent), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
+
+
+def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[Mapping[str, Any]]:
+    """Returns overrides as mappings of dotted keys, in the order in which they apply."""
+    if isinstance(overrides, Mapping):
+        return [overrides]
+    return [_parse_override(item, config_class) for item in overrides]
+
+
+def _parse_override(item: str, config_class: type[BaseModel]) -> dict[str, Any]:
     key, equals, text = item.partition("=")
     if not equals or not key:
         raise ConfigError(f"override {item!r}", "is not of the form section.key=value.")
@@ -129,188 +157,192 @@ def _parse_override(item: str, kind: type[BaseModel]) -> dict[str, Any]:
         value = yaml.load(text, Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)
     except yaml.YAMLError:
         return {key: text}
-    field = find_field(kind, key)
+    field = find_field(config_class, key)
     if isinstance(value, dict | list) and field and not accepts(collect_types(field.annotation), value):
         return {key: text}  # such as `User: {input_text}` for a template
     return {key: value}
 
 
 def _merge(
-    tree: dict[str, Any], changes: Mapping[str, Any] | BaseModel, kind: type[BaseModel] | None, prefix: str = ""
+    tree: dict[str, Any], changes: Mapping[str, Any] | BaseModel, config_class: type[BaseModel] | None, prefix: str = ""
 ) -> None:
-    """Sets the keys of `changes`, which may be dotted, in the tree of a section. kind: class of the section, if any.
-    prefix: its dotted key, for messages."""
+    """Sets the keys of `changes`, which may be dotted, in the tree of a section.
+
+    config_class: class of the section, if any.
+    prefix: its dotted key, for messages.
+    """
     if isinstance(changes, BaseModel):
         changes = changes.model_dump(exclude_unset=True)
     for key, value in changes.items():
-        name, dot, rest = str(key).partition(".")
-        section = find_section(kind, name) if kind else None
-        if not dot and not (section and isinstance(value, Mapping | BaseModel)):
+        name, dot, inner_key = str(key).partition(".")
+        section_class = find_section(config_class, name) if config_class else None
+        if not dot and not (section_class and isinstance(value, Mapping | BaseModel)):
             tree[name] = value
             continue
         inner = tree.get(name)
         if dot and inner is not None and not isinstance(inner, Mapping):
             raise ConfigError(f"override {prefix}{key}", f"{name} is a value, not a section.")
-        tree[name] = inner = dict(inner) if isinstance(inner, Mapping) else {}  # the caller may use the former mapping
-        _merge(inner, {rest: value} if dot else value, section, f"{prefix}{name}.")
+        tree[name] = dict(inner) if isinstance(inner, Mapping) else {}  # a copy, because the caller may own the mapping
+        _merge(tree[name], {inner_key: value} if dot else value, section_class, f"{prefix}{name}.")
 
 
-def check_key(kind: type[BaseConfig], dotted: str, where: str, *values: Any) -> None:
+def check_key(config_class: type[BaseConfig], dotted: str, where: str, *values: Any) -> None:
     """Raises ConfigError if the configuration has no such key, or if the key can never have one of the values, whatever
     the other settings are. where: source of the key, for the message."""
     path = tuple(dotted.split("."))
     for value in values or [None]:
         tree: dict[str, Any] = {}
-        _merge(tree, {dotted: value}, kind)
+        _merge(tree, {dotted: value}, config_class)
         try:
-            kind.model_validate(tree)
+            config_class.model_validate(tree)
         except ValidationError as error:
-            of_value = [fault for fault in error.errors() if values and fault["loc"][: len(path)] == path]
-            faults = [fault for fault in error.errors() if fault["type"] == "extra_forbidden"] or of_value
+            value_errors = [fault for fault in error.errors() if values and fault["loc"][: len(path)] == path]
+            faults = [fault for fault in error.errors() if fault["type"] == "extra_forbidden"] or value_errors
             if faults:
-                raise ConfigError(where, _describe(faults, kind, tree)) from None
+                raise ConfigError(where, _describe(faults, config_class, tree)) from None
 
 
-def _describe(errors: Sequence[Any], kind: type[BaseConfig], tree: Mapping[str, Any]) -> str:
+def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig], tree: Mapping[str, Any]) -> str:
     """Describes errors of pydantic, one per line."""
     unknown: dict[str, list[str]] = {}  # hint -> unknown keys
     faults: dict[str, list[str]] = {}  # problem -> what each of the accepted types expects
     # pydantic drops invalid items from a list and may then report that the list is too short as well.
     errors = [error for error in errors if error["type"] != "too_short" or len(errors) == 1]
     for fault in errors:
-        path, section = _path_of_error(fault["loc"], kind, tree)
+        path, section_class = _locate_error(fault["loc"], config_class, tree)
         key = ".".join(str(part) for part in path)
+        key_without_indices = ".".join(part for part in path if isinstance(part, str))
+        setting = f"{key_without_indices}={fault['input']}"
         if fault["type"] == "extra_forbidden":
-            known = list(section.model_fields) if section else []
-            near = find_nearest_key([part for part in path if isinstance(part, str)], kind, known)
-            hint = f"Did you mean {near}?" if near else f"Known keys: {', '.join(known)}."
-            unknown.setdefault(REMOVED.get(str(path[-1]), hint), []).append(key)
+            unknown.setdefault(_suggest_key(path, config_class, section_class), []).append(key)
         elif fault["type"] == "missing":
             faults[f"{key} is missing. Set it in the file or as {key}=…"] = []
         elif fault["type"] == "value_error":
             message = str(fault["ctx"]["error"]) if "ctx" in fault else fault["msg"]
             faults[f"{key}: {message}." if key else f"{message}."] = []
+        elif setting in FORMER_NAMES:
+            faults[f"{setting} is not valid. {describe_renaming(FORMER_NAMES[setting])}"] = []
         else:
-            head = f"{key}={hide_secrets(fault['input'])!r} is not valid: "
-            faults.setdefault(head, []).append(_in_words(fault, section))
+            problem = f"{key}={hide_secrets(fault['input'])!r} is not valid: "
+            faults.setdefault(problem, []).append(_describe_expectation(fault, section_class))
     lines = [f"unknown key{'s' if keys[1:] else ''} {', '.join(keys)}. {hint}" for hint, keys in unknown.items()]
-    lines += [f"{head}{', or '.join(dict.fromkeys(tails))}." if tails else head for head, tails in faults.items()]
-    return "\n  ".join([f"has {len(lines)} errors:", *lines]) if lines[1:] else lines[0]
+    for problem, expectations in faults.items():
+        if expectations:
+            lines.append(f"{problem}{', or '.join(dict.fromkeys(expectations))}.")
+        else:
+            lines.append(problem)
+    if len(lines) == 1:
+        return lines[0]
+    return "\n  ".join([f"has {len(lines)} errors:", *lines])
 
 
-def _path_of_error(
-    loc: Sequence[str | int], kind: type[BaseModel], tree: Any
+def _suggest_key(
+    path: Sequence[str | int], config_class: type[BaseConfig], section_class: type[BaseModel] | None
+) -> str:
+    """Returns the remedy for an unknown key: its new name, the nearest key, or all keys of its section."""
+    known = list(section_class.model_fields) if section_class else []
+    if new_name := find_renamed_key(str(path[-1]), known):
+        return describe_renaming(".".join(map(str, [*path[:-1], new_name])))
+    if nearest := find_nearest_key([part for part in path if isinstance(part, str)], config_class, known):
+        return f"Did you mean {nearest}?"
+    return f"Known keys: {', '.join(known)}."
+
+
+def _locate_error(
+    loc: Sequence[str | int], config_class: type[BaseModel], tree: Mapping[str, Any]
 ) -> tuple[list[str | int], type[BaseModel] | None]:
     """Returns the path of an error as users know it, and the section there, if it is one.
 
     pydantic's path also has an index for a single value in place of a list, and the name of a type in a union.
     """
     path: list[str | int] = []
-    section: type[BaseModel] | None = kind
+    section_class: type[BaseModel] | None = config_class
+    value: object = tree
     for part in loc:
         if isinstance(part, int):
-            if isinstance(tree, list | tuple):
+            if isinstance(value, list | tuple):
                 path.append(part)
-                tree = tree[part] if part < len(tree) else None
+                value = value[part] if part < len(value) else None
             continue
-        field = section.model_fields.get(part) if section else None
-        if field or isinstance(tree, Mapping) or tree is None:
+        field = section_class.model_fields.get(part) if section_class else None
+        if field or isinstance(value, Mapping) or value is None:
             path.append(part)
-            tree = _inside(tree, part) if isinstance(tree, Mapping) else None
-        section = find_section_class(field.annotation) if field else section
-    return path, section
+            value = _get_nested(value, part) if isinstance(value, Mapping) else None
+        if field:
+            section_class = find_section_class(field.annotation)
+    return path, section_class
 
 
-def _inside(tree: Mapping[str, Any], key: str) -> Any:
-    """Returns the value of a key, which may be dotted or written as nested sections."""
+def _get_nested(tree: Mapping[str, Any], key: str) -> Any:
+    """Returns the value of a key, which may be dotted or written as nested sections. None if it is missing."""
     if key in tree:
         return tree[key]
-    head, dot, rest = key.partition(".")
-    inner = tree.get(head)
-    return _inside(inner, rest) if dot and isinstance(inner, Mapping) else None
+    name, dot, inner_key = key.partition(".")
+    inner = tree.get(name)
+    if dot and isinstance(inner, Mapping):
+        return _get_nested(inner, inner_key)
+    return None
 
 
-def _in_words(fault: Any, section: type[BaseModel] | None) -> str:
-    """Returns what a value should be. section: the section that was expected, if any."""
-    kinds = {
-        "model_type": f"expected a section with keys {', '.join(section.model_fields) if section else ''}",
+def _describe_expectation(fault: Mapping[str, Any], section_class: type[BaseModel] | None) -> str:
+    """Describes what a value should be. section_class: the section that was expected, if any."""
+    section_keys = ", ".join(section_class.model_fields) if section_class else ""
+    texts = {
+        "model_type": f"expected a section with keys {section_keys}",
         "dict_type": "expected a mapping",
         "tuple_type": "expected a list",
         "list_type": "expected a list",
         "too_short": "too few items",
         "too_long": "too many items",
     }
-    text = kinds.get(fault["type"], fault["msg"])
+    text = texts.get(fault["type"], fault["msg"])
     return f"{text[0].lower()}{text[1:]}"
 
 
-_PAGE = "Every server has a chat page: open its address in a browser."
-_FILES = "Answers are written to one .jsonl or .jsonl.gz file."
-REMOVED = {
-    "chat_page": _PAGE,
-    "routing": "Remove it: the less busy of two replicas gets a request. Routing by prefix gained too little.",
-    "shard_format": _FILES,
-    "shard_rows": _FILES,
-    "speculation": "Set engine.speculative_config.",
-    "web": _PAGE,
-    "kernels": "Set training.compile=true, which also fuses norms and MLPs.",
-    "fp8": "Set training.precision=bf16.",
-    "router_aux": "LoRA trains no routers. For other methods, name them in training.freeze.",
-    "z_loss": "It is for pretraining.",
-    "profile_steps": "Record steps with a callback: docs/plan.md.",
-    "rise_share": "Set schedule.warmup_ratio.",
-    "start_ratio": "Set schedule.warmup_ratio.",
-    "keep_state": "LISA deletes the optimizer state of frozen blocks.",
-    "layer_weights": "LISA selects all blocks equally often.",
-    "always_active": "Freeze embeddings, head or norm with training.freeze.",
-}
-"""Removed setting or option of a command -> what to use instead."""
-FORMER_DEFAULTS = {
-    "model.kernels": "torch",
-    "training.fp8": "false",
-    "training.profile_steps": "none",
-    "loss.router_aux": "0.0",
-    "loss.z_loss": "0.0",
-    "schedule.rise_share": "0.3",
-    "schedule.start_ratio": "0.04",
-    "lisa.keep_state": "false",
-    "lisa.layer_weights": "none",
-    "lisa.always_active": "['embeddings', 'head', 'final_norm']",
-}
-"""Removed setting -> its default, which the config.yaml of an earlier run contains. It is ignored."""
-
-
-def find_nearest_key(path: Sequence[str], kind: type[BaseModel], known: Sequence[str] | None = None) -> str | None:
+def find_nearest_key(
+    path: Sequence[str], config_class: type[BaseModel], known: Sequence[str] | None = None
+) -> str | None:
     """Returns the dotted key that is most similar to an unknown one, in the same section or in any section. None if no
-    key is similar. known: keys of the same section, if it is in a list or mapping."""
+    key is similar.
+
+    path: the parts of the unknown key.
+    known: keys of the same section, if it is in a list or mapping.
+    """
     prefix = ".".join(path[:-1])
     name = path[-1]
-    everywhere = _keys_by_name(kind)
+    keys_by_name = _map_names_to_keys(config_class)
+    if name not in keys_by_name and (new_name := find_renamed_key(name, keys_by_name)):
+        return keys_by_name[new_name]
     counterpart = find_counterpart(name)
-    if counterpart and not (prefix and name in everywhere):
-        if find_field(kind, counterpart):
+    if counterpart and not (prefix and name in keys_by_name):
+        if find_field(config_class, counterpart):
             return counterpart
-        if name not in everywhere:
+        if name not in keys_by_name:
             name = counterpart.rpartition(".")[2]
-    section = find_section(kind, prefix) if prefix else kind
-    near = difflib.get_close_matches(name, known or (section.model_fields if section else ()), n=1, cutoff=0.6)
-    if near:
-        return f"{prefix}.{near[0]}" if prefix else near[0]
-    near = difflib.get_close_matches(name, list(everywhere), n=1, cutoff=0.8)
-    return everywhere[near[0]] if near else None
+    section_class = find_section(config_class, prefix) if prefix else config_class
+    matches = difflib.get_close_matches(
+        name, known or (section_class.model_fields if section_class else ()), n=1, cutoff=0.6
+    )
+    if matches:
+        return f"{prefix}.{matches[0]}" if prefix else matches[0]
+    matches = difflib.get_close_matches(name, list(keys_by_name), n=1, cutoff=0.8)
+    return keys_by_name[matches[0]] if matches else None
 
 
-def _keys_by_name(kind: type[BaseModel]) -> dict[str, str]:
+def _map_names_to_keys(config_class: type[BaseModel]) -> dict[str, str]:
     """Returns the dotted key of each setting by its last part. If there are several, the shortest one."""
-    keys = sorted(reversed(_all_keys(kind)), key=lambda key: -key.count("."))
+    keys = sorted(reversed(_list_keys(config_class)), key=lambda key: -key.count("."))
     return {key.rpartition(".")[2]: key for key in keys}
 
 
-def _all_keys(kind: type[BaseModel], prefix: str = "") -> list[str]:
+def _list_keys(config_class: type[BaseModel], prefix: str = "") -> list[str]:
     keys = []
-    for name, field in kind.model_fields.items():
-        section = find_section_class(field.annotation)
-        keys += _all_keys(section, f"{prefix}{name}.") if section else [f"{prefix}{name}"]
+    for name, field in config_class.model_fields.items():
+        section_class = find_section_class(field.annotation)
+        if section_class:
+            keys += _list_keys(section_class, f"{prefix}{name}.")
+        else:
+            keys.append(f"{prefix}{name}")
     return keys
 
 
@@ -318,18 +350,22 @@ def find_section_class(annotation: Any) -> type[BaseModel] | None:
     """Returns the section class that a field contains: directly, optionally, or as items of a list."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
-    return next((section for inner in typing.get_args(annotation) if (section := find_section_class(inner))), None)
+    for argument in typing.get_args(annotation):
+        if section_class := find_section_class(argument):
+            return section_class
+    return None
 
 
-def find_section(kind: type[BaseModel], dotted: str) -> type[BaseModel] | None:
+def find_section(config_class: type[BaseModel], dotted: str) -> type[BaseModel] | None:
     """Returns the section class at a dotted key; None for values (including mappings) and unknown keys."""
-    field = find_field(kind, dotted)
-    is_section = field is not None and collect_types(field.annotation).isdisjoint((dict, list, tuple))
-    return find_section_class(field.annotation) if field and is_section else None
+    field = find_field(config_class, dotted)
+    if field is None or collect_types(field.annotation) & {dict, list, tuple}:
+        return None
+    return find_section_class(field.annotation)
 
 
-def find_field(kind: type[BaseModel], dotted: str) -> FieldInfo | None:
+def find_field(config_class: type[BaseModel], dotted: str) -> FieldInfo | None:
     """Returns the field of a dotted key; None for unknown keys and inside mappings without fixed keys."""
     parent, dot, name = dotted.rpartition(".")
-    section = find_section(kind, parent) if dot else kind
-    return section.model_fields.get(name) if section else None
+    section_class = find_section(config_class, parent) if dot else config_class
+    return section_class.model_fields.get(name) if section_class else None

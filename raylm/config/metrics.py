@@ -32,15 +32,15 @@ class MlflowConfig(BaseConfig):
     variables."""
 
     tracking_uri: Name | None = None
-    """Address of the tracking server. Default: MLFLOW_TRACKING_URI, or else mlflow.db in the run directory."""
+    """URI of the tracking server. Default: MLFLOW_TRACKING_URI, or else mlflow.db in the run directory."""
 
     @field_validator("tracking_uri")
     @classmethod
     def check_tracking_uri(cls, uri: str | None) -> str | None:
         if uri is not None and re.match(r"[\w+.-]+://[^/]*@", uri):
             raise ValueError(
-                "the address contains credentials, which would be written to the run directory. Set "
-                "MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD, or put the address in MLFLOW_TRACKING_URI"
+                "the URI contains credentials, which would be written to the run directory. Set "
+                "MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD, or put the URI in MLFLOW_TRACKING_URI"
             )
         return uri
 
@@ -78,7 +78,7 @@ class MetricsConfig(BaseConfig):
         return project
 
     @model_validator(mode="after")
-    def check_sink_sections(self) -> Self:
+    def check_tracker_sections(self) -> Self:
         for name in ("wandb", "mlflow"):
             if getattr(self, name) is not None and name not in self.report_to:
                 raise ValueError(

@@ -5,7 +5,7 @@
 
 import json
 import typing
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime
 from types import NoneType, UnionType
@@ -18,6 +18,7 @@ from raylm.config.draft import DistillDraftConfig
 from raylm.config.evaluation import EvaluateConfig, JudgeConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import find_section_class
+from raylm.config.migration import describe_renaming, find_renamed_key
 from raylm.config.score import ScoreConfig
 from raylm.config.serving import ServeConfig
 from raylm.config.sweep import SweepConfig
@@ -41,7 +42,13 @@ COMMAND_CONFIGS: dict[str, type[BaseConfig]] = {
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """A setting. key: dotted; `[]` marks the items of a list. default: as JSON, empty if the setting is required."""
+    """An entry of the configuration reference.
+
+    key: dotted; `[]` marks the items of a list.
+    type: as users know it from YAML, or `section`.
+    default: as JSON; empty if the setting is required.
+    text: its description.
+    """
 
     key: str
     type: str
@@ -49,55 +56,65 @@ class Setting:
     text: str
 
 
-def iter_settings(kind: type[BaseModel], prefix: str = "") -> Iterator[Setting]:
+def iter_settings(config_class: type[BaseModel], prefix: str = "") -> Iterator[Setting]:
     """Yields all settings of a configuration in the order of the fields; a section comes before its own settings."""
-    for name, field in kind.model_fields.items():
+    for name, field in config_class.model_fields.items():
         key = f"{prefix}{name}"
-        section = find_section_class(field.annotation)
-        type_name = _type_name(field.annotation)
-        is_section = section is not None and not type_name.startswith("list")
-        text = " ".join((field.description or (section and section.__doc__) or "").split())
+        section_class = find_section_class(field.annotation)
+        type_name = _format_type(field.annotation)
+        is_section = section_class is not None and not type_name.startswith("list")
+        text = " ".join((field.description or (section_class and section_class.__doc__) or "").split())
         has_default = not (field.is_required() or is_section)
         default = json.dumps(field.get_default(), default=lambda date: "today") if has_default else ""
         yield Setting(key, "section" if is_section else type_name, default, text)
-        if section is not None:
-            yield from iter_settings(section, f"{key}." if is_section else f"{key}[].")
+        if section_class is not None:
+            yield from iter_settings(section_class, f"{key}." if is_section else f"{key}[].")
 
 
 def explain_setting(key: str) -> str:
     """Returns the entries of a setting, one for each command that has it; for a section also its settings.
+
     key: dotted, or only its last part.
 
     Raises ConfigError for an unknown key.
     """
     entries: list[str] = []
     known: list[str] = []
-    for command, kind in COMMAND_CONFIGS.items():
-        settings = list(iter_settings(kind))
-        known += [setting.key for setting in settings]
+    for command, config_class in COMMAND_CONFIGS.items():
+        settings = list(iter_settings(config_class))
+        keys = [setting.key for setting in settings]
+        known += keys
         for setting in settings:
             if f".{setting.key}".endswith(f".{key}"):
                 default = f", default {setting.default}" if setting.default else ""
-                parts = [one.key for one in settings if one.key.removeprefix(setting.key).startswith((".", "["))]
-                lines = (f"{setting.key} (raylm {command}): {setting.type}{default}", setting.text, *parts)
+                inner_keys = [other for other in keys if other.removeprefix(setting.key).startswith((".", "["))]
+                lines = (f"{setting.key} (raylm {command}): {setting.type}{default}", setting.text, *inner_keys)
                 entries.append("\n".join(lines))
     if not entries:
-        raise ConfigError(key, "is not a setting.", suggest_name(key, dict.fromkeys(known)))
+        raise ConfigError(key, "is not a setting.", _suggest_setting(key, known))
     return "\n\n".join(entries)
 
 
-def _type_name(annotation: Any) -> str:
+def _suggest_setting(key: str, known: Sequence[str]) -> str:
+    """Returns the remedy for an unknown key: its new name, or the nearest one of the known dotted keys."""
+    parent, dot, name = key.rpartition(".")
+    if new_name := find_renamed_key(name, {other.rpartition(".")[2] for other in known}):
+        return describe_renaming(f"{parent}{dot}{new_name}")
+    return suggest_name(key, dict.fromkeys(known))
+
+
+def _format_type(annotation: Any) -> str:
     """Returns a type as users know it from YAML."""
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
     if origin is Annotated:
-        return _type_name(arguments[0])
+        return _format_type(arguments[0])
     if origin is Literal:
         return ", ".join(f"`{json.dumps(value).strip(chr(34))}`" for value in arguments)
     if origin in (UnionType, typing.Union):
-        return " or ".join(dict.fromkeys(map(_type_name, arguments)))
+        return " or ".join(dict.fromkeys(map(_format_type, arguments)))
     if origin in (tuple, list):
-        return f"list of {_type_name(arguments[0])}"
+        return f"list of {_format_type(arguments[0])}"
     if origin is dict:
         return "mapping"
     if annotation in (date, datetime):

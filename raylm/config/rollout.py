@@ -1,4 +1,4 @@
-"""The `rollout` section: how online training generates answers and rewards them."""
+"""The `rollout` section: how online training generates rollouts and rewards them."""
 
 import os
 import shlex
@@ -52,58 +52,62 @@ def _is_file(path: str) -> bool:
 
 
 class RolloutConfig(BaseConfig):
-    """Answers that the model generates during online training, and their rewards (docs/online-training.md). With other
-    objectives, only answers to `data.eval` are generated: their mean reward is `eval/reward` (docs/evaluation.md).
-    There is no `top_p`, `top_k` or `min_p`, because training needs the probabilities of the full distribution."""
+    """Rollouts that the model generates during online training (RLHF, RL with verifiable rewards), and their rewards
+    (docs/online-training.md). With other objectives, only completions for `data.eval` are generated: their mean reward
+    is `eval/reward` (docs/evaluation.md). There is no `top_p`, `top_k` or `min_p`, because training needs the
+    probabilities of the full distribution."""
 
     rewards: RewardSources = ()
-    """Functions and reward models that rate the answers: a path, or a list of paths and mappings with `path` and
-    `weight`. The reward of an answer is the weighted sum. Only `online_distill` works without rewards."""
+    """Functions and reward models that score the rollouts: a path, or a list of paths and mappings with `path` and
+    `weight`. The reward of a rollout is the weighted sum. Only `online_distill` works without rewards."""
     num_generations: int = Field(8, ge=1)
-    """Number of answers to each prompt. Only `online_distill` works with one."""
+    """Number of rollouts for each prompt (the group size). Only `online_distill` works with one."""
     max_tokens: int = Field(256, ge=1)
-    """Maximum length of an answer in tokens. Prompts longer than `data.max_seq_len` minus this number are rejected."""
+    """Maximum length of a completion in tokens. Prompts longer than `data.max_seq_len` minus this number are
+    rejected."""
     temperature: float = Field(1.0, gt=0)
     """Sampling temperature."""
     environment: Location | tuple[Location, ...] | None = None
-    """What replies to the model in conversations of several turns: a class, as `file.py:Name`, a list of functions that
-    the model can call, or the address of an OpenEnv server (`ws://…`)."""
+    """What replies to the model in multi-turn rollouts: a class, as `file.py:Name`, a list of functions that
+    the model can call, or the URL of an OpenEnv server (`ws://…`)."""
     action_field: str | None = None
-    """With an OpenEnv server: the field of an action that gets the answer. By default, the server's schema decides."""
+    """With an OpenEnv server: the field of an action that gets the completion. By default, the server's schema
+    decides."""
     agent: str | None = None
-    """Your own program in place of `environment`: a function, as `file.py:name`, or a command. It talks to the model at
-    the address in OPENAI_BASE_URL."""
+    """Your own agent in place of `environment`: a function, as `file.py:name`, or a command. It talks to the model at
+    the URL in OPENAI_BASE_URL."""
     max_turns: int = Field(8, ge=1)
-    """With `environment`: maximum number of answers in a conversation. If it needs more, it counts as truncated."""
+    """With `environment`: maximum number of assistant turns in a rollout. If it needs more, it counts as truncated."""
     tool_timeout_s: float = Field(60.0, gt=0)
     """With `environment`: maximum time of a call of a tool. The model gets the error as its result. It also limits
-    the cleanup after a conversation, with `agent` too."""
+    the cleanup after a rollout, with `agent` too."""
     timeout_s: float = Field(600.0, gt=0)
-    """Maximum time of a conversation with `environment` or `agent`. Later ones have no reward. It must be below
+    """Maximum time of a rollout with `environment` or `agent`. Later ones have no reward. It must be below
     `cluster.stuck_timeout_s`."""
     steps_per_generation: int = Field(1, ge=1)
-    """Number of optimizer steps for which answers are generated at a time. More steps need fewer updates of the
-    engines' weights, but train on older answers. Only the policy gradients correct for this."""
+    """Number of optimizer steps whose rollouts are generated together, as one generation batch. More steps need fewer
+    updates of the engines' weights, but train on older rollouts. Only the policy gradients correct for this."""
     max_staleness: int = Field(0, ge=0)
-    """Number of rounds that are generated ahead, while earlier ones are trained on. The answers are then older by this
-    number of rounds, which only the policy gradients correct. Saves time if engines and workers have their own GPUs."""
+    """Number of generation batches that are generated ahead, while earlier ones are trained on. The rollouts are then
+    off-policy by this number of batches, which only the policy gradients correct. Saves time if engines and workers
+    have their own GPUs."""
     num_engines: int = Field(1, ge=1)
     """Number of vLLM engines."""
     engine: dict[str, Any] = {}
     """Further arguments of the engines, under vLLM's names, such as {tensor_parallel_size: 2}."""
     reward_timeout_s: float = Field(60.0, gt=0)
-    """Maximum time of a call of a reward function, which rates the answers to one prompt."""
+    """Maximum time of a call of a reward function, which scores the rollouts of one prompt."""
     max_unscored_ratio: float = Field(0.1, ge=0, le=1)
-    """Maximum fraction of answers without a reward, for example because a function failed, as the mean of 8 rounds or
-    evaluations. The run stops above it, or if no answer of a round has a reward, but not because of a single call. 0:
-    it stops at the first such answer. 1: it never stops."""
+    """Maximum fraction of rollouts without a reward, for example because a function failed, as the mean of 8 generation
+    batches or evaluations. The run stops above it, or if no rollout of a generation batch has a reward, but not because
+    of a single call. 0: it stops at the first such rollout. 1: it never stops."""
     replay: Location | None = None
-    """Run directory of an earlier run. Its recorded answers are trained on again, without generating any. No engine is
+    """Run directory of an earlier run. Its recorded rollouts are trained on again, without generating any. No engine is
     started, unless `data.eval` needs one."""
 
     @property
     def is_multi_turn(self) -> bool:
-        """Whether a program talks to the model."""
+        """Whether an agent or an environment talks to the model."""
         return bool(self.environment or self.agent)
 
     @property
@@ -135,10 +139,10 @@ class RolloutConfig(BaseConfig):
     @property
     def code_paths(self) -> tuple[str, ...]:
         """The functions or the class of `agent` or `environment`. Empty for a command and for a server."""
-        program = self.agent or self.environment
-        if not program or self.is_command or self.is_remote:
+        paths = self.agent or self.environment
+        if not paths or self.is_command or self.is_remote:
             return ()
-        return (program,) if isinstance(program, str) else program
+        return (paths,) if isinstance(paths, str) else paths
 
     @field_validator("agent")
     @classmethod

@@ -9,19 +9,19 @@ from raylm.config.data import Sources
 
 
 class ScoreConfig(BaseConfig):
-    """Configuration of `raylm score`: a reward model, datasets with answers, and the output."""
+    """Configuration of `raylm score`: a reward model, datasets with completions, and the output."""
 
     model: Location = Field(min_length=1)
     """Reward model: run directory, exported folder, or hub id."""
     data: Sources = Field(min_length=1)
-    """Datasets whose answers are scored, in the form of `data.train`. Output of `raylm generate` works too."""
+    """Datasets whose completions are scored, in the form of `data.train`. Output of `raylm generate` works too."""
     output: Location = "scores.jsonl"
     """File that ends with .jsonl or .jsonl.gz. Each row is the input row with `score`, with `scores` if it
-    has several answers, or with `error` if it cannot be scored."""
+    has several completions, or with `error` if it cannot be scored."""
     template: str = "auto"
-    """Conversation template, as `data.template`."""
+    """Chat template, as `data.template`."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the template, such as {enable_thinking: false}."""
+    """Variables of the chat template, such as {enable_thinking: false}."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None

@@ -1,10 +1,11 @@
-"""The search space of a sweep: the values that each setting can have."""
+"""The search space of a sweep: the values that each hyperparameter can have."""
 
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig
+from raylm.config.base import BaseConfig, ValueT
 from raylm.config.load import find_section
 from raylm.config.train import TrainConfig
 
@@ -13,41 +14,42 @@ KINDS = ("choice", "uniform", "loguniform", "integers", "log_integers", "suggest
 _LOGARITHMIC = ("loguniform", "log_integers")
 
 
-def _as_range(value: object) -> object:
+def _check_range(value: ValueT) -> ValueT:
     if not isinstance(value, list | tuple) or len(value) != 2:
         raise ValueError(f"needs [low, high], not {value!r}")
     return value
 
 
-def _as_values(value: object) -> object:
+def _check_list(value: ValueT) -> ValueT:
     if value is not None and not isinstance(value, list | tuple):
         raise ValueError(f"needs a list, such as [{value}]")
     return value
 
 
-Range = Annotated[tuple[float, float], BeforeValidator(_as_range)]
-IntegerRange = Annotated[tuple[int, int], BeforeValidator(_as_range)]
-Values = Annotated[tuple[Any, ...] | None, BeforeValidator(_as_values)]
+Range = Annotated[tuple[float, float], BeforeValidator(_check_range)]
+IntegerRange = Annotated[tuple[int, int], BeforeValidator(_check_range)]
+Values = Annotated[tuple[Any, ...] | None, BeforeValidator(_check_list)]
 
 
-def flatten_overrides(value: object, prefix: str = "") -> object:
+def flatten_overrides(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Returns sections of a training configuration as dotted keys. Mappings such as `optimizer.learning_rates` are
     values."""
-    if not isinstance(value, dict):
-        return value
-    flat: dict[str, object] = {}
-    for name, inner in value.items():
+    flat: dict[str, Any] = {}
+    for name, value in settings.items():
         key = f"{prefix}{name}"
-        if isinstance(inner, dict) and inner and find_section(TrainConfig, key) is not None:
-            inner_keys = flatten_overrides(inner, f"{key}.")
-            assert isinstance(inner_keys, dict)
-            flat |= inner_keys
+        if isinstance(value, dict) and value and find_section(TrainConfig, key) is not None:
+            flat |= flatten_overrides(value, f"{key}.")
         else:
-            flat[key] = inner
+            flat[key] = value
     return flat
 
 
-DottedSettings = Annotated[dict[str, Any], BeforeValidator(flatten_overrides)]
+def _flatten_mapping(value: ValueT) -> ValueT | dict[str, Any]:
+    """Leaves other values to pydantic, which refuses them."""
+    return flatten_overrides(value) if isinstance(value, dict) else value
+
+
+DottedSettings = Annotated[dict[str, Any], BeforeValidator(_flatten_mapping)]
 
 
 class DimensionConfig(BaseConfig):
@@ -130,7 +132,8 @@ class DimensionConfig(BaseConfig):
         return self.kind in _LOGARITHMIC
 
 
-def _as_alternatives(value: object) -> object:
+def _list_alternatives(value: object) -> list[Any]:
+    """Accepts a single dimension in place of a list, and `suggested` in place of a mapping."""
     members = list(value) if isinstance(value, list | tuple) else [value]
     dimensions = [{"suggested": True} if member == "suggested" else member for member in members]
     for dimension in dimensions:
@@ -141,5 +144,5 @@ def _as_alternatives(value: object) -> object:
     return dimensions
 
 
-Alternatives = Annotated[tuple[DimensionConfig, ...], Field(min_length=1), BeforeValidator(_as_alternatives)]
-Space = Annotated[dict[str, Alternatives], BeforeValidator(flatten_overrides)]
+Alternatives = Annotated[tuple[DimensionConfig, ...], Field(min_length=1), BeforeValidator(_list_alternatives)]
+Space = Annotated[dict[str, Alternatives], BeforeValidator(_flatten_mapping)]

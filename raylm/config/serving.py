@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, Location, ValueT
 from raylm.config.data import wrap_in_list
 from raylm.config.limits import LimitsConfig
 from raylm.config.load import Overrides, load_config
@@ -16,13 +16,13 @@ from raylm.config.speculative import SpeculationConfig
 Count = Annotated[int, Field(ge=1)]
 
 
-def _absolute(address: str) -> str:
-    """Returns an absolute path, so that processes with another working directory find it. Addresses such as s3://… do
+def _make_absolute(location: str) -> str:
+    """Returns an absolute path, so that processes with another working directory find it. URIs such as s3://… do
     not change."""
-    return address if "://" in address else os.path.abspath(os.path.expanduser(address))
+    return location if "://" in location else os.path.abspath(os.path.expanduser(location))
 
 
-AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(_absolute)]
+AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(_make_absolute)]
 Bounds = tuple[Annotated[int, Field(ge=0)], Count]
 
 
@@ -36,15 +36,15 @@ class ModelArgs(BaseConfig):
     aliases: list[Annotated[str, Field(min_length=1)]] = []
     """Further names that clients can use. Responses always contain `name`."""
     max_model_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum length of prompt and answer in tokens. Default: the model's own."""
+    """Maximum length of prompt and completion in tokens. Default: the model's own."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
-    """Data type of the engine. `auto`: on a GPU the model's own; on a CPU bfloat16 if the processor supports it
+    """Data type of the engine. `auto`: on a GPU the model's own; on a CPU bfloat16 if the CPU supports it
     natively (AMX, AVX512-BF16) and it keeps what the training has changed, else float32."""
     verify: bool = True
     """Whether a replica compares its engine with the `verify.json` of the model and of each adapter, and refuses other
     weights."""
     kv_cache_gib: float = Field(1.0, gt=0)
-    """Size of the key-value cache of a replica in GiB, on machines without GPU. On a GPU, set
+    """Size of the KV cache of a replica in GiB, on machines without GPU. On a GPU, set
     `engine.gpu_memory_utilization`."""
     num_replicas: Count | Bounds = 1
     """Number of engines. `[min, max]` scales with the number of ongoing requests; with min 0, an idle model has no
@@ -66,14 +66,14 @@ class ModelArgs(BaseConfig):
     speculation: SpeculationConfig | None = None
     """Speculative decoding: the method, and a draft model if the method needs one (docs/speculative-decoding.md)."""
     adapter: AbsoluteLocation | None = None
-    """One LoRA adapter to serve in addition to the model: a PEFT adapter folder or its address (s3://, gs://, …).
+    """One LoRA adapter to serve in addition to the model: a PEFT adapter folder or its URI (s3://, gs://, …).
     Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
     adapters: AbsoluteLocation | None = None
-    """Folder or address (s3://, gs://, …) that contains PEFT adapter folders. Each is served under its name."""
+    """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders. Each is served under its name."""
     max_loras: int = Field(8, ge=1)
-    """Maximum number of adapters in the memory of an engine. The least recently used one is replaced."""
+    """Maximum number of LoRA adapters in the memory of an engine. The least recently used one is replaced."""
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
-    """Maximum rank of an adapter. Default: the highest rank among the adapters that exist at the start, else 64."""
+    """Maximum rank of a LoRA adapter. Default: the highest rank among the adapters that exist at the start, else 64."""
     record: AbsoluteLocation | None = None
     """Folder in which the replicas record chats and the feedback on them (docs/feedback.md). With a YAML list of API
     keys, only those of keys with `record: true`. Default: nothing is recorded."""
@@ -88,7 +88,7 @@ class ModelArgs(BaseConfig):
 
     @field_validator("adapter", "adapters", "record", "record_filter", mode="before")
     @classmethod
-    def read_none(cls, value: Any) -> Any:
+    def read_none(cls, value: ValueT) -> ValueT | None:
         return None if value == "none" else value
 
     @model_validator(mode="after")
@@ -100,7 +100,7 @@ class ModelArgs(BaseConfig):
         if self.record_filter and not self.record:
             raise ValueError("record_filter needs record, the folder of the records. Set both, or both to none")
         if self.record and "://" in self.record:
-            raise ValueError(f"record={self.record} is an address. Set it to a folder, which all nodes share")
+            raise ValueError(f"record={self.record} is a URI. Set it to a folder, which all nodes share")
         if self.min_replicas > self.max_replicas:
             raise ValueError(f"num_replicas=[{self.min_replicas}, {self.max_replicas}] must be [min, max]")
         return self
@@ -128,7 +128,7 @@ class ServeArgs(ModelArgs):
     """
 
     models: list[ModelArgs] = []
-    """Several models behind one address, each with its own engine."""
+    """Several models behind one URL, each with its own engine."""
     gateway: Literal["auto", "always"] = "auto"
     """Separate process that receives requests and forwards them to the engines. `auto` starts it if it is needed: with
     several models, or limits that apply to several replicas together."""
@@ -145,7 +145,7 @@ class ServeArgs(ModelArgs):
 
     @field_validator("limits", mode="before")
     @classmethod
-    def read_no_limits(cls, value: Any) -> Any:
+    def read_no_limits(cls, value: ValueT) -> ValueT | dict[str, Any]:
         """Sets every limit for `limits=none`, so that an upgrade can tell it from a missing section."""
         return LimitsConfig().model_dump() if value == "none" else value
 
@@ -182,7 +182,7 @@ class ServeConfig(ServeArgs):
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
     start_timeout_s: float = Field(600.0, gt=0)
-    """Maximum time in seconds until the server answers."""
+    """Maximum time in seconds until the server responds."""
     drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
     """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
 

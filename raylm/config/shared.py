@@ -25,7 +25,7 @@ class RunConfig(BaseConfig):
     dir: Location = Field("runs/train", min_length=1)
     """Folder for all files of the run, such as `$SCRATCH/runs/a`. On a cluster, all nodes need access to it."""
     storage_path: Location | None = None
-    """Absolute path that a relative `run.dir` is resolved against. Default: the current folder. With an address, such
+    """Absolute path that a relative `run.dir` is resolved against. Default: the current folder. With a URI, such
     as `s3://bucket/runs`, the nodes of a cluster need no shared folder: checkpoints and the exported model are stored
     there."""
     seed: int = Field(0, ge=0, lt=2**31)
@@ -64,7 +64,7 @@ class ModelConfig(BaseConfig):
     trust_remote_code: bool = False
     """Run Python code from the model repository. Enable it only for authors you trust."""
     rope: RopeConfig | None = None
-    """Context extension. Default: the model's own scaling."""
+    """Context extension by RoPE scaling. Default: the model's own scaling."""
     attention: Attention = "auto"
     """Attention implementation for packed sequences. `auto` selects, and logs, the first that works: on a GPU
     flash_attention_3, flash_attention_2, `varlen` (the flash-attention kernels of PyTorch), then `flex_attention`;
@@ -84,7 +84,7 @@ class ClusterConfig(BaseConfig):
     resize_interval_s: float = Field(60.0, ge=0)
     """Minimum time in seconds between two checks whether an elastic run can grow."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
-    """CPUs per worker. Without GPU, also its number of threads. Default: 1 with GPU, otherwise an equal share of the
+    """CPUs per worker. Without GPU, also its number of threads. Default: 1 with GPU, otherwise an equal part of the
     cluster's CPUs."""
     use_gpu: bool | Literal["auto"] = "auto"
     """Reserve one GPU per worker. `auto` does so if the cluster has enough GPUs."""

@@ -39,7 +39,7 @@ SPECULATION_METHODS: Mapping[str, SpeculationSpec] = {
 class SpeculationConfig(BaseConfig):
     """Speculative decoding: a cheap method proposes several tokens, and the model checks them in one step.
 
-    The answers have the same distribution as without it.
+    The completions have the same distribution as without it.
     """
 
     method: str

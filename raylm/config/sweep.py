@@ -1,29 +1,32 @@
-"""Configuration of `raylm sweep`: search space, search algorithm, scheduler and budget."""
+"""Configuration of `raylm sweep`, the hyperparameter search: search space, search algorithm, scheduler and budget."""
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, Location, ValueT
 from raylm.config.metrics import infer_metric_mode
+from raylm.config.migration import refuse_former_metric
 from raylm.config.search_space import DottedSettings, Space
 
 LEARNING_RATE_KEY = "optimizer.learning_rate"
 """The setting for which the optimizer table suggests a range."""
 
 
-def _with_mode(values: Any) -> Any:
+def _add_default_mode(values: ValueT) -> ValueT | dict[str, Any]:
     """Adds the default of `mode`, which depends on `metric`."""
-    has_metric = isinstance(values, dict) and isinstance(values.get("metric"), str)
-    return {"mode": infer_metric_mode(values["metric"]), **values} if has_metric else values
+    if isinstance(values, dict) and isinstance(values.get("metric"), str):
+        return {"mode": infer_metric_mode(values["metric"]), **values}
+    return values
 
 
-def _by_name(value: object) -> object:
+def _wrap_name_in_section(value: ValueT) -> ValueT | dict[str, str]:
+    """Accepts a name in place of a section."""
     return {"name": value} if isinstance(value, str) else value
 
 
 class SearchConfig(BaseConfig):
-    """How the settings of the next trial are chosen."""
+    """How the hyperparameters of the next trial are chosen."""
 
     name: Literal["grid", "random", "optuna"] = "random"
     """`grid`: all combinations. `random`: random samples. `optuna`: learns from earlier trials (TPE, arXiv:1206.2944
@@ -99,13 +102,13 @@ class SweepConfig(BaseConfig):
     space: Space = Field(min_length=1)
     """Search space: dotted key of the training configuration -> its values. In a list of alternatives, the first one
     whose `when` matches is used."""
-    metric: str | None = None
+    metric: Annotated[str | None, AfterValidator(refuse_former_metric)] = None
     """Metric of metrics.jsonl by which trials are compared. Default: `eval/loss` with `data.eval`, else `train/loss`,
     which is less reliable because it is the loss of a single step."""
     mode: Literal["min", "max"] = "min"
     """Whether the metric is minimized or maximized. Default: `max` for accuracies and rewards, otherwise `min`."""
-    search: Annotated[SearchConfig, BeforeValidator(_by_name)] = SearchConfig()
-    scheduler: Annotated[SchedulerConfig, BeforeValidator(_by_name)] = SchedulerConfig()
+    search: Annotated[SearchConfig, BeforeValidator(_wrap_name_in_section)] = SearchConfig()
+    scheduler: Annotated[SchedulerConfig, BeforeValidator(_wrap_name_in_section)] = SchedulerConfig()
     budget: BudgetConfig = BudgetConfig()
     resources: ResourcesConfig = ResourcesConfig()
     max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
@@ -117,7 +120,7 @@ class SweepConfig(BaseConfig):
     export_best: bool = True
     """Export the model of the best checkpoint to `dir`/best/export."""
 
-    _add_mode = model_validator(mode="before")(_with_mode)
+    _add_mode = model_validator(mode="before")(_add_default_mode)
 
     @model_validator(mode="after")
     def check_budget(self) -> Self:

@@ -1,12 +1,13 @@
 """The configuration of a training run, and the rules between its sections."""
 
+import math
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Self
 
 from pydantic import model_validator
 
-from raylm.config.base import BaseConfig
+from raylm.config.base import BaseConfig, ValueT
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
@@ -29,7 +30,8 @@ from raylm.config.trainer import (
 )
 
 
-def _section_rule(section: str, setting: str, *users: str) -> "Rule":
+def _make_section_rule(section: str, setting: str, *users: str) -> "Rule":
+    """Returns the rule that a section needs one of some values of `training.SETTING`. users: these values."""
     return (
         lambda c: getattr(c, section) is not None and getattr(c.training, setting) not in users,
         f"section {section} excludes training.{setting}={{1.{setting}}}. Set training.{setting}={' or '.join(users)}, "
@@ -38,7 +40,7 @@ def _section_rule(section: str, setting: str, *users: str) -> "Rule":
 
 
 EXCLUSIONS = (
-    ("training.method=qlora", "training.strategy=deepspeed", "which cannot shard 4 bits. Set training.strategy=fsdp"),
+    ("training.method=qlora", "training.strategy=deepspeed", "which cannot shard NF4. Set training.strategy=fsdp"),
     ("training.precision=fp16", "cluster.use_gpu=false", "which makes it slow. Set training.precision=auto"),
     ("training.precision=fp16", "training.strategy=deepspeed", "Set training.precision=bf16 or fp32"),
     ("training.ema_decay", "training.method=lisa", "which deletes the state of frozen blocks. Remove it"),
@@ -50,7 +52,7 @@ EXCLUSIONS = (
         "objective.name=reward",
         "which trains a score head. Set training.method=lora",
     ),
-    ("training.method=qlora", "rollout", "whose engines answer with the original weights. Set training.method=lora"),
+    ("training.method=qlora", "rollout", "whose engines generate with the original weights. Set training.method=lora"),
     ("data.window_tokens", "data.eval_ratio", "which needs all rows before the first step. Use data.eval"),
     ("data.window_tokens", "data.max_rows", "which needs all rows before the first step. Use training.max_steps"),
     ("objective.function", "loss.label_smoothing", "which belongs to the next-token loss. Remove it"),
@@ -92,10 +94,10 @@ RULES: tuple[Rule, ...] = (
         lambda c: c.rollout is not None and "://" in (c.run.storage_path or ""),
         "objective.name={0.objective.name} needs a folder that all nodes share. Set run.storage_path to one",
     ),
-    _section_rule("lora", "method", "lora", "qlora"),
-    _section_rule("lisa", "method", "lisa"),
-    _section_rule("fsdp", "strategy", "fsdp"),
-    _section_rule("deepspeed", "strategy", "deepspeed"),
+    _make_section_rule("lora", "method", "lora", "qlora"),
+    _make_section_rule("lisa", "method", "lisa"),
+    _make_section_rule("fsdp", "strategy", "fsdp"),
+    _make_section_rule("deepspeed", "strategy", "deepspeed"),
     (
         lambda c: (size := c.fsdp_or_default.shard_size) and (c.cluster.is_elastic or c.cluster.max_workers % size),
         "fsdp.shard_size={0.fsdp.shard_size} does not divide cluster.num_workers={0.cluster.num_workers}. Set "
@@ -120,11 +122,11 @@ RULES: tuple[Rule, ...] = (
     (
         lambda c: c.training.freeze and not c.method.freezes,
         "training.freeze excludes training.method={1.method}, which does not train the base weights. Set "
-        f"training.method={' or '.join(name for name, row in METHODS.items() if row.freezes)}, or remove it",
+        f"training.method={' or '.join(name for name, spec in METHODS.items() if spec.freezes)}, or remove it",
     ),
     (
         lambda c: "://" in c.run.dir,
-        "run.dir={0.run.dir} is an address. Set run.storage_path to the address, and run.dir to a name",
+        "run.dir={0.run.dir} is a URI. Set run.storage_path to the URI, and run.dir to a name",
     ),
     (
         lambda c: (c.training.evaluates_at_intervals or c.training.eval_on_start) and not c.data.has_evaluation,
@@ -142,7 +144,7 @@ RULES: tuple[Rule, ...] = (
     ),
     (
         lambda c: c.objective.spec.row_kind in (PAIRS, LABELED) and c.data.truncation in ("keep_end", "split"),
-        "data.truncation={0.data.truncation} excludes objective.name={0.objective.name}: both answers need the same "
+        "data.truncation={0.data.truncation} excludes objective.name={0.objective.name}: both sides need the same "
         "prompt. Set data.truncation=drop or keep_start",
     ),
     (
@@ -157,7 +159,7 @@ RULES: tuple[Rule, ...] = (
     ),
     (
         lambda c: c.objective.is_online and not c.rollout,
-        "objective.name={0.objective.name} generates answers during training and needs their rewards. Set "
+        "objective.name={0.objective.name} generates rollouts during training and needs their rewards. Set "
         "rollout.rewards=file.py:function",
     ),
     (
@@ -176,7 +178,7 @@ RULES: tuple[Rule, ...] = (
             and not (c.rollout.rewards or c.rollout.is_multi_turn)
             and (c.objective.name != "online_distill" or c.data.has_evaluation)
         ),
-        "objective.name={0.objective.name} with these data needs rewards of the answers. Set "
+        "objective.name={0.objective.name} with these data needs rewards of the rollouts. Set "
         "rollout.rewards=file.py:function",
     ),
     (
@@ -200,17 +202,17 @@ RULES: tuple[Rule, ...] = (
     ),
     (
         lambda c: c.rollout and c.rollout.num_generations == 1 and c.objective.is_online and not c.objective.distills,
-        "objective.name={0.objective.name} compares the answers to a prompt. Set rollout.num_generations=2 or more",
+        "objective.name={0.objective.name} compares the rollouts of a prompt. Set rollout.num_generations=2 or more",
     ),
     (
         lambda c: c.rollout and not c.objective.is_online and not c.data.eval,
-        "with objective.name={0.objective.name}, section rollout measures the reward of answers to data.eval. Set "
-        "data.eval, or objective.name=grpo to train on answers",
+        "with objective.name={0.objective.name}, section rollout measures the reward of completions for data.eval. Set "
+        "data.eval, or objective.name=grpo to train on rollouts",
     ),
     (
         lambda c: c.rollout and c.rollout.max_tokens >= c.data.max_seq_len,
         "rollout.max_tokens={0.rollout.max_tokens} leaves no space for prompts: data.max_seq_len="
-        "{0.data.max_seq_len} is the limit of prompt and answer together. Raise data.max_seq_len",
+        "{0.data.max_seq_len} is the limit of prompt and completion together. Raise data.max_seq_len",
     ),
 )
 """Rules between settings: (condition that breaks the rule, message with problem and remedy). The message is formatted
@@ -241,9 +243,11 @@ class TrainConfig(BaseConfig):
 
     @model_validator(mode="before")
     @classmethod
-    def add_rollout(cls, values: Any) -> Any:
+    def add_rollout(cls, values: ValueT) -> ValueT | dict[str, Any]:
         """`online_distill` needs no settings in section rollout."""
-        objective = values.get("objective") if isinstance(values, dict) else None
+        if not isinstance(values, dict):
+            return values
+        objective = values.get("objective")
         if isinstance(objective, dict) and objective.get("name") == "online_distill" and not values.get("rollout"):
             return {**values, "rollout": {}}
         return values
@@ -252,16 +256,18 @@ class TrainConfig(BaseConfig):
     def check_rules(self) -> Self:
         for setting, excluded, reason in EXCLUSIONS:
             if self._has(setting) and self._has(excluded):
-                raise ValueError(f"{setting} excludes {excluded}{', ' if reason[0].islower() else '. '}{reason}")
+                separator = ", " if reason[0].islower() else ". "
+                raise ValueError(f"{setting} excludes {excluded}{separator}{reason}")
         for is_broken, message in RULES:
             if is_broken(self):
                 raise ValueError(message.format(self, self.training))
         return self
 
     def _has(self, setting: str) -> bool:
+        """Returns whether `key=value` applies, or without a value whether the setting is used."""
         key, _, value = setting.partition("=")
-        found = self.strategy if key == "training.strategy" else attrgetter(key)(self)
-        return str(found).lower() == value if value else bool(found)
+        actual = self.strategy if key == "training.strategy" else attrgetter(key)(self)
+        return str(actual).lower() == value if value else bool(actual)
 
     @property
     def method(self) -> MethodSpec:
@@ -290,8 +296,8 @@ class TrainConfig(BaseConfig):
 
     @property
     def packed_length(self) -> int:
-        """Length of a packed row in tokens: `data.max_seq_len`, or twice as much for objectives that need two sequences
-        per row."""
+        """Length of a packed sequence in tokens: `data.max_seq_len`, or twice as much for objectives that keep two
+        sequences together."""
         return self.data.max_seq_len * (2 if self.objective.spec.row_kind in (PAIRS, LABELED) else 1)
 
     @property
@@ -309,7 +315,7 @@ class TrainConfig(BaseConfig):
     def count_gradient_accumulation_steps(self, world_size: int | None = None) -> int:
         """Returns the number of micro-batches per rank and step. world_size: default is the maximum of
         `cluster.num_workers`."""
-        return -(-self.micro_batches_per_step // (world_size or self.cluster.max_workers))
+        return math.ceil(self.micro_batches_per_step / (world_size or self.cluster.max_workers))
 
     @property
     def shards_weights(self) -> bool:

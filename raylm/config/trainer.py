@@ -5,10 +5,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
 from raylm.config.metrics import infer_metric_mode
+from raylm.config.migration import refuse_former_metric
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
@@ -40,9 +41,9 @@ METHODS = {
 STRATEGIES = ("single", "ddp", "fsdp", "deepspeed")
 
 
-def _check_one_interval(section: BaseConfig, *names: str) -> None:
+def _check_one_interval(config: BaseConfig, *names: str) -> None:
     """Raises ValueError if more than one of these settings is used."""
-    used = [name for name in names if getattr(section, name) is not None]
+    used = [name for name in names if getattr(config, name) is not None]
     if len(used) > 1:
         raise ValueError(f"{used[1]} excludes {used[0]}. Remove one of them, or set {used[0]}=null")
 
@@ -51,9 +52,9 @@ class TrainerConfig(BaseConfig):
     """Method, strategy, batch size and length of a training."""
 
     method: Literal["full", "lora", "qlora", "lisa", "trainable_tokens"] = "full"
-    """`full`: all weights. `lora`: low-rank adapters (section `lora`). `qlora`: adapters over decoder blocks in 4 bits.
-    `lisa`: a few decoder blocks at a time (section `lisa`). `trainable_tokens`: only the rows that `raylm vocab extend`
-    added to the embedding and the output layer."""
+    """`full`: all weights (full fine-tuning). `lora`: low-rank adapters (section `lora`). `qlora`: LoRA over decoder
+    blocks that are quantized to 4 bits. `lisa`: a few decoder blocks at a time (section `lisa`). `trainable_tokens`:
+    only the tokens that `raylm vocab extend` added to the embedding and the output layer."""
     strategy: Literal["auto", "single", "ddp", "fsdp", "deepspeed"] = "auto"
     """How ranks share the work. `auto`: `single` for one worker, `ddp` for more. `fsdp` and `deepspeed` shard weights,
     gradients and optimizer state among the ranks (sections `fsdp` and `deepspeed`)."""
@@ -62,15 +63,16 @@ class TrainerConfig(BaseConfig):
     max_steps: Annotated[int, Field(ge=1)] | None = None
     """Number of optimizer steps. If `num_epochs` is set too, the run ends at the first of both."""
     global_batch_size: int = Field(8, ge=1)
-    """Packed rows per optimizer step, over all ranks and accumulation steps."""
+    """Packed sequences per optimizer step, over all ranks. The number of gradient accumulation steps follows from
+    it."""
     micro_batch_size: int = Field(1, ge=1)
-    """Packed rows per rank and forward pass."""
+    """Packed sequences per rank and forward pass."""
     sequence_parallel_size: int = Field(1, ge=1)
-    """Number of ranks that split the tokens of each row among them, for long sequences (docs/long-context.md). Must
-    divide `cluster.num_workers`. Needs `model.attention=segments`."""
+    """Number of ranks that split the tokens of each packed sequence among them, for long sequences
+    (docs/long-context.md). Must divide `cluster.num_workers`. Needs `model.attention=segments`."""
     precision: Precision = "auto"
     """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
-    the processor supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16); otherwise fp16 on GPUs (fp32
+    the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16); otherwise fp16 on GPUs (fp32
     with `deepspeed`) and fp32 on CPUs."""
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] = False
     """Recompute activations in the backward pass, which takes less memory and about a third more time. A number n
@@ -83,8 +85,8 @@ class TrainerConfig(BaseConfig):
     """Train the vision tower of a vision-language model too. With LoRA, also the projector, which other methods always
     train."""
     ema_decay: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """Decay of a moving average of the weights, such as 0.999. It is smaller in the first steps. Evaluation and export
-    use the average. Not available with `lisa` and `deepspeed`."""
+    """Decay of an exponential moving average (EMA) of the weights, such as 0.999. It is smaller in the first steps.
+    Evaluation and export use the average. Not available with `lisa` and `deepspeed`."""
     compile: bool = False
     """Compile each decoder block with torch.compile. The first step takes minutes, later ones are faster. Needs a C++
     compiler on CPUs. Not available with `deepspeed` and `qlora`."""
@@ -221,10 +223,10 @@ class LoraConfig(BaseConfig):
     modules_to_save: tuple[str, ...] = ()
     """Modules that are fully trained and saved with the adapters, such as `norm`."""
     trainable_tokens: bool = True
-    """Also train and save the rows that `raylm vocab extend` added to the model. If false, the new tokens are not
-    learned."""
+    """Also train and save the embeddings of the tokens that `raylm vocab extend` added to the model. If false, the new
+    tokens are not learned."""
     trainable_token_indices: tuple[Annotated[int, Field(ge=0)], ...] = ()
-    """Ids of further tokens whose rows in the embedding and the output layer are trained, such as an end token that a
+    """Ids of further tokens whose input and output embeddings are trained, such as an end token that a
     base model has not learned. vLLM can then serve the exported model, but not the adapter."""
 
 
@@ -287,7 +289,7 @@ class CheckpointConfig(BaseConfig):
     """Number of newest checkpoints to keep."""
     keep_best: bool = True
     """Also keep the best checkpoint, see `metric`."""
-    metric: str = "eval/loss"
+    metric: Annotated[str, AfterValidator(refuse_former_metric)] = "eval/loss"
     """Metric that selects the best checkpoint, such as `eval/piqa/accuracy`. Early stopping and `export.which=best` use
     it too."""
     mode: Literal["min", "max"] | None = None
@@ -295,8 +297,8 @@ class CheckpointConfig(BaseConfig):
     asynchronous: bool = True
     """Write checkpoints while training continues. Needs host memory for a copy of the state of each rank."""
     mirror: Location | None = None
-    """Folder or address (`s3://bucket/runs/a`) to which each checkpoint is copied. `training.resume=auto` continues
-    from it if `run.dir` has no checkpoint, and `training.resume` accepts the address of a checkpoint."""
+    """Folder or URI (`s3://bucket/runs/a`) to which each checkpoint is copied. `training.resume=auto` continues
+    from it if `run.dir` has no checkpoint, and `training.resume` accepts the URI of a checkpoint."""
 
     @model_validator(mode="after")
     def check_intervals(self) -> Self:

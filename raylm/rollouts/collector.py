@@ -163,13 +163,9 @@ class RolloutCollector:
     def read_recorded(self, number: int) -> pa.Table:
         """Returns the recorded steps of a generation batch."""
         replay = self._rollout_config.replay
-        path = (Path(replay) / "rollouts" if replay else self._folder) / _format_file_name(number)
-        table = feather.read_table(path) if path.is_file() else ROLLOUT_SCHEMA.empty_table()
-        return (
-            table
-            if table.column_names == ROLLOUT_SCHEMA.names
-            else _convert(table, self._rollout_config.num_generations)
-        )
+        folder = Path(replay) / "rollouts" if replay else self._folder
+        path = folder / _format_file_name(number)
+        return feather.read_table(path) if path.is_file() else ROLLOUT_SCHEMA.empty_table()
 
     def collect(self, number: int, weights: PolicyWeights) -> pa.Table:
         """Generates, scores and records a generation batch, or the steps that its record lacks. Several threads can
@@ -290,7 +286,9 @@ class RolloutCollector:
         log: file for finished rollouts, from which a repeated call continues.
         """
         num_generations = self._rollout_config.num_generations if keys else 1
-        requests_per_prompt = num_generations if self._rollout_config.converses else 1  # a conversation is a request
+        requests_per_prompt = (
+            num_generations if self._rollout_config.is_multi_turn else 1
+        )  # a conversation is a request
         rollouts_per_request = num_generations // requests_per_prompt
         requests = []
         for index, prompt in enumerate(prompts):
@@ -413,17 +411,6 @@ def _read_partial_file(log: Path) -> dict[int, list[Rollout]]:
             rollouts.append(Rollout(sequences, text, is_truncated, turns, outcome and AgentOutcome(*outcome)))
         finished[index] = rollouts
     return finished
-
-
-def _convert(table: pa.Table, samples: int) -> pa.Table:
-    """Converts a round of an earlier version. Columns that it cannot know are null."""
-    rows = table.to_pylist()
-    for index, row in enumerate(rows):
-        is_sampled = row.get("is_sampled") or [True] * len(row["completion_ids"])
-        step = row.get("weights_step") or 0
-        row.setdefault("sample", index % samples)
-        row.setdefault("weights_steps", [step if mask else -1 for mask in is_sampled])
-    return pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
 
 
 def _format_file_name(number: int) -> str:

@@ -44,7 +44,7 @@ def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: A
     if not run.rollouts.is_dir() or not attempt.fingerprint.get("rollout"):
         return
     producers = _select_producers(earlier, attempt.first_step)
-    is_unknown = not producers  # of a version that recorded no attempts
+    is_unknown = not producers  # attempts.jsonl was deleted
     has_new_agent = is_unknown or any(
         producer.code.get(key) != attempt.code.get(key) for producer in producers for key in _AGENT_SETTINGS
     )

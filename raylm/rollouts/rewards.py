@@ -35,6 +35,7 @@ from raylm.data.tokenization.pipeline import build_row_tokenizer
 from raylm.errors import ConfigError, RaylmError, first_line
 from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, inspect_agent
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
+from raylm.runs.run_dir import check_run_format
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.imports import describe_error, load_function
 
@@ -102,6 +103,8 @@ def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> Agent
     from raylm.objectives.load import check_model_use
     from raylm.objectives.roles import make_reward_model_use
 
+    if config.replay:
+        check_run_format(Path(config.replay))
     if config.replay and not any(Path(config.replay).glob("rollouts/batch-*")):
         raise ConfigError("rollout.replay", f"{config.replay} has no recorded rollouts.", "Give an online run.")
     for source in config.rewards:

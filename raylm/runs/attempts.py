@@ -14,11 +14,16 @@ from typing import Any
 
 from raylm.config.base import flatten
 from raylm.config.load import load_config
+from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.config.train import TrainConfig
+from raylm.errors import RunDirError
 from raylm.runs.metrics import JsonlTail
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
+FORMAT = 3
+"""Format of run directories, checkpoints and sweeps. Increase it if the names of stored settings, metrics or columns
+change. Files of another format are refused, not converted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +64,8 @@ class Attempt:
     """Unix time of the start."""
     version: str = __version__
     """Version of raylm."""
+    format: int = FORMAT
+    """Format of the files that it has written."""
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "Attempt":
@@ -83,8 +90,11 @@ class Attempt:
 
 
 def read_attempts(run_dir: Path) -> list[Attempt]:
-    """Returns the attempts of a run, the first one first."""
-    return [Attempt.from_json(line) for line in JsonlTail(run_dir / ATTEMPTS_FILE, from_start=True).read()]
+    """Returns the attempts of a run, the first one first. Raises RunDirError if the run has another format."""
+    lines = JsonlTail(run_dir / ATTEMPTS_FILE, from_start=True).read()
+    if any(line.get("format") != FORMAT for line in lines):
+        raise RunDirError(str(run_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
+    return [Attempt.from_json(line) for line in lines]
 
 
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:

@@ -13,16 +13,17 @@ import hashlib
 import secrets
 import shutil
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.config.load import to_yaml
+from raylm.config.load import RUN_MARKER, has_former_settings, read_yaml, to_yaml
+from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.config.train import TrainConfig
-from raylm.errors import RunDirError
+from raylm.errors import ConfigError, RunDirError
 from raylm.models.folder import get_user_cache, list_model_files
-from raylm.runs.attempts import ATTEMPTS_FILE
+from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.checkpoints.mirror import check_unused, check_writable, is_stored
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
@@ -34,7 +35,7 @@ from raylm.utils.locks import lock_file
 from raylm.utils.urls import hide_secrets
 
 CONFIG_FILE = "config.yaml"
-MARKER = ".raylm-run"
+MARKER = RUN_MARKER
 _DELETING = ".raylm-deleting"
 """File that exists while a run is deleted. After a kill, the next start deletes the rest."""
 
@@ -86,8 +87,6 @@ class RunDir:
     """Folder with the files of Ray Train."""
     failure = _Path("failure.txt")
     """File with the error that ended the run."""
-    profile = _Path("profile")
-    """Folder with profiler traces, which former versions wrote."""
     ranks = _Path("ranks")
     """Folder with the heartbeats of the workers."""
 
@@ -118,11 +117,9 @@ _NAMES = (
     "curves.png",
     "data-eval.json",
     "data.json",
-    "files.json",  # of earlier versions
     "hosts",
     "mlflow-artifacts",
     "mlflow.db",
-    "pairs.json",  # of earlier versions
     "pause",
     "rejected-eval.jsonl",
     "rejected.jsonl",
@@ -237,7 +234,10 @@ def check_run_dir(config: TrainConfig) -> RunDir:
             "is not empty and not a run directory of raylm.",
             "Choose another run.dir.",
         )
-    if config.training.resume or (path / _DELETING).exists():
+    if (path / _DELETING).exists():
+        return run
+    if config.training.resume:
+        check_run_format(path)
         return run
     if not config.run.overwrite and any((path / name).exists() for name in _RESULTS):
         raise RunDirError(
@@ -249,10 +249,18 @@ def check_run_dir(config: TrainConfig) -> RunDir:
     return run
 
 
+def check_run_format(run_dir: Path) -> None:
+    """Raises RunDirError if another version of raylm has written a run in a format that this one cannot read."""
+    with suppress(ConfigError):  # a missing or damaged config.yaml says nothing about the format
+        if has_former_settings(read_yaml(run_dir / CONFIG_FILE)):
+            raise RunDirError(str(run_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
+    read_attempts(run_dir)  # which checks the format of each
+
+
 def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
     """Raises RunDirError if the start of the run would delete its base model, adapter or data."""
     sources = [*config.data.train, *config.data.eval]
-    inputs = [config.model.path, config.data.template]
+    inputs: list[str | None] = [config.model.path, config.data.template]
     for source in sources:
         inputs += [source.path, source.template]
     inputs.append(config.lora_or_default.adapter)

@@ -11,8 +11,10 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from raylm.config.load import load_config
+from raylm.config.migration import OTHER_FORMAT_PROBLEM
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
+from raylm.runs.attempts import FORMAT
 from raylm.serving.middleware.admission import load_admission_settings
 from raylm.serving.plan import ServePlan
 from raylm.utils.ray_internals import read_from_cluster, write_to_cluster
@@ -32,6 +34,8 @@ class Revision:
     """A ServePlan as JSON."""
     has_key: bool
     """Whether clients need an API key."""
+    format: int | None = FORMAT
+    """Format of the settings. A revision of another format stays in the list, but cannot be deployed again."""
 
     def describes(self, plan: ServePlan) -> bool:
         """Returns whether a plan has the same replicas and limits, and needs a key if this one does."""
@@ -46,8 +50,10 @@ class Revision:
         """Returns the stored configuration with changes, by dotted key. Settings of a model change in every model.
 
         Raises ServingError if the application required a key and none is available, because it must not run without
-        one. Raises ConfigError if another version of raylm has stored a setting that this one does not have.
+        one, and if the revision has another format. Raises ConfigError for a setting that this version does not have.
         """
+        if self.format != FORMAT:
+            raise ServingError(f"revision {self.number}", OTHER_FORMAT_PROBLEM, "Deploy its model with raylm deploy.")
         model_changes = {
             key: value for key, value in changes.items() if key.partition(".")[0] in ModelArgs.model_fields
         }
@@ -69,7 +75,7 @@ class Revision:
 def read() -> list[Revision]:
     """Returns the stored revisions, oldest first."""
     stored = read_from_cluster(_KEY)
-    return [Revision(**fields) for fields in json.loads(stored)] if stored else []
+    return [Revision(**{"format": None, **fields}) for fields in json.loads(stored)] if stored else []
 
 
 def read_with_running(running: ServePlan | None) -> list[Revision]:

@@ -42,7 +42,7 @@ from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, find_
 from raylm.runs.checkpoints.state import State, check_weight_shapes, restore_weights
 from raylm.runs.metrics import read_events
 from raylm.runs.reports.model_card import write_model_card
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
 from raylm.training.callbacks.ema import read_trained_weight, restore_averages, use_averaged_weights
 from raylm.training.fingerprint import check_checkpoint
 from raylm.training.job import WorkerJob
@@ -93,6 +93,7 @@ class ExportResult:
 
 def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
     """Exports a checkpoint of a run. It replaces the exported model. Implements `raylm.export`."""
+    check_run_format(run_dir)
     config = load_config(TrainConfig, run_dir / CONFIG_FILE)
     run = RunDir(run_dir)
     if dtype is not None:

@@ -22,7 +22,6 @@ from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint
 from raylm.utils.urls import hide_secrets
 
 _DATE = "data.date (in templates)"
-"""Checkpoints of version 0.1.0 have no date."""
 _UNTIL = "data.train (until)"
 _SETTINGS: dict[str, Any] = {
     "model": {"path", "rope"},

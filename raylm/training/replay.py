@@ -22,7 +22,7 @@ from raylm.runs.environment import describe_host, read_hosts
 from raylm.runs.fingerprint import UNKNOWN
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import Stage, list_stages
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
 from raylm.training.checks import check_run
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_workers
@@ -69,6 +69,7 @@ def replay(
     """
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
+    check_run_format(run_dir)
     run = RunDir(run_dir.resolve())
     before = _read_step(run.path, step)
     checkpoints = {read_meta(path).step: str(path) for path in list_checkpoints(run.checkpoints)}
@@ -129,7 +130,7 @@ def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
         problem = (
             f"step {step} cannot be repeated: the settings of the steps since the checkpoint before it are unknown."
         )
-        raise RunDirError(str(run.path), problem, "An older version of raylm has taken them, or another machine.")
+        raise RunDirError(str(run.path), problem, "Another machine has taken them.")
     return stages
 
 

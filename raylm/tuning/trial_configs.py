@@ -69,7 +69,8 @@ class TrialConfigs:
         self._base_name = f"base {config.base}" if isinstance(config.base, str) else "base"
         self.config = inline_base(config)
         self.sweep_dir = sweep_dir
-        self._base: dict[str, Any] = flatten_overrides(self.config.base)  # type: ignore[assignment]
+        assert isinstance(self.config.base, dict)  # `inline_base` has read the file
+        self._base = flatten_overrides(self.config.base)
         self._checked_settings: set[str] = set()
         state = read_journal(sweep_dir)
         self.until = state.until if state.trials and state.until else time.time()

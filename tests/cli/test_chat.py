@@ -139,8 +139,8 @@ def test_images_belong_to_one_message(tmp_path: Path) -> None:
     assert any("absent.png cannot be read: there is no such file" in text for text in written)
 
 
-def test_a_removed_option_or_setting_says_what_to_use_instead(capsys: pytest.CaptureFixture[str]) -> None:
-    for word in ("--web", "chat_page=true"):
+def test_a_former_setting_is_no_prompt(capsys: pytest.CaptureFixture[str]) -> None:
+    for word in ("--max_adapters=2", "max_adapters=2"):
         with suppress(SystemExit):
             assert main(["chat", "m", word]) == 2
-        assert capsys.readouterr().err.endswith("Every server has a chat page: open its address in a browser.\n")
+        assert "max_loras" in capsys.readouterr().err.splitlines()[-1]

@@ -154,20 +154,11 @@ def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
     assert load_config(TrainConfig, path) == config
 
 
-def test_removed_settings_of_earlier_runs_are_ignored_if_they_had_their_default(tmp_path: Path) -> None:
-    path = tmp_path / "config.yaml"
-    path.write_text(
-        dump_yaml(load_config(TrainConfig, BASE)).replace("  compile: false", "  compile: false\n  fp8: false")
-    )
-    assert load_config(TrainConfig, path) == load_config(TrainConfig, BASE)
-
-
 @pytest.mark.parametrize(
     ("override", "message"),
     [
         ("optimizer.learnin_rate=1", "unknown key optimizer.learnin_rate. Did you mean optimizer.learning_rate?"),
         ("trainig.num_epochs=1", "unknown key trainig. Did you mean training?"),
-        ("training.fp8=true", "unknown key training.fp8. Set training.precision=bf16."),
         ("learning_rate=1", "unknown key learning_rate. Did you mean optimizer.learning_rate?"),
         ("training.num_epochs=two", "training.num_epochs='two' is not valid: input should be a valid integer"),
         ("training.micro_batch_size=3", "global_batch_size (8) must be a multiple of micro_batch_size (3)"),

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import signal
 import threading
 import time
@@ -220,25 +219,15 @@ def test_a_base_model_learns_a_preset_and_is_exported_with_it(
 
 
 @pytest.fixture
-def older_run(tmp_path: Path) -> Path:
-    """A run of 4 steps that raylm 0.1.0 made with this model and these rows, and that was killed after step 2. The
-    folder run_0.1.0 has its configuration and its checkpoint, in which FOLDER replaces the folder of the run, the model
-    and the data."""
-    build_tiny_model(tmp_path / "model")
-    write_conversations(tmp_path / "data.json", [(f"question {row}", "yes " * (1 + row % 3)) for row in range(12)])
-    shutil.copytree(Path(__file__).parent / "run_0.1.0", run := tmp_path / "run")
-    for file in (run / "config.yaml", run / "checkpoints" / "step-00000002" / "checkpoint.json"):
-        file.write_text(file.read_text().replace("FOLDER", str(tmp_path)))
-    return run
-
-
-def test_a_run_of_version_0_1_0_resumes_as_if_it_had_never_stopped(older_run: Path) -> None:
-    in_driver.train(older_run / "config.yaml", ["training.resume=auto", "export.enabled=false"])
-    np.testing.assert_allclose(_losses(older_run), [5.602371, 5.519765], rtol=1e-5)  # steps 3 and 4
+def older_run(settings: dict[str, Any], tmp_path: Path) -> Path:
+    """A run of 2 steps with LoRA, of which only the configuration and the checkpoint are left."""
+    overrides = {"training.method": "lora", "training.max_steps": 2, "lora.alpha": 32.0, "export.enabled": False}
+    in_driver.train(settings, overrides)
+    delete_run(tmp_path / "run", keep=("config.yaml", "checkpoints"))
+    return tmp_path / "run"
 
 
 def test_an_export_with_other_settings_than_the_training_is_refused(older_run: Path) -> None:
-    """An earlier version replaced config.yaml before it refused to resume."""
     config = older_run / "config.yaml"
     config.write_text(config.read_text().replace("alpha: 32.0", "alpha: 8.0"))
     with pytest.raises(CheckpointError, match=r"made with lora\.alpha=32\.0, the configuration says 8\.0"):
@@ -253,7 +242,7 @@ def test_an_export_with_other_settings_than_the_training_is_refused(older_run: P
         (["training.resume=auto", "lora.alpha=8"], r"made with lora\.alpha=32\.0, the configuration says 8\.0"),
         (
             ["training.resume=auto", "data.sample=0.5"],
-            r"was made with data \(its rows\)=.* continue with raylm 0\.1\.0",
+            r"was made with data \(its rows\)=",
         ),
     ],
 )

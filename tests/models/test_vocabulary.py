@@ -51,7 +51,7 @@ def test_new_embeddings_are_the_mean_of_what_their_text_was_and_all_else_is_the_
     assert before.keys() == after.keys()
     assert (HEAD in after) is not tied
     rows = before[EMBEDDING].shape[0]
-    assert (result.rows_before, result.rows, result.first_new_id) == (rows, rows + 22, rows)
+    assert (result.vocab_size_before, result.vocab_size, result.first_new_id) == (rows, rows + 22, rows)
     old = AutoTokenizer.from_pretrained(base)
     new = AutoTokenizer.from_pretrained(output)
     assert len(new) == rows + 22
@@ -110,7 +110,7 @@ def test_rows_that_a_model_has_to_spare_are_used_first(tmp_path: Path) -> None:
     base = build_tiny_model(tmp_path / "base", vocab_size=tokens + 4)
     output = tmp_path / "out"
     result = _extend(base, output, special=["<|act|>", "<|obs|>"])
-    assert (result.rows, result.first_new_id) == (tokens + 4, tokens)
+    assert (result.vocab_size, result.first_new_id) == (tokens + 4, tokens)
     before = _weights(base)[EMBEDDING]
     after = _weights(output)[EMBEDDING]
     assert torch.equal(after[:tokens], before[:tokens])
@@ -196,7 +196,7 @@ def test_a_second_extension_adds_to_the_new_tokens(tmp_path: Path, corpus: Path)
     one = _extend(base, tmp_path / "one", special=["<|act|>"])
     two = _extend(tmp_path / "one", tmp_path / "two", corpus=str(corpus), size=8)
     config = AutoModelForCausalLM.from_pretrained(tmp_path / "two").config
-    assert get_new_token_ids(config) == range(one.first_new_id, two.rows)
+    assert get_new_token_ids(config) == range(one.first_new_id, two.vocab_size)
 
 
 def test_an_extended_vision_language_model_keeps_its_image_processor(vision_model_dir: Path, tmp_path: Path) -> None:
@@ -214,7 +214,7 @@ def test_the_command_line(tmp_path: Path, corpus: Path, capsys: pytest.CaptureFi
     options = ["--corpus", str(corpus), "--size", "7", "--min-frequency", "3", "--tokens", str(listed)]
     assert main([*command, str(tmp_path / "out"), *options, "--special", "<|act|>", "<|obs|>"]) == 0
     result = json.loads(capsys.readouterr().out)
-    assert (result["tokens"], result["pieces"], result["rows"] - result["rows_before"]) == (4, 7, 11)
+    assert (result["tokens"], result["pieces"], result["vocab_size"] - result["vocab_size_before"]) == (4, 7, 11)
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")
     assert tokenizer.convert_ids_to_tokens(list(range(result["first_new_id"], result["first_new_id"] + 4))) == [
         "<|act|>",

@@ -11,6 +11,7 @@ from types import MethodType, SimpleNamespace
 from typing import Any
 
 from openai import BadRequestError, DefaultHttpxClient, OpenAI
+from openai.types.chat import ChatCompletion
 from transformers.utils import get_json_schema
 
 from raylm.config.rollout import RolloutConfig
@@ -142,7 +143,7 @@ def _converse(
     for _ in range(config.max_turns):
         create_completion = partial(client.chat.completions.create, model="policy", messages=messages, **options)
         try:
-            response = context.wait(
+            response: ChatCompletion = context.wait(
                 asyncio.to_thread(create_completion)
             )  # background tasks of the environment keep running
         except BadRequestError as error:

@@ -148,13 +148,15 @@ class ActionParser:
 
 def describe_observation(observation: JsonValue) -> str:
     """Returns an observation without its metadata: its text if it has nothing else, otherwise JSON."""
-    if isinstance(observation, dict):
-        fields = {name: value for name, value in observation.items() if name != "metadata" and value is not None}
-        values = list(fields.values())
-        if len(values) <= 1 and all(isinstance(value, str) for value in values):
-            return "".join(values)
-        observation = fields
-    return observation if isinstance(observation, str) else json.dumps(observation, ensure_ascii=False)
+    if isinstance(observation, str):
+        return observation
+    if not isinstance(observation, dict):
+        return json.dumps(observation, ensure_ascii=False)
+    fields = {name: value for name, value in observation.items() if name != "metadata" and value is not None}
+    texts = [value for value in fields.values() if isinstance(value, str)]
+    if len(fields) == len(texts) <= 1:
+        return "".join(texts)
+    return json.dumps(fields, ensure_ascii=False)
 
 
 def _get_error_code(reply: Message) -> str | None:

@@ -64,7 +64,7 @@ class Seeds:
 
 @dataclass(frozen=True)
 class Assignment:
-    """The input of a conversation. See `Programs.run`."""
+    """The input of a conversation. See `AgentRunner.run`."""
 
     row: str
     base_url: str

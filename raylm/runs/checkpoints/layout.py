@@ -18,17 +18,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.base import flatten
+from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.config.objective import OBJECTIVES
 from raylm.config.reference import iter_settings
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError
-from raylm.runs.attempts import Attempt
+from raylm.runs.attempts import FORMAT, Attempt
 from raylm.version import __version__
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-FORMAT = 2
 META_FILE = "checkpoint.json"
 MAY_CHANGE = (
     "optimizer.learning_rate",  # and optimizer.learning_rates
@@ -37,8 +37,10 @@ MAY_CHANGE = (
     "schedule.",
 )
 """Prefixes of the settings that may change when a run resumes, because no tensor of a checkpoint depends on them."""
-CONTENT, ROWS, TOKENS = "model (its content)", "data (its rows)", "data (its tokens)"
-"""Keys of the digests in the fingerprint of a run. Those of version 0.1.0 have only ROWS."""
+# Keys of the digests in the fingerprint of a run.
+CONTENT = "model (its content)"
+ROWS = "data (its rows)"
+TOKENS = "data (its tokens)"
 SESSION = "session"
 """Key in the fingerprint of `raylm.Session`."""
 _DATA_ORDER = (
@@ -68,9 +70,14 @@ def format_checkpoint_name(step: int) -> str:
 class CheckpointMeta:
     """Content of checkpoint.json.
 
-    step: number of optimizer steps done. fingerprint: settings that a resumed run must not change. eval_loss: nats per
-    token, None if the step was not evaluated. files: name -> `bytes` and `sha256`. shapes: name of a tensor -> its full
-    shape. score: the best checkpoint has the lowest one. metric: `checkpoint.metric`. version: that of raylm.
+    step: number of optimizer steps done.
+    fingerprint: settings that a resumed run must not change.
+    eval_loss: nats per token, None if the step was not evaluated.
+    files: name -> `bytes` and `sha256`.
+    shapes: name of a tensor -> its full shape.
+    score: the best checkpoint has the lowest one.
+    metric: `checkpoint.metric`.
+    version: version of raylm.
     attempts: those that have taken its steps, in order, also in the run that this one has started from.
     """
 
@@ -119,7 +126,7 @@ def find_checkpoint(root: Path, step: int | str) -> Path:
     else:
         chosen = next((meta for meta in reversed(checkpoints) if step in ("last", meta.step)), None)
     if chosen is None:
-        wanted = " with a finite checkpoint.metric" if step == "best" else "" if step == "last" else f" of step {step}"
+        wanted = {"best": " with a finite checkpoint.metric", "last": ""}.get(str(step), f" of step {step}")
         steps = ", ".join(str(meta.step) for meta in checkpoints) or "none"
         raise CheckpointError(str(root), f"has no checkpoint{wanted}.", f"Steps with a checkpoint: {steps}.")
     return root / format_checkpoint_name(chosen.step)
@@ -138,10 +145,9 @@ def parse_meta(content: bytes, where: str) -> CheckpointMeta:
     """Parses checkpoint.json. where: the checkpoint, for messages. Raises CheckpointError for another format."""
     raw = json.loads(content)
     if raw["format"] != FORMAT:
-        raise CheckpointError(where, f"has format {raw['format']}, this raylm reads {FORMAT}.")
-    older = {"score": raw["eval_loss"], "version": "0.1.0"}  # older checkpoints have neither
-    attempts = tuple(map(Attempt.from_json, raw.get("attempts", ())))
-    return CheckpointMeta(**{**older, **raw, "attempts": attempts})
+        raise CheckpointError(where, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
+    attempts = tuple(map(Attempt.from_json, raw["attempts"]))
+    return CheckpointMeta(**{**raw, "attempts": attempts})
 
 
 def open_state(path: Path, meta: CheckpointMeta, *, rank: int = 0, world_size: int = 1) -> "SavedState":
@@ -161,7 +167,7 @@ class SavedState(Mapping[str, "Tensor"]):
         from safetensors import safe_open
 
         self._shapes = meta.shapes
-        self._pieces: dict[str, list[tuple[int, Any, str]]] = {}
+        self._pieces: dict[str, list[tuple[int, safe_open, str]]] = {}
         for name in sorted(meta.files):
             file = safe_open(path / name, framework="pt")
             for key in file.offset_keys():
@@ -181,7 +187,7 @@ class SavedState(Mapping[str, "Tensor"]):
         elements."""
         import torch
 
-        parts = [torch.empty(0)] * (count == 0)
+        parts = [torch.empty(0)] if count == 0 else []
         position = start
         end = start + count
         for first, file, key in sorted(self._pieces[name], key=lambda piece: piece[0]):
@@ -223,8 +229,10 @@ def prune_checkpoints(root: Path, *, keep_last: int, keep_best: bool) -> None:
     checkpoints = list_checkpoints(root)
     named = {link.resolve() for link in root.glob("*") if link.is_symlink()}
     keep = {*checkpoints[-keep_last:], *(path for path in checkpoints if path.resolve() in named)}
-    if keep_best and (best := select_best_checkpoint(map(read_meta, checkpoints))) is not None:
-        keep.add(root / format_checkpoint_name(best.step))
+    if keep_best:
+        best = select_best_checkpoint(map(read_meta, checkpoints))
+        if best is not None:
+            keep.add(root / format_checkpoint_name(best.step))
     for path in checkpoints:
         if path not in keep:
             remove_checkpoint(path)
@@ -250,14 +258,18 @@ def check_fingerprint(
     """Raises CheckpointError if a run with this fingerprint cannot continue a checkpoint or an attempt.
 
     A setting that is newer than `earlier` had its default. Files and the base model may have moved to another folder.
-    path: for the message. ignored: keys that may differ in addition to MAY_CHANGE.
+
+    path: for the message.
+    ignored: keys that may differ in addition to MAY_CHANGE.
     """
     before = flatten(earlier.fingerprint)
     now = flatten(fingerprint)
-    defaults = {one.key: one.default or "null" for one in iter_settings(TrainConfig) if one.type != "section"}
+    defaults = {
+        setting.key: setting.default or "null" for setting in iter_settings(TrainConfig) if setting.type != "section"
+    }
     for name, value in asdict(OBJECTIVES[now.get("objective.name", "sft")].defaults).items():
         defaults[f"objective.{name}"] = json.dumps(value)
-    may_change: tuple[str, ...] = (*MAY_CHANGE, "model.path") if CONTENT in before else MAY_CHANGE
+    may_change: tuple[str, ...] = (*MAY_CHANGE, "model.path")
     if SESSION in before or SESSION in now:
         may_change += _DATA_ORDER
     for key in dict.fromkeys([*now, *before]):

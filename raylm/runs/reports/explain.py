@@ -35,7 +35,7 @@ from raylm.runs.row_log import (
     read_trained_rows,
     sort_by_loss,
 )
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -68,6 +68,7 @@ def explain_run(
     """Explains a step, a row or the whole run. See `raylm.explain`."""
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
+    check_run_format(run_dir)
     run = RunDir(run_dir)
     stages = [stage for stage in list_stages(run) if not stage.attempt.is_session]
     records = read_trained_rows(run)
@@ -76,9 +77,7 @@ def explain_run(
         problem = "has no record of these rows, because the rows of a session come from your program."
         raise RunDirError(str(run_dir), problem, "`Session.forward` returns the log-probabilities of any rows.")
     if not stages:
-        raise RunDirError(
-            str(run_dir), "has no record of its rows.", "It has taken no step, or is of an older version."
-        )
+        raise RunDirError(str(run_dir), "has no record of its rows.", "It has taken no step.")
     config = stages[-1].attempt.load_config()
     # A step of online training has no records if all its rollouts have the same reward.
     steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run_dir) if "train/loss" in line)]

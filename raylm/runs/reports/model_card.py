@@ -72,8 +72,6 @@ def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:
     """Yields the paragraphs of the recipe for the weights after `step`. Omits attempts that only continue the one
     before them."""
     previous = None
-    if attempts[0].first_step:
-        yield f"An older version of raylm has taken the first {format_count(attempts[0].first_step, 'step')}. Then:"
     for attempt in attempts:
         if previous is None or not attempt.takes_same_steps(previous):
             yield from _describe_attempt(attempt, previous)

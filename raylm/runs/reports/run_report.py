@@ -24,7 +24,7 @@ from raylm.runs.environment import read_hosts
 from raylm.runs.metrics import list_dataset_losses, read_events, read_metrics
 from raylm.runs.reports.html import TEMPLATES, create_figure, write_page
 from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
-from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir, check_run_format
 from raylm.utils.formatting import format_duration
 
 if TYPE_CHECKING:
@@ -42,8 +42,9 @@ def write_run_report(run_dir: Path) -> Path:
     run = RunDir(run_dir)
     if not (run_dir / MARKER).is_file() or not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
+    check_run_format(run_dir)
     config = None
-    with suppress(ConfigError):  # written by another version of raylm
+    with suppress(ConfigError):  # it was edited, or has settings of a newer version of raylm
         config = load_config(TrainConfig, run_dir / CONFIG_FILE)
     events = read_events(run_dir)
     metrics = read_metrics(run_dir)
@@ -54,7 +55,7 @@ def write_run_report(run_dir: Path) -> Path:
     for line in metrics:
         steps.setdefault(line["step"], {}).update(line)
     eval_keys = {key for line in metrics for key in line if key.startswith("eval/")}
-    outliers = {}
+    outliers: dict[str, Any] = {}
     if config and not config.objective.is_online:
         outliers = _tabulate_outliers(run, metrics)
     return write_page(

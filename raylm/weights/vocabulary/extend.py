@@ -29,15 +29,15 @@ class VocabularyResult:
 
     tokens: number of tokens from the configuration.
     pieces: number of tokens learned from the corpus.
-    rows_before, rows: vocabulary size of the embedding before and after.
+    vocab_size_before, vocab_size: vocabulary size of the embedding before and after.
     """
 
     output: str
     tokens: int
     pieces: int
     first_new_id: int
-    rows_before: int
-    rows: int
+    vocab_size_before: int
+    vocab_size: int
 
 
 def run_extension(config: VocabularyConfig) -> VocabularyResult:

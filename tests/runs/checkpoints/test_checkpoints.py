@@ -170,7 +170,7 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     path = _save(tmp_path, 1)
     tree = json.loads((path / "checkpoint.json").read_text())
     (path / "checkpoint.json").write_text(json.dumps({**tree, "format": 99}))
-    with pytest.raises(CheckpointError, match="has format 99"):
+    with pytest.raises(CheckpointError, match="in a format that this version cannot read"):
         read_meta(path)
 
 

@@ -65,7 +65,6 @@ def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
     (folder / "rollouts").mkdir()
     half = len(rows) // 2
     tables = [pa.Table.from_pylist(part, ROLLOUT_SCHEMA) for part in (rows[:half], rows[half:])]
-    tables[0] = tables[0].drop_columns(["sample"])  # as version 0.1.0 wrote them
     for number, table in enumerate(tables):
         feather.write_feather(table, folder / f"rollouts/batch-{number:06d}.feather")
     return folder
