@@ -1,4 +1,4 @@
-"""How well a small model learns from a large one: on its own answers, and on the teacher's, in equal time.
+"""How well a small model learns from a large one: on its own completions, and on the teacher's, in equal time.
 
     python benchmarks/distillation.py [--tasks sentences,sums] [--methods untrained,sft] [--seconds 300] [--seeds 0,1]
 

@@ -1,10 +1,11 @@
-"""Compares online distillation with TRL: the numbers on the same answers, and the time of a step.
+"""Compares online distillation with TRL: the numbers on the same completions, and the time of a step.
 
 raylm's worker and TRL's DistillationTrainer train all weights of SmolLM2-135M-Instruct in fp32, with the 360M model as
-teacher. In each step, both learn from the same 32 answers of up to 24 tokens: four to each of eight prompts. The
-answers are recorded, so no time for writing them is counted. Loss (reverse KL) and gradient norm are compared at every
-step, relative to the largest value of the run. Each contender runs in a process of its own, without other programs;
-rounds alternate. The first step of each is not timed. The last line of stdout is one JSON object. TRL is in the
+teacher. In each step, both learn from the same 32 completions of up to 24 tokens: four to each of eight prompts. The
+completions are recorded, so no time for writing them is counted. Loss (reverse KL) and gradient norm are compared at
+every step, relative to the largest value of the run. Each contender runs in a process of its own, without other
+programs; rounds alternate. The first step of each is not timed. The last line of stdout is one JSON object. TRL is in
+the
 development extra: pip install -e '.[cpu,dev]'
 
     python benchmarks/distillation_vs_trl.py [--rounds 3] [--steps 4]

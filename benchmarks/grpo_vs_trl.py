@@ -1,11 +1,12 @@
-"""Compares GRPO with TRL: the numbers on recorded answers, and the CPU time of a step.
+"""Compares GRPO with TRL: the numbers on recorded completions, and the CPU time of a step.
 
-Numbers: raylm's worker and TRL's GRPOTrainer train the same small model for ten steps on the same recorded answers and
-rewards, for each objective of OBJECTIVES. The answers are those of the untrained model, so the importance ratio moves
-away from 1 and is clipped. Loss and gradient norm are compared at every step, relative to the largest value of the run.
+Numbers: raylm's worker and TRL's GRPOTrainer train the same small model for ten steps on the same recorded completions
+and rewards, for each objective of OBJECTIVES. The completions are those of the untrained model, so the importance ratio
+moves away from 1 and is clipped. Loss and gradient norm are compared at every step, relative to the largest value of
+the run.
 
 Speed: `raylm train examples/alignment/grpo.yaml` with vLLM and TRL without vLLM train SmolLM2-135M-Instruct with LoRA:
-8 prompts, 8 answers to each, at most 24 tokens. All answers to a prompt have different rewards, so both train on all of
+8 prompts, 8 completions each, at most 24 tokens. All those of a prompt have different rewards, so both train on all of
 them. The CPU seconds of all processes are compared, because other programs may use the same cores.
 
 Each contender runs in a process of its own; rounds alternate. The first step of each is not counted. The last line of

@@ -1,4 +1,4 @@
-"""Measures the processor time that admission control and the recording of chats add to a request.
+"""Measures the CPU time that admission control and the recording of chats add to a request.
 
 Sends requests to an app that does nothing, with and without each feature, in turn. The result is the minimum over all
 rounds, because other processes can only make a round slower. Prints a table, and then one JSON object.

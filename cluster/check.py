@@ -34,8 +34,8 @@ from raylm.utils.formatting import align_columns, format_count, join_names
 Report = dict[str, Any]
 """What a node has measured. It has only the key `error` if the node runs no tasks."""
 GIB = 2**30
-ANSWER_S = 300
-"""Maximum time in seconds for the answer of a node. Its first task waits for a copy of the working directory."""
+REPLY_S = 300
+"""Maximum time in seconds for the reply of a node. Its first task waits for a copy of the working directory."""
 CONNECT_S = 60
 HEADER = ("node", "CPUs", "GPUs", "run.dir", "free", "/dev/shm", "network", "Python", "Ray", "PyTorch")
 
@@ -67,14 +67,14 @@ def run_on_nodes(
 
     task = ray.remote(num_cpus=0, max_retries=0)(function)
     places = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in nodes]
-    answers = [
+    replies = [
         task.options(scheduling_strategy=place).remote(*each) for place, each in zip(places, arguments, strict=True)
     ]
-    ready, _ = ray.wait(answers, num_returns=len(answers), timeout=ANSWER_S)
+    ready, _ = ray.wait(replies, num_returns=len(replies), timeout=REPLY_S)
     reports = []
-    for answer in answers:
+    for reply in replies:
         try:
-            reports.append(ray.get(answer) if answer in ready else {"error": f"no answer within {ANSWER_S} s"})
+            reports.append(ray.get(reply) if reply in ready else {"error": f"no reply within {REPLY_S} s"})
         except ray.exceptions.RayError as error:
             reports.append({"error": last_line(error)})
     return reports
@@ -108,7 +108,9 @@ def inspect_node(folder: str, token: str, packages: Sequence[str]) -> Report:
         "tmp_used": 1 - temporary.free / temporary.total,
         "shm": shutil.disk_usage("/dev/shm").total,
         "network": None,
-        "interface": next((name for name, found in interfaces if address in [item.address for item in found]), None),
+        "interface": next(
+            (name for name, addresses in interfaces if address in [item.address for item in addresses]), None
+        ),
         "versions": versions_of(packages),
         **inspect_gpus(),
     }
@@ -135,8 +137,8 @@ def inspect_gpus() -> Report:
     """Returns the names and drivers of the GPUs, and whether PyTorch can use them."""
     os.environ.pop("CUDA_VISIBLE_DEVICES", None)  # Ray hides the GPUs from tasks that reserve none
     query = ["nvidia-smi", "--query-gpu=name,driver_version", "--format=csv,noheader"]
-    found = subprocess.run(query, capture_output=True, text=True) if shutil.which(query[0]) else None
-    names = found.stdout.splitlines() if found and found.returncode == 0 else []
+    addresses = subprocess.run(query, capture_output=True, text=True) if shutil.which(query[0]) else None
+    names = addresses.stdout.splitlines() if addresses and addresses.returncode == 0 else []
     try:
         import torch
 
@@ -156,9 +158,9 @@ def check_network(ray: Any, nodes: Sequence[Any], reports: Sequence[Report]) -> 
     host = ray.util.get_node_ip_address()
     store = TCPStore(host, 0, is_master=True, wait_for_workers=False)
     arguments = [(host, store.port, rank, len(able), report["interface"]) for rank, (_, report) in enumerate(able)]
-    answers = run_on_nodes(ray, [node for node, _ in able], join_group, arguments)
-    for (_, report), answer in zip(able, answers, strict=True):
-        report["network"] = answer.get("error")
+    replies = run_on_nodes(ray, [node for node, _ in able], join_group, arguments)
+    for (_, report), reply in zip(able, replies, strict=True):
+        report["network"] = reply.get("error")
 
 
 def join_group(host: str, port: int, rank: int, world_size: int, interface: str | None) -> Report:

@@ -1,4 +1,4 @@
-# Usage: serve deploy serve/models.yaml. It serves two models at one address.
+# Usage: serve deploy serve/models.yaml. It serves two models at one URL.
 proxy_location: HeadOnly
 http_options:
   host: 127.0.0.1

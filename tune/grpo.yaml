@@ -1,4 +1,4 @@
-# GRPO: learning rate x number of answers to each prompt.
+# GRPO: learning rate x number of completions per prompt.
 base: examples/alignment/grpo.yaml
 dir: runs/sweeps/grpo
 set:

@@ -25,7 +25,7 @@ class Calculator:
         return str(_SIGNS[parts[2]](int(parts[1]), int(parts[3]))) if parts else "Write it like this: 12 * 7"
 
     def step(self, text: str) -> None:
-        """Gets an answer without a call. Returning a text would continue the conversation."""
+        """Gets a completion without a tool call. Returning a text would continue the conversation."""
         self._answer = text
 
     def get_reward(self) -> float:

@@ -1,4 +1,4 @@
-# SmolLM2-135M-Instruct learns a skill from a larger model (docs/distillation.md): it answers the prompts, and the teacher
+# SmolLM2-135M-Instruct learns a skill from a larger model (docs/distillation.md): it generates completions, and the teacher
 # corrects each token. First, run: raylm train examples/alignment/teacher.yaml
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

@@ -1,4 +1,4 @@
-# Teaches SmolLM2-135M-Instruct to answer in one sentence, from pairs of a short and a long answer (docs/alignment.md).
+# Teaches SmolLM2-135M-Instruct to reply in one sentence, from pairs of a short and a long completion (docs/alignment.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:

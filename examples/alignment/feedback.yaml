@@ -1,11 +1,11 @@
-# SmolLM2-135M-Instruct learns from the users of a server, who have rated and corrected its answers (docs/feedback.md).
+# SmolLM2-135M-Instruct learns from the users of a server, who have rated and corrected its completions (docs/feedback.md).
 # First, run: raylm serve HuggingFaceTB/SmolLM2-135M-Instruct record=traffic
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:
   train: traffic
   max_seq_len: 512
-  packing: false # a row is an answer, so global_batch_size counts answers
+  packing: false # each row is one sequence, so global_batch_size counts completions
 run:
   dir: runs/feedback
 training:

@@ -1,4 +1,4 @@
-# Trains a reward model that prefers answers of one sentence (docs/alignment.md).
+# Trains a reward model that prefers completions of one sentence (docs/alignment.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:

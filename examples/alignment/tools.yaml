@@ -1,5 +1,5 @@
 # Trains a model to call a tool, the calculator in calculator.py (docs/online-training.md). Each prompt begins with two
-# examples, so the model calls it in about half of its first answers.
+# examples, so the model calls it in about half of its first rollouts.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:

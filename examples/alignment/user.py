@@ -4,7 +4,7 @@ It asks a server for short sentences, rates them, and corrects some of the bad o
 
     python examples/alignment/user.py MODEL first|second|new [URL]
 
-`first` and `second` are two groups of questions. `new` are others, whose answers are only counted.
+`first` and `second` are two groups of questions. `new` are others, whose responses are only counted.
 """
 
 import os
@@ -74,13 +74,13 @@ CORRECTIONS = """
 
 
 def correct(word: str) -> str | None:
-    """Returns a better answer for some of the words."""
+    """Returns a better response for some of the words."""
     sentences = (f"{sentence.strip()}." for sentence in " ".join(CORRECTIONS.split()).split("."))
     return next((sentence for sentence in sentences if short_sentence([sentence], [word]) == [1.0]), None)
 
 
 def ask(client: OpenAI, model: str, word: str, rates: bool) -> bool:
-    """Asks a question. Returns whether the answer is accepted."""
+    """Asks a question. Returns whether the response is accepted."""
     messages: list[Any] = [{"role": "user", "content": QUESTION.format(word)}]
     response = client.chat.completions.create(model=model, messages=messages, max_tokens=24, temperature=1)
     is_good = short_sentence([response.choices[0].message.content or ""], [word]) == [1.0]
@@ -92,7 +92,7 @@ def ask(client: OpenAI, model: str, word: str, rates: bool) -> bool:
 
 
 def main(model: str, group: str, url: str = "http://127.0.0.1:8000") -> float:
-    """Asks the questions of a group. Returns the share of accepted answers."""
+    """Asks the questions of a group. Returns the fraction of accepted responses."""
     client = OpenAI(base_url=f"{url}/v1", api_key=os.environ.get("OPENAI_API_KEY", "none"))
     words = WORDS[group].split()
     with ThreadPoolExecutor(16) as pool:
