@@ -274,7 +274,7 @@ class RolloutEngine:
         rollouts = []
         for completion in sorted(outputs[-1].outputs, key=lambda completion: completion.index):
             text = self._reader.read_output(ids, completion).text
-            sequence = RolloutSequence(ids).answered(completion)
+            sequence = RolloutSequence(ids).with_completion(completion)
             rollouts.append(Rollout([sequence], text, completion.finish_reason == "length"))
         return rollouts
 
@@ -292,7 +292,7 @@ class RolloutEngine:
             self._reader,
             max_tokens=self._rollout_config.max_tokens,
         )
-        with self._server.serving(conversation) as base_url:
+        with self._server.serve_conversation(conversation) as base_url:
             outcome = await runner.run(request.prompt.row, base_url, derive_seeds(request, self._config))
         is_truncated = conversation.is_truncated or conversation.is_full or LIMIT_REACHED in outcome.problem
         if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no response was awaited

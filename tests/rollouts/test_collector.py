@@ -402,7 +402,8 @@ def test_distillation_needs_no_reward_of_an_agent(tiny_model_dir: Path, function
 
 
 def test_scoring_is_progress(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    """`RatedAnswers` reports each change to the heartbeat. The ids of a conversation are those that were sampled."""
+    """The callback of the engines reports each change to the heartbeat. The ids of a conversation are those that were
+    sampled."""
     settings = ("rollout.agent=a.py:solve", f"rollout.rewards={functions}:by_tokens")
     config = online_config(tiny_model_dir, tmp_path, functions, *settings)
     collector, _ = make_conversations(config, lambda key: AgentOutcome(None))

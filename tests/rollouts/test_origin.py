@@ -1,4 +1,4 @@
-"""Which recorded rounds a resumed run keeps."""
+"""Which recorded generation batches a resumed run keeps."""
 
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from raylm.rollouts.origin import set_stale_rollouts_aside
 from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import RunDir
 
-ANSWERS = ("partial-000001-abc.jsonl", "partial-000003-abc.jsonl")
+PARTIAL_FILES = ("partial-000001-abc.jsonl", "partial-000003-abc.jsonl")
 
 
 def attempt(
@@ -30,13 +30,13 @@ def attempt(
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
-    """Three rounds of two steps. Each is sampled from the weights before its first step."""
+    """Three generation batches of two steps. Each is sampled from the weights before its first step."""
     run = RunDir(tmp_path)
     run.rollouts.mkdir()
     for number in range(3):
         rows = [{"step": 2 * number + part, "weights_steps": [-1, 2 * number]} for part in (0, 0, 1, 1)]
         feather.write_feather(pa.Table.from_pylist(rows), run.rollouts / f"batch-{number:06d}.feather")
-    for name in ANSWERS:
+    for name in PARTIAL_FILES:
         (run.rollouts / name).write_text("an answer")
     return run
 
@@ -48,22 +48,30 @@ def recorded_steps(folder: Path) -> list[int]:
 @pytest.mark.parametrize(
     ("earlier", "now", "num_kept", "answers"),
     [
-        pytest.param([attempt(0)], attempt(0), 6, ANSWERS, id="nothing"),
+        pytest.param([attempt(0)], attempt(0), 6, PARTIAL_FILES, id="nothing"),
         pytest.param([attempt(0)], attempt(0, rate=0.1), 2, (), id="rate-before-the-first-checkpoint"),
-        pytest.param([attempt(0)], attempt(3, rate=0.1), 4, ANSWERS[:1], id="rate-within-a-round"),
-        pytest.param([attempt(0)], attempt(2, num_steps=9), 4, ANSWERS[:1], id="longer-cosine"),
+        pytest.param([attempt(0)], attempt(3, rate=0.1), 4, PARTIAL_FILES[:1], id="rate-within-a-round"),
+        pytest.param([attempt(0)], attempt(2, num_steps=9), 4, PARTIAL_FILES[:1], id="longer-cosine"),
         pytest.param(
-            [attempt(0, schedule="constant")], attempt(2, num_steps=9, schedule="constant"), 6, ANSWERS, id="longer"
+            [attempt(0, schedule="constant")],
+            attempt(2, num_steps=9, schedule="constant"),
+            6,
+            PARTIAL_FILES,
+            id="longer",
         ),
-        pytest.param([attempt(0, rollout_rewards="a")], attempt(3, rollout_rewards="b"), 3, ANSWERS[:1], id="rewards"),
+        pytest.param(
+            [attempt(0, rollout_rewards="a")], attempt(3, rollout_rewards="b"), 3, PARTIAL_FILES[:1], id="rewards"
+        ),
         pytest.param([attempt(0, rollout_agent="a")], attempt(2, rollout_agent="b"), 2, (), id="agent"),
-        pytest.param([attempt(0, training_callbacks="a")], attempt(2), 6, ANSWERS, id="callback"),
-        pytest.param([attempt(0), attempt(2, rate=0.1)], attempt(2, rate=0.1), 6, ANSWERS, id="already-made-again"),
+        pytest.param([attempt(0, training_callbacks="a")], attempt(2), 6, PARTIAL_FILES, id="callback"),
+        pytest.param(
+            [attempt(0), attempt(2, rate=0.1)], attempt(2, rate=0.1), 6, PARTIAL_FILES, id="already-made-again"
+        ),
         pytest.param([attempt(0), attempt(4, rate=0.1)], attempt(1, rate=0.1), 2, (), id="older-checkpoint"),
         pytest.param([], attempt(1), 1, (), id="unknown-origin"),
     ],
 )
-def test_rounds_that_the_attempt_would_not_make_are_set_aside(
+def test_batches_that_the_attempt_would_not_generate_are_set_aside(
     run: RunDir, earlier: list[Attempt], now: Attempt, num_kept: int, answers: tuple[str, ...]
 ) -> None:
     set_stale_rollouts_aside(run, earlier, now)
@@ -71,4 +79,4 @@ def test_rounds_that_the_attempt_would_not_make_are_set_aside(
     assert recorded_steps(run.rollouts) == list(range(num_kept))
     assert set(recorded_steps(stale)) >= set(range(num_kept, 6)), "nothing is deleted"
     assert tuple(sorted(file.name for file in run.rollouts.glob("partial-*"))) == answers
-    assert len(list(run.rollouts.rglob("partial-*"))) == len(ANSWERS)
+    assert len(list(run.rollouts.rglob("partial-*"))) == len(PARTIAL_FILES)

@@ -56,7 +56,7 @@ def test_prompts_without_a_difference_have_no_signal() -> None:
     assert select_best_and_worst(REWARDS[[0, 2]]).tolist() == [[0, 1], [1, 2]]
 
 
-def test_long_answers_lose_up_to_one() -> None:
+def test_long_completions_lose_up_to_one() -> None:
     lengths = np.array([80, 90, 95, 100])
     found = penalize_length(np.ones(4), lengths, max_tokens=100, overlong_tokens=10)
     assert found.tolist() == [1, 1, 0.5, 0]
@@ -130,7 +130,7 @@ def test_functions_get_lists_and_the_columns_of_the_row(functions: Path) -> None
         ("fine", ["scored", "no_opinion"], "returned None"),
     ],
 )
-def test_answers_without_a_reward_have_a_reason(functions: Path, text: str, statuses: list[str], problem: str) -> None:
+def test_rollouts_without_a_reward_have_a_reason(functions: Path, text: str, statuses: list[str], problem: str) -> None:
     scores = FunctionScorer(f"{functions}:faulty").score(RolloutGroup(row("a"), [text, "b"]))
     assert [score.status for score in scores] == statuses
     assert scores[1].problem == problem.format(functions=functions)

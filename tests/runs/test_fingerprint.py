@@ -1,4 +1,4 @@
-"""A name is not its content: whatever a setting names, other content gives the command another identity."""
+"""A name is not its content: whatever a setting names, other content gives the command another fingerprint."""
 
 import json
 import os
@@ -166,11 +166,11 @@ def originals(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
 
 
 class _Opened(BaseException):
-    """Ends a command when it has its identity."""
+    """Ends a command when it has its fingerprint."""
 
 
-def identity_of_results(command: str, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Returns the identity with which a command opens its results. With `against`, that of this model."""
+def fingerprint_results(command: str, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Returns the fingerprint with which a command opens its results. With `against`, that of this model."""
 
     def stop(_: ResultLog, output: str, run: dict[str, Any], **__: Any) -> None:
         raise _Opened(run)
@@ -182,7 +182,7 @@ def identity_of_results(command: str, settings: dict[str, Any], monkeypatch: pyt
     return opened.value.args[0]
 
 
-def identity_of_training(settings: dict[str, Any]) -> Any:
+def fingerprint_training(settings: dict[str, Any]) -> Any:
     from raylm.training.fingerprint import compute_settings_fingerprint
     from raylm.training.resolve import resolve
 
@@ -191,7 +191,7 @@ def identity_of_training(settings: dict[str, Any]) -> Any:
     return compute_settings_fingerprint(run.config), run.code, files, run.config.deepspeed
 
 
-def identity_of_server(settings: dict[str, Any]) -> Any:
+def fingerprint_server(settings: dict[str, Any]) -> Any:
     """A replica loads another version of an adapter without a restart."""
     [model] = plan_server(load_config(ServeConfig, settings), [{"CPU": 2}]).models
     root = open_adapter_store(model.args)
@@ -219,7 +219,7 @@ def change(file: Path, *, everywhere: bool) -> None:
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row.command}-{row.setting}-{row.changed}")
-def test_other_content_has_another_identity(
+def test_other_content_has_another_fingerprint(
     row: Row, originals: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from huggingface_hub import constants
@@ -234,22 +234,22 @@ def test_other_content_has_another_identity(
         Path("second/config.json").write_text(json.dumps(config))
     settings = {**SETTINGS[row.command], **row.others, row.setting: row.value}
 
-    def identity() -> Any:
+    def get_fingerprint() -> Any:
         if row.command == "train":
-            return identity_of_training(settings)
+            return fingerprint_training(settings)
         if row.command == "serve":
-            return identity_of_server(settings)
-        return identity_of_results(row.command, settings, monkeypatch)
+            return fingerprint_server(settings)
+        return fingerprint_results(row.command, settings, monkeypatch)
 
-    before = identity()
-    assert identity() == before
+    before = get_fingerprint()
+    assert get_fingerprint() == before
     change(Path(row.changed), everywhere=row.command == "train")
-    assert identity() != before
+    assert get_fingerprint() != before
 
 
 @pytest.fixture
 def commits(monkeypatch: pytest.MonkeyPatch) -> list[str | None]:
-    """The hub reports the last item as the commit of every dataset. None: it does not answer."""
+    """The hub reports the last item as the commit of every dataset. None: it does not respond."""
     from huggingface_hub import DatasetInfo, HfApi
 
     commits: list[str | None] = []
@@ -264,7 +264,7 @@ def commits(monkeypatch: pytest.MonkeyPatch) -> list[str | None]:
 
 
 @pytest.mark.parametrize(("first", "second"), [(COMMIT, None), (None, COMMIT)])
-def test_a_hub_that_does_not_answer_is_no_change(
+def test_a_hub_that_does_not_respond_is_no_change(
     commits: list[str | None], tmp_path: Path, first: str | None, second: str | None
 ) -> None:
     def open_results(commit: str | None, split: str = "train") -> ResultLog:
@@ -295,14 +295,14 @@ def test_an_evaluation_identifies_a_hub_dataset_by_its_rows(
     monkeypatch.setattr("datasets.load_dataset", lambda *_, **__: rows)
     monkeypatch.chdir(tmp_path)
 
-    def identity(commit: str | None) -> Any:
+    def get_fingerprint(commit: str | None) -> Any:
         commits.append(commit)
-        return identity_of_results("evaluate", {"model": str(tiny_model_dir), "data": "hf://org/rows"}, monkeypatch)
+        return fingerprint_results("evaluate", {"model": str(tiny_model_dir), "data": "hf://org/rows"}, monkeypatch)
 
-    before = identity(COMMIT)
-    assert identity(None) == identity("b" * 40) == before
+    before = get_fingerprint(COMMIT)
+    assert get_fingerprint(None) == get_fingerprint("b" * 40) == before
     rows[0]["completion"] = "c"
-    assert identity(None) != before
+    assert get_fingerprint(None) != before
 
 
 @pytest.mark.parametrize("name", ["tekken.json", "params.json", "pytorch_model.bin", "2_Dense/model.safetensors"])

@@ -47,7 +47,7 @@ USERS = ("notes.md", "src/train.py", "export/README.md", "checkpoints/why.txt")
 
 def _files(path: Path) -> set[str]:
     files = {str(file.relative_to(path)) for file in path.rglob("*") if file.is_file()}
-    return {name for name in files if not name.startswith("ranks/session-")}  # a new name for each process
+    return {name for name in files if not name.startswith("ranks/attempt-")}  # a new name for each process
 
 
 def test_the_resolved_configuration_is_written_and_can_be_loaded(tmp_path: Path) -> None:

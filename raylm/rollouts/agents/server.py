@@ -1,7 +1,7 @@
-"""An OpenAI endpoint that records the tokens of each conversation, for agents and environments.
+"""An OpenAI-compatible server that records the tokens of each conversation, for agents and environments.
 
-It is vLLM's own server, in the process of the engine and only reachable from its machine. Each conversation has an
-address of its own. The record is made where the server asks the engine, so it covers all routes, templates and parsers.
+It is vLLM's own server, in the process of the engine and only reachable from its machine. Each conversation has its own
+URL. Tokens are recorded where the server calls the engine, so the record covers all routes, templates and parsers.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.config.data import DataConfig
 from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion
@@ -26,15 +26,25 @@ from raylm.engines.vllm_engine import copy_as_final_only
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL
 
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+    from transformers import PreTrainedTokenizerBase
+    from vllm import CompletionOutput, RequestOutput, SamplingParams, TokensPrompt
+
+    from raylm.engines.vllm_types import AsyncLLM
+
 _MODEL = "policy"
 _LIMIT_KEYS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
-"""Keys with which a request limits the length of its answer."""
+"""Keys with which a request limits the length of its completion."""
 
 
 class RolloutSequence(NamedTuple):
-    """A sequence that can be trained on. The last three are of the tokens after the first prompt.
+    """A sequence that can be trained on.
 
-    log_probs: in nats. weights_steps: step of the weights that sampled a token, or -1 if the model has not sampled it.
+    prompt_ids: the first prompt.
+    token_ids: all tokens after it: completions, and the messages between them.
+    log_probs: of each of `token_ids`, in nats.
+    weights_steps: for each of `token_ids`, the step of the weights that sampled it, or -1 if it was not sampled.
     """
 
     prompt_ids: list[int]
@@ -42,21 +52,21 @@ class RolloutSequence(NamedTuple):
     log_probs: list[float] = []
     weights_steps: list[int] = []
 
-    def followed_by(self, ids: Sequence[int], log_probs: list[float], weights_steps: list[int]) -> "RolloutSequence":
+    def _extend(self, ids: Sequence[int], log_probs: list[float], weights_steps: list[int]) -> "RolloutSequence":
         """Returns the sequence with more tokens."""
         return RolloutSequence(
             self.prompt_ids, [*self.token_ids, *ids], self.log_probs + log_probs, self.weights_steps + weights_steps
         )
 
-    def asked(self, ids: Sequence[int]) -> "RolloutSequence":
-        """Returns the sequence with tokens that are not the model's."""
-        return self.followed_by(ids, [0.0] * len(ids), [-1] * len(ids))
+    def with_input(self, ids: Sequence[int]) -> "RolloutSequence":
+        """Returns the sequence with tokens that the model has not sampled."""
+        return self._extend(ids, [0.0] * len(ids), [-1] * len(ids))
 
-    def answered(self, output: Any) -> "RolloutSequence":
-        """Returns the sequence with a complete answer. output: vLLM's CompletionOutput."""
-        likely = zip(output.token_ids, output.logprobs, strict=True)
+    def with_completion(self, output: "CompletionOutput") -> "RolloutSequence":
+        """Returns the sequence with a finished completion."""
+        candidates = zip(output.token_ids, output.logprobs, strict=True)
         steps = [int(span.version) for span in output.weight_versions or () for _ in range(span.start, span.end)]
-        return self.followed_by(output.token_ids, [values[token].logprob for token, values in likely], steps)
+        return self._extend(output.token_ids, [values[token].logprob for token, values in candidates], steps)
 
 
 class _Call(NamedTuple):
@@ -65,24 +75,32 @@ class _Call(NamedTuple):
 
 
 class ConversationRecorder:
-    """The calls of one program, joined to sequences.
+    """Records the model calls of one conversation, and joins them to sequences.
 
-    A prompt whose text continues an earlier prompt and its answer gets the tokens of that call, because the tokenizer
-    could split the text of the answer in another way than it was sampled. Other prompts begin a new sequence, for
-    example if the chat template removes earlier thinking, or if an agent shortens its history. So the model is trained
-    on exactly the prompts that it gets from a server.
+    A prompt whose text continues an earlier prompt and its completion gets the tokens of that call, because the
+    tokenizer could split the text of the completion in another way than it was sampled. Other prompts begin a new
+    sequence, for example if the chat template removes earlier thinking, or if an agent shortens its history. So the
+    model is trained on exactly the prompts that it gets from a server.
     """
 
     def __init__(
-        self, tokenizer: Any, sampling: Callable[[Any, int], Any], reader: CompletionReader, *, max_tokens: int
+        self,
+        tokenizer: "PreTrainedTokenizerBase",
+        make_params: "Callable[[SamplingParams, int], SamplingParams]",
+        reader: CompletionReader,
+        *,
+        max_tokens: int,
     ) -> None:
-        """sampling: returns the SamplingParams for those of a request, and its number in the conversation.
-        max_tokens: `rollout.max_tokens`."""
+        """Starts an empty record.
+
+        make_params: returns the SamplingParams for those of a request, and its number in the conversation.
+        max_tokens: `rollout.max_tokens`.
+        """
         self._max_tokens = max_tokens
-        self._program_limits: list[int] = []
-        """Limits below `max_tokens` that the program has set. An answer of such a length is as long as it wants."""
+        self._agent_limits: list[int] = []
+        """Limits below `max_tokens` that the agent has set. A completion of such a length is not truncated."""
         self._tokenizer = tokenizer
-        self._sampling = sampling
+        self._make_params = make_params
         self.is_full = False
         """Whether the last prompt was refused as too long."""
         self._reader = reader
@@ -91,9 +109,9 @@ class ConversationRecorder:
         self._calls: list[_Call] = []
         self._continued: set[int] = set()
         self._num_calls = 0
-        self._num_given = 0
+        self._num_prompt_messages = 0
         self._messages: list[dict[str, Any]] = []
-        self._answered_messages: list[dict[str, Any]] = []
+        self._completed_messages: list[dict[str, Any]] = []
         self.text = ""
         self.is_truncated = False
 
@@ -104,71 +122,73 @@ class ConversationRecorder:
 
     @property
     def messages(self) -> list[dict[str, Any]]:
-        """All messages. Those of the model are full completions, although the program got their thinking apart."""
-        messages = self._answered_messages or self._messages  # a refused request repeats the last answer
+        """All messages. Those of the model are full completions, although the agent got their thinking separately."""
+        messages = self._completed_messages or self._messages  # a refused request repeats the last completion
         earlier = [completion for _, completion in self._completions[:-1]]
-        turns = _restore_reasoning(messages[self._num_given :], earlier)
-        return [*messages[: self._num_given], *turns, {"role": "assistant", "content": self.text}]
+        turns = _restore_reasoning(messages[self._num_prompt_messages :], earlier)
+        return [*messages[: self._num_prompt_messages], *turns, {"role": "assistant", "content": self.text}]
 
     @property
     def turns(self) -> list[dict[str, Any]]:
         """All messages after the prompt of the first call."""
-        return self.messages[self._num_given :]
+        return self.messages[self._num_prompt_messages :]
 
-    def read(self, content: dict[str, Any]) -> None:
-        """Remembers the messages of a request, and its limit for the answer."""
+    def record_request(self, content: dict[str, Any]) -> None:
+        """Remembers the messages of a request, and its limit for the completion."""
         limits = [content.get(key) for key in _LIMIT_KEYS]
-        self._program_limits += [limit for limit in limits if isinstance(limit, int) and limit < self._max_tokens]
+        self._agent_limits += [limit for limit in limits if isinstance(limit, int) and limit < self._max_tokens]
         messages = content.get("messages") or content.get("input")
         self._messages = messages if isinstance(messages, list) else []
-        self._num_given = self._num_given or len(self._messages)
+        self._num_prompt_messages = self._num_prompt_messages or len(self._messages)
 
-    def completion_of(self, text: str) -> ParsedCompletion:
+    def get_completion(self, text: str) -> ParsedCompletion:
         """Returns the completion of the latest call for which the engine has returned this text."""
         return dict(self._completions).get(text) or ParsedCompletion(text, None, text)
 
-    async def ask(self, generate: Callable[..., Any], prompt: Any, params: Any, *args: Any, **options: Any) -> Any:
+    async def generate(
+        self, generate: Generate, prompt: "TokensPrompt", params: "SamplingParams", *args: Any, **options: Any
+    ) -> "AsyncIterator[RequestOutput]":
         """Does the same as `generate`, with the recorded tokens and the sampling parameters of the training."""
-        form = params.structured_outputs  # a structural tag is that of strict tools, which need not be called
-        if params.n > 1 or (form and not form.structural_tag) or prompt.get("multi_modal_data"):
+        structured = params.structured_outputs  # a structural tag is that of strict tools, which need not be called
+        if params.n > 1 or (structured and not structured.structural_tag) or prompt.get("multi_modal_data"):
             raise make_validation_error(
-                "Training supports requests with one answer, without images, a required format or a forced call."
+                "Training supports requests for one completion, without images, structured outputs or forced calls."
             )
         number = self._num_calls
-        self._num_calls = self._num_calls + 1
-        before, tokens = self._begin(prompt["prompt_token_ids"])
-        prompt_ids = tokens.prompt_ids + tokens.token_ids
-        sampling = copy_as_final_only(self._sampling(params, number))  # only a full completion can be split
-        async for output in generate({**prompt, "prompt_token_ids": prompt_ids}, sampling, *args, **options):
-            (answer,) = output.outputs
-            if answer.finish_reason:
-                completion = self._reader.read_output(prompt_ids, answer)
-                self._completions.append((answer.text, completion))
-                self._answered_messages = self._messages
-                self._end(before, tokens.answered(answer))
+        self._num_calls += 1
+        continued_call, sequence = self._find_continued_call(prompt["prompt_token_ids"])
+        prompt_ids = sequence.prompt_ids + sequence.token_ids
+        training_params = copy_as_final_only(self._make_params(params, number))  # only a full completion can be split
+        async for output in generate({**prompt, "prompt_token_ids": prompt_ids}, training_params, *args, **options):
+            (generated,) = output.outputs
+            if generated.finish_reason:
+                completion = self._reader.read_output(prompt_ids, generated)
+                self._completions.append((generated.text, completion))
+                self._completed_messages = self._messages
+                self._add_call(continued_call, sequence.with_completion(generated))
                 self.text = completion.text
-                if answer.finish_reason == "length" and len(answer.token_ids) not in self._program_limits:
+                if generated.finish_reason == "length" and len(generated.token_ids) not in self._agent_limits:
                     self.is_truncated = True
                 self.is_full = False
             yield output
 
-    def _begin(self, ids: list[int]) -> tuple[int | None, RolloutSequence]:
+    def _find_continued_call(self, ids: list[int]) -> tuple[int | None, RolloutSequence]:
         """Returns the number of the call that a prompt continues, and the sequence that ends with the prompt."""
         text = self._decode(ids)
-        for number in sorted(range(len(self._calls)), key=lambda place: -len(self._calls[place].text)):
-            known = self._calls[number]
-            if text.startswith(known.text):
-                end = bisect_left(range(len(ids)), len(known.text), key=lambda end: len(self._decode(ids[:end])))
-                if self._decode(ids[:end]) == known.text:
-                    return number, known.tokens.asked(ids[end:])
+        for number in sorted(range(len(self._calls)), key=lambda index: -len(self._calls[index].text)):
+            call = self._calls[number]
+            if text.startswith(call.text):
+                end = bisect_left(range(len(ids)), len(call.text), key=lambda end: len(self._decode(ids[:end])))
+                if self._decode(ids[:end]) == call.text:
+                    return number, call.tokens.with_input(ids[end:])
         return None, RolloutSequence(ids)
 
-    def _end(self, before: int | None, tokens: RolloutSequence) -> None:
-        if before in self._continued:  # another call has its tokens
-            known = len(self._calls[before].tokens.token_ids)
-            tokens = tokens._replace(weights_steps=[-1] * known + tokens.weights_steps[known:])
-        elif before is not None:
-            self._continued.add(before)
+    def _add_call(self, continued_call: int | None, tokens: RolloutSequence) -> None:
+        if continued_call in self._continued:  # another call has its tokens
+            num_shared = len(self._calls[continued_call].tokens.token_ids)
+            tokens = tokens._replace(weights_steps=[-1] * num_shared + tokens.weights_steps[num_shared:])
+        elif continued_call is not None:
+            self._continued.add(continued_call)
         self._calls.append(_Call(self._decode(tokens.prompt_ids + tokens.token_ids), tokens))
 
     def _decode(self, ids: list[int]) -> str:
@@ -179,7 +199,7 @@ class ConversationRecorder:
 def _restore_reasoning(messages: list[dict[str, Any]], completions: list[ParsedCompletion]) -> list[dict[str, Any]]:
     """Returns the messages, with the thinking in the content of those that repeat a completion.
 
-    Messages are matched from the end, because a program can drop or change earlier ones.
+    Messages are matched from the end, because an agent can drop or change earlier ones.
     """
     restored = list(messages)
     remaining = list(completions)
@@ -189,8 +209,12 @@ def _restore_reasoning(messages: list[dict[str, Any]], completions: list[ParsedC
         content = message.get("content") or ""
         if isinstance(content, list):
             content = "".join(part.get("text", "") for part in content)
-        # The content lacks the end of the answer if that is a tool call.
-        matches = [place for place, known in enumerate(remaining) if known.answer.strip().startswith(content.strip())]
+        # The content lacks the end of the completion if that is a tool call.
+        matches = [
+            position
+            for position, candidate in enumerate(remaining)
+            if candidate.answer.strip().startswith(content.strip())
+        ]
         if not matches:
             continue
         completion = remaining[matches[-1]]
@@ -206,27 +230,30 @@ def _restore_reasoning(messages: list[dict[str, Any]], completions: list[ParsedC
 _CURRENT: ContextVar[ConversationRecorder | None] = ContextVar("raylm_conversation", default=None)
 
 
-def _completion_of(text: str) -> ParsedCompletion:
+def _get_completion(text: str) -> ParsedCompletion:
     conversation = _CURRENT.get()
     assert conversation is not None, "each request belongs to a conversation"
-    return conversation.completion_of(text)
+    return conversation.get_completion(text)
 
 
-def record_calls(engine: Any) -> None:
-    """Records what the HTTP requests of conversations ask an engine from now on. engine: an AsyncLLM."""
+def record_calls(engine: "AsyncLLM") -> None:
+    """Records from now on the engine requests that the HTTP requests of conversations make."""
 
-    def recorded(generate: Generate, prompt: Any, params: Any, *args: Any, **options: Any) -> AsyncIterator[Any]:
+    def generate_and_record(
+        generate: Generate, prompt: "TokensPrompt", params: "SamplingParams", *args: Any, **options: Any
+    ) -> "AsyncIterator[RequestOutput]":
         conversation = _CURRENT.get()
-        arguments = (prompt, params, *args)
-        return conversation.ask(generate, *arguments, **options) if conversation else generate(*arguments, **options)
+        if conversation is None:
+            return generate(prompt, params, *args, **options)
+        return conversation.generate(generate, prompt, params, *args, **options)
 
-    wrap_generate(engine, recorded)
+    wrap_generate(engine, generate_and_record)
 
 
 class AgentServer:
     """ASGI application: `/NAME/v1/…` is vLLM's `/v1/…` for the conversation NAME."""
 
-    def __init__(self, app: Any, port: int) -> None:
+    def __init__(self, app: "ASGIApp", port: int) -> None:
         self._app = app
         self._port = port
         self._conversations: dict[str, ConversationRecorder] = {}
@@ -234,8 +261,8 @@ class AgentServer:
         """Python would delete a task without a reference."""
 
     @contextmanager
-    def serving(self, conversation: ConversationRecorder) -> Iterator[str]:
-        """Yields the address for OPENAI_BASE_URL."""
+    def serve_conversation(self, conversation: ConversationRecorder) -> Iterator[str]:
+        """Serves a conversation within the block. Yields its URL for OPENAI_BASE_URL."""
         name = uuid.uuid4().hex
         self._conversations[name] = conversation
         try:
@@ -243,7 +270,7 @@ class AgentServer:
         finally:
             del self._conversations[name]
 
-    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+    async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
         from starlette.requests import Request
         from starlette.responses import PlainTextResponse
 
@@ -258,11 +285,11 @@ class AgentServer:
         body = await Request(scope, receive).body()
         if body:
             content = json.loads(body)
-            conversation.read(content)
+            conversation.record_request(content)
             body = json.dumps({**content, "model": _MODEL}).encode()
-        message: dict[str, Any] | None = {"type": "http.request", "body": body}
+        message: Message | None = {"type": "http.request", "body": body}
 
-        async def receive_changed() -> Any:
+        async def receive_changed() -> "Message":
             nonlocal message
             first = message
             message = None
@@ -270,7 +297,7 @@ class AgentServer:
 
         is_error = False
 
-        async def send_checked(part: dict[str, Any]) -> None:
+        async def send_checked(part: "Message") -> None:
             nonlocal is_error
             is_error |= part.get("status", 0) >= HTTPStatus.BAD_REQUEST
             if is_error and CONTEXT_IS_FULL.search(part.get("body", b"").decode(errors="replace")):
@@ -284,14 +311,14 @@ class AgentServer:
             _CURRENT.reset(token)
 
 
-def resolve_template_and_parser(tokenizer: Any, data: DataConfig) -> tuple[str, str | None]:
+def resolve_template_and_parser(tokenizer: "PreTrainedTokenizerBase", data: DataConfig) -> tuple[str, str | None]:
     """Returns the chat template of the training, and vLLM's parser for its tool calls. None: the format is unknown."""
     template = load_chat_template(data.template, tokenizer, _MODEL, data.template_options).to_jinja()
     return template, detect_tool_parser(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 
-async def start_agent_server(engine: Any, tokenizer: Any, data: DataConfig) -> AgentServer:
-    """Starts the endpoint in this event loop, with the chat template of the training."""
+async def start_agent_server(engine: "AsyncLLM", tokenizer: "PreTrainedTokenizerBase", data: DataConfig) -> AgentServer:
+    """Starts the server in this event loop, with the chat template of the training."""
     import uvicorn
 
     settings = make_default_server_args()
@@ -300,11 +327,11 @@ async def start_agent_server(engine: Any, tokenizer: Any, data: DataConfig) -> A
     settings.enable_auto_tool_choice = settings.tool_call_parser is not None
     # vLLM sets its own parser for gpt-oss, and accepts no other one.
     engine_parser = engine.vllm_config.structured_outputs_config.reasoning_parser
-    settings.structured_outputs_config.reasoning_parser = engine_parser or register_reasoning_parser(_completion_of)
+    settings.structured_outputs_config.reasoning_parser = engine_parser or register_reasoning_parser(_get_completion)
     app = await build_openai_app(engine, settings)
     record_calls(engine)
     listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
-    endpoint = AgentServer(app, listener.getsockname()[1])
-    server = uvicorn.Server(uvicorn.Config(endpoint, log_level="warning", lifespan="off", timeout_keep_alive=600))
-    endpoint.server = asyncio.create_task(server.serve([listener]))
-    return endpoint
+    agent_server = AgentServer(app, listener.getsockname()[1])
+    server = uvicorn.Server(uvicorn.Config(agent_server, log_level="warning", lifespan="off", timeout_keep_alive=600))
+    agent_server.server = asyncio.create_task(server.serve([listener]))
+    return agent_server

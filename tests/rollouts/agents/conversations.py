@@ -1,4 +1,4 @@
-"""A model that follows a script, and conversations of real programs with it."""
+"""A model that follows a script, and conversations of real agents and environments with it."""
 
 import asyncio
 import json
@@ -63,15 +63,15 @@ def call_tool(name: str, **arguments: object) -> Message:
 def run(
     address: str, rows: Sequence[dict[str, Any]], seeds: Sequence[Seeds] = (), **settings: Any
 ) -> list[AgentOutcome]:
-    """Runs a program for each row at the same time. settings: of the section `rollout`."""
+    """Runs an agent or environment for each row at the same time. settings: of the section `rollout`."""
 
     async def run_all() -> list[AgentOutcome]:
         texts = []
         for row in rows:
             columns = {name: value for name, value in row.items() if name != "prompt"}
             texts.append(json.dumps({"prompt": row.get("prompt", "who are you?"), "columns": columns}))
-        with closing(AgentRunner(RolloutConfig(**settings))) as programs:
-            calls = [programs.run(text, address, seeds[place] if seeds else None) for place, text in enumerate(texts)]
+        with closing(AgentRunner(RolloutConfig(**settings))) as runner:
+            calls = [runner.run(text, address, seeds[index] if seeds else None) for index, text in enumerate(texts)]
             return list(await asyncio.gather(*calls))
 
     return asyncio.run(run_all())

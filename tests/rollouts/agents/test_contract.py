@@ -1,4 +1,4 @@
-"""What agents and environments can rely on (docs/online-training.md), with programs as people write them.
+"""What agents and environments can rely on (docs/online-training.md), with code as people write them.
 
 Starting a fork server takes seconds, so the cases of one program are rows that run at the same time.
 """
@@ -24,11 +24,11 @@ from tests.conftest import is_running
 from tests.rollouts.agents.conversations import Message, Request, ScriptedModel, call_tool, run, scripted_model
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.integration  # each program starts Python with PyTorch
+pytestmark = pytest.mark.integration  # each agent starts Python with PyTorch
 
 
 def follow_prompt(request: Request) -> Message:
-    """Calls the tools that the prompt lists, and then answers."""
+    """Calls the tools that the prompt lists, and then responds with text."""
     names = request["messages"][0]["content"].split()[1:] if "tools" in request else []
     num_results = sum(message["role"] == "tool" for message in request["messages"])
     return call_tool(names[num_results]) if num_results < len(names) else {"content": "done"}
@@ -159,7 +159,7 @@ PROMPTS = (
 
 
 @dataclass
-class Round:
+class SandboxRun:
     """The conversations of SANDBOX by case. results: what the tools returned to the model."""
 
     folder: Path
@@ -170,7 +170,7 @@ class Round:
 
 
 @pytest.fixture(scope="module")
-def sandbox(tmp_path_factory: pytest.TempPathFactory) -> Round:
+def sandbox(tmp_path_factory: pytest.TempPathFactory) -> SandboxRun:
     folder = tmp_path_factory.mktemp("sandbox")
     (folder / "sandbox.py").write_text(SANDBOX)
     with (
@@ -187,39 +187,39 @@ def sandbox(tmp_path_factory: pytest.TempPathFactory) -> Round:
         messages = request["messages"]
         results[messages[0]["content"].split()[0]] = [one["content"] for one in messages if one["role"] == "tool"]
     cases = [prompt.split()[0] for prompt in PROMPTS]
-    return Round(folder, dict(zip(cases, outcomes, strict=True)), results, policy, paid)
+    return SandboxRun(folder, dict(zip(cases, outcomes, strict=True)), results, policy, paid)
 
 
-def test_only_declared_tools_can_be_called(sandbox: Round) -> None:
+def test_only_declared_tools_can_be_called(sandbox: SandboxRun) -> None:
     assert [tool["function"]["name"] for tool in sandbox.policy.requests[0]["tools"]] == ["execute", "listen", "query"]
     assert sandbox.results["secrets"] == [f"Error: there is no tool {name}." for name in PROMPTS[0].split()[1:]]
     assert sandbox.results["shadowed"] == ["rows"]
 
 
-def test_a_conversation_has_one_event_loop(sandbox: Round) -> None:
+def test_a_conversation_has_one_event_loop(sandbox: SandboxRun) -> None:
     assert sandbox.results["connection"] == ["rows", "rows"]
     assert sandbox.results["own_loop"] == ["rows", "ran", "rows"]
     assert sandbox.results["hung_task"] == ["Error: TimeoutError: no result after 4 s", "rows"]
 
 
-def test_the_judge_of_an_environment_is_the_users_service(sandbox: Round) -> None:
+def test_the_judge_of_an_environment_is_the_users_service(sandbox: SandboxRun) -> None:
     assert [(one["model"], one["key"]) for one in sandbox.paid_service.requests] == [("judge", "the-users-key")] * 2
     assert {(one["model"], one["key"]) for one in sandbox.policy.requests} == {("policy", "none")}
 
 
 @pytest.mark.parametrize("case", ["left_process", "executor", "pool", "daemon"])
-def test_child_processes_neither_delay_nor_outlive_a_conversation(sandbox: Round, case: str) -> None:
+def test_child_processes_neither_delay_nor_outlive_a_conversation(sandbox: SandboxRun, case: str) -> None:
     assert sandbox.outcomes[case] == AgentOutcome(1.0)
     assert has_ended(sandbox.folder / f"{case}.pid")
 
 
 @pytest.mark.parametrize("case", ["joined_process", "own_alarm", "retries"])
-def test_a_tool_cannot_escape_its_time_limit(sandbox: Round, case: str) -> None:
+def test_a_tool_cannot_escape_its_time_limit(sandbox: SandboxRun, case: str) -> None:
     assert sandbox.results[case] == ["Error: TimeoutError: no result after 4 s"]
     assert sandbox.outcomes[case].reward == 1
 
 
-def test_a_tool_that_cannot_be_interrupted_is_killed(sandbox: Round) -> None:
+def test_a_tool_that_cannot_be_interrupted_is_killed(sandbox: SandboxRun) -> None:
     outcome = sandbox.outcomes["c_code"]
     assert outcome.has_failed
     assert outcome.problem.startswith(f"execute could not be interrupted after 4 s ({sandbox.folder}/sandbox.py, line")
@@ -227,18 +227,18 @@ def test_a_tool_that_cannot_be_interrupted_is_killed(sandbox: Round) -> None:
 
 
 @pytest.mark.parametrize("case", ["connection", "failed_reset", "failed_close", "executor", "joined_process"])
-def test_a_conversation_is_cleaned_up(sandbox: Round, case: str) -> None:
+def test_a_conversation_is_cleaned_up(sandbox: SandboxRun, case: str) -> None:
     assert {path.suffix for path in sandbox.folder.glob(f"{case}.*")} - {".pid"} == {".closed", ".atexit"}
     assert case in (sandbox.folder / "log").read_text().split()
 
 
-def test_a_bad_close_does_not_cost_the_reward(sandbox: Round) -> None:
+def test_a_bad_close_does_not_cost_the_reward(sandbox: SandboxRun) -> None:
     assert sandbox.outcomes["hung_close"] == AgentOutcome(1.0, "did not finish its cleanup within 9 s")
     assert sandbox.outcomes["failed_close"].reward == 1
     assert sandbox.outcomes["failed_close"].problem.startswith("close raised OSError: no container")
 
 
-def test_the_limit_of_turns_is_reported(sandbox: Round) -> None:
+def test_the_limit_of_turns_is_reported(sandbox: SandboxRun) -> None:
     assert sandbox.outcomes["endless"] == AgentOutcome(
         1.0, "the conversation ended because it has reached rollout.max_turns"
     )
@@ -382,7 +382,7 @@ def test_a_client_that_an_agent_creates_on_import_talks_to_the_policy(
         ("import os; os._exit(3)", "ended its process with exit code 3"),
     ],
 )
-def test_a_program_that_cannot_be_imported_is_refused(tmp_path: Path, code: str, problem: str) -> None:
+def test_an_agent_that_cannot_be_imported_is_refused(tmp_path: Path, code: str, problem: str) -> None:
     (tmp_path / "agent.py").write_text(code)
     with pytest.raises(ConfigError, match=problem):
         inspect_agent(RolloutConfig(agent=f"{tmp_path}/agent.py:solve"))

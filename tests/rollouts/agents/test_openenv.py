@@ -38,7 +38,9 @@ def schema_of(*required: str, **fields: Message) -> Message:
         (None, None, "hello", {"text": "hello"}),
     ],
 )
-def test_an_answer_becomes_an_action(schema: Message | None, field: str | None, answer: str, action: Message) -> None:
+def test_a_completion_becomes_an_action(
+    schema: Message | None, field: str | None, answer: str, action: Message
+) -> None:
     assert ActionParser(schema, field).parse(answer) == action
 
 

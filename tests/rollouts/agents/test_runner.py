@@ -1,4 +1,4 @@
-"""Programs that talk to the model, with an endpoint that answers without a model."""
+"""Agents and environments, with a server that responds without a model."""
 
 from collections.abc import Iterator
 from contextlib import suppress

@@ -41,20 +41,20 @@ class Engine:
 
 @pytest.fixture
 def ask(tokenizer: Any) -> Any:
-    """A conversation, and a function that asks for the answer to messages. It returns the prompt of the engine."""
+    """A conversation, and a function that requests a completion of messages. It returns the prompt of the engine."""
     engine = Engine(tokenizer)
     conversation = ConversationRecorder(
         tokenizer, lambda params, number: params, CompletionReader(tokenizer), max_tokens=8
     )
 
-    def call(texts: list[str], answer: str, params: SamplingParams = SamplingParams(), **body: int) -> str:  # noqa: B008
+    def call(texts: list[str], completion: str, params: SamplingParams = SamplingParams(), **body: int) -> str:  # noqa: B008
         roles = ("user", "assistant") * len(texts)
         messages = [{"role": role, "content": text} for role, text in zip(roles, texts, strict=False)]
-        conversation.read({"messages": messages, **body})
+        conversation.record_request({"messages": messages, **body})
         ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
 
         async def run() -> None:
-            async for _ in conversation.ask(engine.generate, {"prompt_token_ids": ids}, params, answer):
+            async for _ in conversation.generate(engine.generate, {"prompt_token_ids": ids}, params, completion):
                 pass
 
         asyncio.run(run())
@@ -91,15 +91,15 @@ def test_a_changed_history_begins_a_new_sequence(tokenizer: Any, ask: Any) -> No
 
 
 def test_each_sampled_token_is_in_one_sequence(tokenizer: Any, ask: Any) -> None:
-    """Two calls continue the same answer."""
+    """Two calls continue the same completion."""
     ask.call(["who are you?"], "a model")
-    for question, answer in (("really?", "yes"), ("which?", "this")):
-        ask.call(["who are you?", "a model", question], answer)
+    for prompt, completion in (("really?", "yes"), ("which?", "this")):
+        ask.call(["who are you?", "a model", prompt], completion)
     found = [sampled(tokenizer, one) for one in ask.conversation.sequences]
     assert found == ["a model<|im_end|>yes<|im_end|>", "this<|im_end|>"]
 
 
-def test_a_conversation_is_truncated_if_any_answer_was_cut(ask: Any) -> None:
+def test_a_conversation_is_truncated_if_any_completion_was_cut(ask: Any) -> None:
     ask.call(["who are you?"], "a model")
     assert not ask.conversation.is_truncated
     ask.call(["who are you?", "a model", "which?"], "the", SamplingParams(max_tokens=1))
@@ -117,20 +117,20 @@ def test_a_conversation_is_truncated_if_any_answer_was_cut(ask: Any) -> None:
         ({"max_tokens": 8}, 8, True),  # also the limit of the run
     ],
 )
-def test_a_lower_limit_of_the_program_does_not_truncate_a_conversation(
+def test_a_lower_limit_of_the_agent_does_not_truncate_a_conversation(
     ask: Any, body: dict[str, int], num_tokens: int, is_truncated: bool
 ) -> None:
     ask.call(["which route?"], "a" * (num_tokens - 1), SamplingParams(max_tokens=num_tokens), **body)
     assert ask.conversation.is_truncated == is_truncated
 
 
-def test_turns_are_full_completions_although_the_program_sends_only_answers_back(ask: Any) -> None:
+def test_turns_are_full_completions_although_the_agent_sends_no_thinking_back(ask: Any) -> None:
     ask.call(["who?"], "<think>a</think> yes")
     ask.call(["who?", "yes", "really?"], "<think>b</think> yes")
     ask.call(["who?", "yes", "really?", "yes", "why?"], "<think>c")
     expected = ["<think>a</think> yes", "really?", "<think>b</think> yes", "why?", "<think>c"]
     assert [turn["content"] for turn in ask.conversation.turns] == expected
-    assert ask.conversation.completion_of("<think>b</think> yes").answer == "yes"
+    assert ask.conversation.get_completion("<think>b</think> yes").answer == "yes"
 
 
 def test_a_turn_with_a_tool_call_has_its_thinking_and_the_call_once(ask: Any) -> None:
@@ -147,5 +147,5 @@ def test_a_refused_request_adds_no_turn(ask: Any) -> None:
 
 
 def test_requests_that_change_the_distribution_are_refused(ask: Any) -> None:
-    with pytest.raises(VLLMValidationError, match="one answer"):
+    with pytest.raises(VLLMValidationError, match="one completion"):
         ask.call(["who are you?"], "a model", SamplingParams(n=2))

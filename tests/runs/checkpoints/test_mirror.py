@@ -87,7 +87,7 @@ def _save(root: Path, step: int, mirror: Mirror | None, *, keep_last: int = 2) -
 
 def _names(address: str) -> set[str]:
     system, base = mirror_module._resolve(address)
-    return mirror_module._complete(system, base)
+    return mirror_module._list_complete(system, base)
 
 
 def test_the_mirror_holds_what_the_run_holds(tmp_path: Path, address: str) -> None:

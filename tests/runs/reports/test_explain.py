@@ -95,7 +95,7 @@ def test_copies_of_a_wrong_row_are_found(run: Path, capsys: pytest.CaptureFixtur
     assert "5" in (run / "report.html").read_text().partition("Rows to look at")[2].partition("rows.jsonl")[2][:80]
 
 
-def test_questions_without_an_answer(run: Path) -> None:
+def test_unknown_steps_and_rows_are_errors(run: Path) -> None:
     with pytest.raises(RunDirError, match=r"has no step 13\. It has the steps 1 to 12"):
         raylm.explain(run, step=13)
     with pytest.raises(DataError, match=r"other.jsonl:1: is not a row of this run. Write FILE:LINE, such as rows"):

@@ -176,7 +176,7 @@ def test_a_run_that_died_is_reported_as_far_as_it_got(tmp_path: Path) -> None:
         write_run_report(tmp_path / "hosts")
 
 
-def test_a_report_of_online_training_has_rewards_and_answers(tmp_path: Path) -> None:
+def test_a_report_of_online_training_has_rewards_and_rollouts(tmp_path: Path) -> None:
     import pyarrow as pa
     from pyarrow import feather
 

@@ -32,16 +32,16 @@ def take_steps(run_dir: Path, start: int, end: int, *, evaluate_at: int = 0) -> 
     writer.close()
 
 
-def recorded(run_dir: Path, sink: str) -> dict[str, Any]:
-    return dict(json.loads((run_dir / "tracking" / f"{sink}.json").read_text()))
+def recorded(run_dir: Path, tracker: str) -> dict[str, Any]:
+    return dict(json.loads((run_dir / "tracking" / f"{tracker}.json").read_text()))
 
 
 def wait_for(condition: Callable[[], Any]) -> None:
     """Waits for a condition that raises an error as long as a file, a key or a server does not exist."""
 
-    def holds() -> bool:
+    def is_true() -> bool:
         with suppress(OSError, KeyError):
             return bool(condition())
         return False
 
-    wait_until(holds, "the tracker has the expected state", interval_s=0.02)
+    wait_until(is_true, "the tracker has the expected state", interval_s=0.02)
