@@ -312,7 +312,7 @@ def _estimate_buffers(
     if config.strategy == "fsdp":
         kept = 0 if config.fsdp_or_default.reshard_after_forward else sum(sizes)
         embedding, head = get_untied_embeddings(module.model)
-        if embedding:  # only the output layer stays gathered, in the data type of the blocks
+        if embedding and head:  # only the output layer stays gathered, in the data type of the blocks
             outside = [p for p in outside if p is not embedding.weight and p is not head.weight]
             in_use = _count_bytes(outside) + 2 * max(sizes) + _count_bytes([head.weight], gathered_bytes)
         reduced = [*outside, embedding.weight] if embedding else outside

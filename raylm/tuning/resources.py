@@ -60,9 +60,10 @@ def plan_resources(
     if max_trials < 1:
         raise ClusterError(
             "resources",
-            f"a trial needs {DATA_CPUS} CPU for its data and {format_count(workers, 'worker')} with {format_count(cpus, 'CPU')} "
-            f"and {format_count(gpus, 'GPU')} each. The cluster has {format_count(total_cpus, 'CPU')} and "
-            f"{format_count(total_gpus, 'GPU')}, and its nodes can run {format_count(slots, 'such worker')}.",
+            f"a trial needs {DATA_CPUS} CPU for its data and {format_count(workers, 'worker')} with "
+            f"{format_count(cpus, 'CPU')} and {format_count(gpus, 'GPU')} each. "
+            f"The cluster has {format_count(total_cpus, 'CPU')} and {format_count(total_gpus, 'GPU')}, "
+            f"and its nodes can run {format_count(slots, 'such worker')}.",
             "Use fewer workers, CPUs or GPUs, or another cluster: set cluster.address or RAY_ADDRESS.",
         )
     if concurrency != "auto" and concurrency > max_trials:
