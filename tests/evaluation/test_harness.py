@@ -139,7 +139,7 @@ def test_prompts_are_those_of_lm_eval(
 
     shared = {"question": "Who", "label": 1, "choices": {"text": [*"vwxyz"], "label": [*"ABCDE"]}}
     folder = Path(harness.__file__).parent / "tasks"
-    render = ChatTemplate(tokenizer, "tiny").prompt
+    render = ChatTemplate(tokenizer, "tiny").render_prompt
     names = [name for name in TASKS if name != "race" or not num_fewshot]  # lm-eval shows the question as an example
     for name in names:
         (tmp_path / name).mkdir()

@@ -234,7 +234,7 @@ def test_a_run_that_was_killed_after_it_wrote_its_output_is_complete(tmp_path: P
     with ResultLog(str(output), RUN) as result_log:
         for one in missing(result_log, [5, 3], 2):
             result_log.add(one)
-        write_output(output, result_log._rows())
+        write_output(output, result_log._iterate_rows())
     assert finish(output).totals.rows == 8
 
 

@@ -36,7 +36,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Runn
         lengths = np.full(9, 10)
         options = {"max_seq_len": 10, "packing": False, "shuffle": False, "seed": 0, "num_epochs": 1}
         order = plan_run(lengths, global_batch_size=1, **options)
-        data = SimpleNamespace(order=order, prepared=SimpleNamespace(store=SimpleNamespace(lengths=lengths)))
+        data = SimpleNamespace(order=order, prepared=SimpleNamespace(table=SimpleNamespace(lengths=lengths)))
         started = SimpleNamespace(job=SimpleNamespace(run=RunDir(tmp_path / "run"), num_steps=9), data=data)
         started.job.run.path.mkdir(exist_ok=True)
         monkeypatch.setattr("raylm.tuning.trainable.start_run", lambda *_, **__: nullcontext(started))
