@@ -126,7 +126,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The run is interrupted after the last answer, so that the next start needs no engine. Answers are assigned
+    """The run is interrupted after the last batch, so that the next attempt needs no engine. Completions are assigned
     by the number of the row."""
     prompts = ["hello", "who are you?", "yes"]
     total = len(prompts) + rows_of(tmp_path / "data")
@@ -139,7 +139,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
     assert not output.exists()
     with pytest.raises(RunDirError, match=r"temperature was 1.0 and is 0.5.*overwrite=true"):
         raylm.generate({**config, "temperature": 0.5})
-    assert main(words_of(config)) == 3  # some rows cannot be answered
+    assert main(words_of(config)) == 3  # some rows fail
     result = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert result["resumed"] == total
     assert (result["prompts"], result["failed"]) == (total, {"malformed": 2, "too_long": 1})
@@ -214,7 +214,9 @@ def test_a_killed_engine_is_replaced_and_no_row_is_lost(asked_model_dir: Path, t
     process = start(settings(asked_model_dir, tmp_path / "data", output))
     wait_for_rows(process, tmp_path / ".out.jsonl.raylm" / "batches.jsonl", 8)
     engines = [
-        child for child in psutil.Process(process.pid).children(recursive=True) if "AnswerStage" in command_line(child)
+        child
+        for child in psutil.Process(process.pid).children(recursive=True)
+        if "GenerateStage" in command_line(child)
     ]
     assert engines
     engines[0].send_signal(signal.SIGKILL)

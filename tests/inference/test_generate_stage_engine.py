@@ -34,9 +34,9 @@ class Holder:
         self._loop = EngineLoop(llm.llm_engine)
         self._tokenizer = load_tokenizer(folder)
 
-    def answered(self, config: GenerateConfig, batch_size: int, done: list[tuple[int, int]]) -> Any:
-        """Answers several batches at the same time. Returns them and the mean number of requests per engine step, or a
-        RaylmError."""
+    def generate_batches(self, config: GenerateConfig, batch_size: int, done: list[tuple[int, int]]) -> Any:
+        """Generates several batches at the same time. Returns them and the mean number of requests per engine step, or
+        a RaylmError."""
         from concurrent.futures import ThreadPoolExecutor
 
         from raylm.inference.generate_stage import PROMPTS, BatchGenerator
@@ -66,8 +66,8 @@ from tests.inference.test_generate_stage_engine import Holder
 
 holder = Holder(sys.argv[2])
 with Client(sys.argv[1]) as test:
-    while (question := test.recv()) is not None:
-        test.send(holder.answered(*question))
+    while (request := test.recv()) is not None:
+        test.send(holder.generate_batches(*request))
 """
 
 
@@ -86,8 +86,8 @@ def holder(vllm: VllmPrograms, asked_model_dir: Path, tmp_path_factory: pytest.T
 
 
 @pytest.fixture
-def answer(holder: Any, asked_model_dir: Path, tmp_path: Path) -> Any:
-    """Answers rows, given as JSON Lines. Returns the output lines. `answer.counts` has the counts."""
+def generate(holder: Any, asked_model_dir: Path, tmp_path: Path) -> Any:
+    """Generates completions for rows. Returns the output lines. `generate.batches` has the counts."""
 
     def run(rows: list[Any], *, batch_size: int = 4, done: Any = (), **settings: Any) -> list[dict[str, Any]]:
         path = tmp_path / "rows.jsonl"
@@ -111,7 +111,7 @@ def user(text: str) -> dict[str, Any]:
     return {"messages": [{"role": "user", "content": text}]}
 
 
-def test_every_row_gets_a_line_and_a_fault_its_reason(answer: Any, tokenizer: Any) -> None:
+def test_every_row_gets_a_line_and_a_fault_its_reason(generate: Any, tokenizer: Any) -> None:
     rows = [
         {"id": "own", **user("hello")},
         "{not json\n",
@@ -121,7 +121,7 @@ def test_every_row_gets_a_line_and_a_fault_its_reason(answer: Any, tokenizer: An
         '{"text": "\\ud800"}\n',
         {"question": "yes"},
     ]
-    lines = answer(rows)
+    lines = generate(rows)
     path = lines[1]["file"]
     assert [line["id"] for line in lines] == ["own", f"{path}:1", f"{path}:2", 3, f"{path}:4", f"{path}:5", f"{path}:6"]
     assert [line["row"] for line in lines] == list(range(7))
@@ -137,30 +137,32 @@ def test_every_row_gets_a_line_and_a_fault_its_reason(answer: Any, tokenizer: An
         assert line["prompt_tokens"] == len(prompt)
         assert 0 < line["completion_tokens"] <= 6
         assert line["finish_reason"] in ("stop", "length")
-    totals = {name: sum(batch[name] for batch in answer.batches) for name in ("completions", "tokens", "prompt_tokens")}
+    totals = {
+        name: sum(batch[name] for batch in generate.batches) for name in ("completions", "tokens", "prompt_tokens")
+    }
     assert totals == {
         "completions": 3,
         "tokens": sum(line.get("completion_tokens", 0) for line in lines),
         "prompt_tokens": sum(line.get("prompt_tokens", 0) for line in lines),
     }
-    assert [batch["num_rows"] for batch in answer.batches] == [-1, -1, 7]
-    place, problem = answer.batches[0]["fault"]
+    assert [batch["num_rows"] for batch in generate.batches] == [-1, -1, 7]
+    place, problem = generate.batches[0]["fault"]
     assert place.endswith("rows.jsonl: line 2")
     assert "not valid JSON" in problem
 
 
-def test_several_completions_are_drawn_from_the_rows_own_seed(answer: Any) -> None:
+def test_several_completions_are_drawn_from_the_rows_own_seed(generate: Any) -> None:
     rows = [{"id": f"r{number}", **user(f"question {number % 3}")} for number in range(8)]
     options = {"n": 2, "temperature": 1.0, "seed": 5, "stop": ["zz"], "top_k": 50, "min_p": 0.01, "logprobs": 2}
-    lines = answer(rows, **options)
+    lines = generate(rows, **options)
     assert all(len(line["completions"]) == 2 and "completion" not in line for line in lines)
     texts = [tuple(one["completion"] for one in line["completions"]) for line in lines]
     assert all(first != second for first, second in texts)
     assert len(set(texts)) == len(texts), "the same question draws anew in each row"
-    alone = answer(rows, batch_size=1, done=[(0, 5), (6, 8)], **options)
+    alone = generate(rows, batch_size=1, done=[(0, 5), (6, 8)], **options)
     assert [line["id"] for line in alone] == ["r5"]
     assert alone[0]["completions"] == lines[5]["completions"], "whatever runs beside it"
-    assert answer(rows, **{**options, "seed": 6})[0]["completions"] != lines[0]["completions"]
+    assert generate(rows, **{**options, "seed": 6})[0]["completions"] != lines[0]["completions"]
     one = lines[0]["completions"][0]
     assert len(one["logprobs"]) == one["completion_tokens"]
     for place in one["logprobs"]:
@@ -171,7 +173,7 @@ def test_several_completions_are_drawn_from_the_rows_own_seed(answer: Any) -> No
         assert len(place["top"]) == 2
 
 
-def test_each_turn_of_the_assistant_is_made_with_the_history_made_so_far(answer: Any) -> None:
+def test_each_turn_of_the_assistant_is_made_with_the_history_made_so_far(generate: Any) -> None:
     chat = [
         {"role": "user", "content": "hello"},
         {"role": "assistant", "content": "GOLD"},
@@ -179,7 +181,7 @@ def test_each_turn_of_the_assistant_is_made_with_the_history_made_so_far(answer:
         {"role": "assistant", "content": "GOLD"},
         {"role": "user", "content": "who are you?"},
     ]
-    (line,) = answer([{"messages": chat}], turns="all", system="be short")
+    (line,) = generate([{"messages": chat}], turns="all", system="be short")
     assert [message["role"] for message in line["messages"]] == [
         "system", "user", "assistant", "tool", "assistant", "user",
     ]  # fmt: skip
@@ -188,19 +190,19 @@ def test_each_turn_of_the_assistant_is_made_with_the_history_made_so_far(answer:
     assert line["completion"] == line["turns"][2]["completion"]
     made = [line["messages"][2]["content"], line["messages"][4]["content"], line["completion"]]
     for length, text in zip((2, 4, 6), made, strict=True):
-        (alone,) = answer([{"messages": line["messages"][:length]}])
+        (alone,) = generate([{"messages": line["messages"][:length]}])
         assert alone["completion"] == text, "each turn is what the same history gets by itself"
 
 
-def test_the_turns_of_mt_bench_are_generated_in_order(answer: Any) -> None:
-    (line,) = answer([{"question_id": 81, "turns": ["hello", "again"], "reference": ["a", "b"]}])
+def test_the_turns_of_mt_bench_are_generated_in_order(generate: Any) -> None:
+    (line,) = generate([{"question_id": 81, "turns": ["hello", "again"], "reference": ["a", "b"]}])
     assert [message["content"] for message in line["messages"][::2]] == ["hello", "again"]
-    (alone,) = answer([user("hello")])
+    (alone,) = generate([user("hello")])
     assert (line["messages"][1]["content"], line["reference"]) == (alone["completion"], ["a", "b"])
 
 
-def test_structured_outputs_apply_to_every_completion_and_faulty_ones_stop_at_once(answer: Any) -> None:
-    lines = answer([user("hello"), user("yes")], structured_outputs={"regex": "(yes|no){2}"}, temperature=1.0)
+def test_structured_outputs_apply_to_every_completion_and_faulty_ones_stop_at_once(generate: Any) -> None:
+    lines = generate([user("hello"), user("yes")], structured_outputs={"regex": "(yes|no){2}"}, temperature=1.0)
     assert all(line["completion"] in ("yesyes", "yesno", "noyes", "nono") for line in lines)
     schema = {
         "type": "object",
@@ -208,24 +210,24 @@ def test_structured_outputs_apply_to_every_completion_and_faulty_ones_stop_at_on
         "required": ["a"],
         "additionalProperties": False,
     }
-    (line,) = answer([user("hello")], structured_outputs={"json": schema}, max_tokens=60)
+    (line,) = generate([user("hello")], structured_outputs={"json": schema}, max_tokens=60)
     assert json.loads(line["completion"])["a"] in ("x", "y")
     with pytest.raises(ConfigError, match="structured_outputs: vLLM refuses it"):
-        answer([user("hello")], structured_outputs={"regex": "(unclosed"})
+        generate([user("hello")], structured_outputs={"regex": "(unclosed"})
 
 
-def test_plain_text_and_other_templates(answer: Any, tokenizer: Any) -> None:
-    (plain,) = answer([{"text": "hello world"}], template="none")
+def test_plain_text_and_other_templates(generate: Any, tokenizer: Any) -> None:
+    (plain,) = generate([{"text": "hello world"}], template="none")
     assert plain["prompt"] == "hello world"
     assert plain["prompt_tokens"] == len(tokenizer("hello world")["input_ids"])
-    (chat, refused) = answer(
+    (chat, refused) = generate(
         [{"q": "hello"}, {"q": "yes", "r": 1}], source={"columns": {"question": "q"}, "template": "### {input_text}:"}
     )
     assert chat["prompt_tokens"] == len(tokenizer("### hello:")["input_ids"])
     assert refused["messages"][0]["content"] == "yes"
 
 
-def test_batches_share_the_engines_steps(answer: Any) -> None:
+def test_batches_share_the_engines_steps(generate: Any) -> None:
     """With eight batches of two rows, a step of the engine has more rows than a batch."""
-    answer([user(f"question {number}") for number in range(64)], batch_size=2, max_tokens=24)
-    assert answer.mean_batch > 6
+    generate([user(f"question {number}") for number in range(64)], batch_size=2, max_tokens=24)
+    assert generate.mean_batch > 6

@@ -46,7 +46,7 @@ def tell(scheduler: Any, number: int, losses: list[float], *, num_steps: int = 1
     ]
 
 
-def test_asha_compares_with_trials_of_earlier_sessions() -> None:
+def test_asha_compares_with_trials_of_earlier_attempts() -> None:
     former = past(("finished", [0.1] * 9), ("stopped", [0.5]), ("finished", [0.2] * 9), ("failed", [0.0]))
     assert tell(made("asha", SweepState()), 4, [0.4]) == [CONTINUE]
     assert tell(made("asha", former), 4, [0.4]) == [STOP]
