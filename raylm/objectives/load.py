@@ -73,7 +73,7 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
     if use.max_seq_len:
         alternative = "extend the context with model.rope" if use.role is POLICY else "use another model"
         check_max_seq_len(config, model_config, use.max_seq_len, use.role.length_setting, alternative)
-    check_chunked_attention(model_config, use.row_tokens)
+    check_chunked_attention(model_config, use.forward_tokens)
     check_attention_support(config, model_config)
     if not use.scores:
         check_generation_config(resolve_model_folder(config.path, config.revision), config.revision, config.path)

@@ -41,7 +41,7 @@ class ModelUse:
     config: ModelConfig
     max_seq_len: int | None = None
     """Length of the longest sequence in tokens. None: the caller rejects sequences beyond the model's context."""
-    row_tokens: int = MAX_FORWARD_TOKENS
+    forward_tokens: int = MAX_FORWARD_TOKENS
     """Number of tokens in a forward pass."""
     scores: bool = False
     """Whether the model runs with a score head in place of the output layer."""
@@ -64,7 +64,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         POLICY,
         config.model,
         max_seq_len=config.data.max_seq_len,
-        row_tokens=config.packed_length * config.training.micro_batch_size,
+        forward_tokens=config.packed_length * config.training.micro_batch_size,
         scores=config.objective.spec.scores,
         packs_sequences=always_packs or config.data.packing or config.training.micro_batch_size > 1,
         shares_prompts=has_groups,
@@ -101,8 +101,8 @@ def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) 
 
 def make_command_model_use(model_config: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
     """Returns the use of the model of `raylm score` (scores=True) or `raylm evaluate`."""
-    row_tokens = max(MAX_FORWARD_TOKENS, max_seq_len or 0)
-    return ModelUse(COMMAND_MODEL, model_config, max_seq_len, row_tokens, scores=scores, shares_prompts=not scores)
+    forward_tokens = max(MAX_FORWARD_TOKENS, max_seq_len or 0)
+    return ModelUse(COMMAND_MODEL, model_config, max_seq_len, forward_tokens, scores=scores, shares_prompts=not scores)
 
 
 def _make_row_selector(config: TrainConfig) -> Callable[[torch.Size], slice]:

@@ -142,7 +142,7 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     assert 8 <= len(found) < 40
     assert {int(value) for value in found.values()} == {store.rows[place] for place in plan.find_used_sequences()}
     known = np.array(sorted(found)[:3], np.uint64)
-    batches = iter_missing_batches(store, plan, known, row_tokens=config.packed_length)
+    batches = iter_missing_batches(store, plan, known, packed_length=config.packed_length)
     assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]
 
     own, shared = make_reference_caches(config, RunDir(tmp_path))

@@ -38,11 +38,11 @@ def iter_planned_batches(
 
 
 def iter_missing_batches(
-    table: TokenTable, plan: BatchOrder, known_digests: np.ndarray, *, row_tokens: int
+    table: TokenTable, plan: BatchOrder, known_digests: np.ndarray, *, packed_length: int
 ) -> Iterator[BatchIndices]:
     """Yields the rows that a run uses, packed and without duplicates. Skips rows whose digest is in `known_digests`."""
     rows = plan.find_used_sequences()
     rows = rows[np.unique(table.digests[rows], return_index=True)[1]]
     rows = rows[~np.isin(table.digests[rows], known_digests)]
-    for members in pack_best_fit(table.lengths[rows], row_tokens):
+    for members in pack_best_fit(table.lengths[rows], packed_length):
         yield BatchIndices(table, rows[members])

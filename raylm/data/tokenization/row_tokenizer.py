@@ -173,9 +173,9 @@ class RowTokenizer:
         remaining = iter(encoded)
         sides: list[_TokenizedRow] = []
         for row, rendering in zip(rendered.conversations.rows, rendered.renderings, strict=True):
-            row_tokens = [next(remaining) for _ in rendering.sequences]
+            side_tokens = [next(remaining) for _ in rendering.sequences]
             try:
-                sides.append(self._truncate_conversation(row, rendering, row_tokens, file))
+                sides.append(self._truncate_conversation(row, rendering, side_tokens, file))
             except RowProblem:
                 if not sides or rendered.conversations.kind != LABELED:
                     raise

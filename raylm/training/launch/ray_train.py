@@ -358,7 +358,7 @@ def _build_worker_data(
 
     def reference(known_digests: "np.ndarray") -> "Iterator[PackedBatch]":
         table, order = ray.get(data.rows)
-        yield from read(iter_missing_batches(table, order, known_digests, row_tokens=config.packed_length))
+        yield from read(iter_missing_batches(table, order, known_digests, packed_length=config.packed_length))
         if evaluation:
             yield from (batch for batch in evaluate() if not set(batch.digests.tolist()) <= set(known_digests.tolist()))
 
