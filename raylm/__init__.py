@@ -121,10 +121,11 @@ def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | N
     replaces `export.dtype` of the run. The run may still be training. Raises RaylmError.
     """
     from raylm.runs.checkpoints.layout import find_checkpoint
-    from raylm.runs.run_dir import RunDir
+    from raylm.runs.run_dir import RunDir, check_run_format
 
     run = RunDir(Path(run_dir).expanduser().resolve())
     # export_run checks this again, but importing it takes seconds, because it imports torch.
+    check_run_format(run.path)
     find_checkpoint(run.checkpoints, "last" if step is None else step)
     from raylm.training.export import export_run
 

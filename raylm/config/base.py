@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Annotated, Any, TypeVar, get_args, get_origin
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo, field_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, JsonValue, ValidationInfo, field_validator
 
 from raylm.utils.urls import hide_secrets
 
@@ -77,7 +77,7 @@ _ACCEPTING: dict[type, set[type]] = {
 """Type of a YAML value -> the types of fields that accept it."""
 
 
-def accepts(types: set[type], value: object) -> bool:
+def accepts(types: set[type], value: JsonValue) -> bool:
     """Returns whether a field with these types can have this number, boolean, list or mapping. Booleans are not
     numbers."""
     return Any in types or not types.isdisjoint(_ACCEPTING.get(type(value), types))

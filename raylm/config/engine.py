@@ -5,6 +5,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.errors import ConfigError
 
 _SECRET = re.compile(r"(?!max_|min_|num_).*(token(?!s|_id|iz)|secret|password|api.?key|authorization)", re.I)
@@ -20,10 +22,10 @@ def check_no_secrets(arguments: Mapping[str, Any], where: str) -> None:
             raise ConfigError(path, "looks like a secret, which raylm would write to files.", remedy)
 
 
-def _iter_key_paths(value: object, where: str) -> Iterator[str]:
+def _iter_key_paths(value: JsonValue | Mapping[str, Any] | tuple[JsonValue, ...], where: str) -> Iterator[str]:
     """Yields the dotted path of every key in nested mappings and lists."""
     if isinstance(value, list | tuple):
-        value = dict(enumerate(value))
+        value = {str(index): item for index, item in enumerate(value)}
     if not isinstance(value, Mapping):
         return
     for key, inner in value.items():

@@ -16,6 +16,7 @@ from raylm.config.migration import (
     FORMER_NAMES,
     OTHER_FORMAT_PROBLEM,
     OTHER_FORMAT_REMEDY,
+    SERVER_ONLY,
     describe_renaming,
     find_counterpart,
     find_renamed_key,
@@ -243,6 +244,8 @@ def _suggest_key(
     known = list(section_class.model_fields) if section_class else []
     if new_name := find_renamed_key(str(path[-1]), known):
         return describe_renaming(".".join(map(str, [*path[:-1], new_name])))
+    if path[-1] in SERVER_ONLY and "engine" in known:
+        return SERVER_ONLY[str(path[-1])]
     if nearest := find_nearest_key([part for part in path if isinstance(part, str)], config_class, known):
         return f"Did you mean {nearest}?"
     return f"Known keys: {', '.join(known)}."

@@ -65,6 +65,8 @@ FORMER_NAMES = {
     "raylm.push": "raylm.push_to_hub",
 }
 """Former name -> current name, as users write them."""
+SERVER_ONLY = {"speculation": "Set engine.speculative_config."}
+"""Setting of `raylm serve` -> what to set instead in other commands that have an `engine`."""
 OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."
 OTHER_FORMAT_REMEDY = "Use that version, or start again in a new folder. Exported models can still be used."
 """The error for runs, checkpoints and sweeps of another format. They store the names of settings and metrics."""

@@ -30,7 +30,7 @@ VALUES = [name for name in FORMER_NAMES if "=" in name]
 FUNCTIONS = [name for name in FORMER_NAMES if name.startswith("raylm.")]
 TASK_KEYS = [name for name in FORMER_NAMES if name.startswith("tasks.NAME.")]
 SETTINGS = [name for name in FORMER_NAMES if name not in (*METRICS, *VALUES, *FUNCTIONS, *TASK_KEYS)]
-PLAIN_WORDS = {"samples", "ratio", "structured", "program", "concurrency"}
+PLAIN_WORDS = {"samples", "sinks", "ratio", "structured", "program", "concurrency"}
 """Last parts of former settings that texts also use in their usual sense."""
 
 
