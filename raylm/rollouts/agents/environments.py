@@ -143,9 +143,8 @@ def _converse(
     for _ in range(config.max_turns):
         create_completion = partial(client.chat.completions.create, model="policy", messages=messages, **options)
         try:
-            response: ChatCompletion = context.wait(
-                asyncio.to_thread(create_completion)
-            )  # background tasks of the environment keep running
+            # In a thread, so that background tasks of the environment keep running.
+            response: ChatCompletion = context.wait(asyncio.to_thread(create_completion))
         except BadRequestError as error:
             if CONTEXT_IS_FULL.search(str(error)):
                 context.report(f"{LIMIT_REACHED} data.max_seq_len")
