@@ -12,7 +12,7 @@ from raylm.config.train import TrainConfig
 from raylm.models.load import _JoinedExperts, load_model
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
-from raylm.objectives.roles import _kept_rows
+from raylm.objectives.roles import _make_row_selector
 from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_meta
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
@@ -74,7 +74,7 @@ def test_ranks_of_zero_read_the_experts_of_their_elements(pool: Ranks, tiny_mode
 
 
 def _rows_of_rank(rank: int, world_size: int, config: TrainConfig) -> tuple[int, int]:
-    rows = _kept_rows(config)(torch.Size([5, 4, 4]))
+    rows = _make_row_selector(config)(torch.Size([5, 4, 4]))
     return rows.start, rows.stop
 
 
