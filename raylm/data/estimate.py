@@ -108,8 +108,12 @@ def estimate_dataset(
     is_exact = origin in ("cache", "tokenized")
     table, report = make_table(heads, files, sources)
     # The fraction of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
-    on_bad_row = config.on_bad_row if is_exact or config.sample == 1 else "quarantine"
-    report.check(where, on_bad_row=on_bad_row, max_bad_ratio=config.max_bad_ratio if is_exact else 1)
+    if is_exact:
+        report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio)
+    elif config.sample == 1:
+        report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=1)
+    else:  # the run may not select the malformed row
+        report.check(where, on_bad_row="quarantine", max_bad_ratio=1)
     selected = np.arange(len(table.lengths))
     scale = 1.0
     if not is_exact:
@@ -134,7 +138,9 @@ def _read_cached_heads(cache: Cache) -> list[pa.Table] | None:
     """Returns the blocks of a cache entry without their tokens; None if it is absent or damaged."""
     try:
         shards = cache.list_shards()
-        return None if shards is None else [cache.read(shard, HEAD_SCHEMA.names) for shard in shards]
+        if shards is None:
+            return None
+        return [cache.read(shard, HEAD_SCHEMA.names) for shard in shards]
     except (OSError, ValueError, KeyError):
         return None  # a run would tokenize again
 
@@ -151,7 +157,9 @@ def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer
         remaining_rows = (config.max_rows or inf) - (num_rows * size_factors)[source_of_file == file.source].sum()
         if remaining_rows <= 0:
             continue  # the run does not read this file
-        max_rows = ceil(min(sample_rows, remaining_rows)) if config.sample == 1 else sample_rows
+        max_rows = sample_rows
+        if config.sample == 1:
+            max_rows = ceil(min(sample_rows, remaining_rows))
         sample_config = config.model_copy(update={"sample": 1.0, "max_rows": max_rows})
         raw_tables = list(read_files([number], files, sample_config, 0))
         heads += [_tokenize_head(row_tokenizer, raw) for raw in raw_tables]

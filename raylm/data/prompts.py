@@ -102,7 +102,9 @@ class PromptParser:
         expected = ""
         if last_position < len(messages):
             expected = messages[last_position]["content"]
-        template_variables = parsed.value.get("chat_template_kwargs", {}) if isinstance(parsed.value, dict) else {}
+        template_variables = {}
+        if isinstance(parsed.value, dict):
+            template_variables = parsed.value.get("chat_template_kwargs", {})
         return DatasetPrompt(
             get_row_id(row),
             messages=tuple(messages[:last_position]),
@@ -137,7 +139,9 @@ def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str
 def get_row_id(row: Mapping[str, Any]) -> str | int | None:
     """Returns the row's own id if it is text or a number, else None."""
     value = row.get("id")
-    return value if isinstance(value, str | int) and not isinstance(value, bool) and value != "" else None
+    if isinstance(value, str | int) and not isinstance(value, bool) and value != "":
+        return value
+    return None
 
 
 def _get_conversation(row: ParsedRow) -> tuple[list[Message], list[Tool]]:

@@ -272,10 +272,12 @@ def _check_texts(value: JsonValue, where: str) -> None:
     check_text(json.dumps(value, ensure_ascii=False), where)
 
 
-def describe_type(value: JsonValue) -> str:
+def describe_type(value: object) -> str:
     """Returns the name of a JSON type, for messages."""
     names = {dict: "an object", list: "a list", str: "text", bool: "a boolean", int: "a number", float: "a number"}
-    return "null" if value is None else names.get(type(value), type(value).__name__)
+    if value is None:
+        return "null"
+    return names.get(type(value), type(value).__name__)
 
 
 def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) -> Message:
@@ -348,7 +350,7 @@ def parse_if_json(value: JsonValue) -> JsonValue:
 def _parse_calls_in_content(content: JsonValue) -> list[JsonValue] | None:
     """Returns the calls in the content of a `tool_call` turn, or None if the content is other text."""
     value = parse_if_json(content)
-    calls = value if isinstance(value, list) else [value]
+    calls: list[JsonValue] = value if isinstance(value, list) else [value]
     are_calls = all(isinstance(call, dict) and set(call) == {"name", "arguments"} for call in calls)
     return calls if calls and are_calls else None
 
@@ -421,8 +423,10 @@ def _parse_tool_calls(raw: JsonValue, where: str) -> list[dict[str, Any]]:
         raise RowProblem(f"{where}: tool_calls is {describe_type(raw)}, not a list.")
     calls: list[dict[str, Any]] = []
     for call in map(parse_if_json, raw):
-        function = parse_if_json(call.get("function", call)) if isinstance(call, dict) else None
-        if not isinstance(call, dict) or not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        if not isinstance(call, dict):
+            raise RowProblem(f"{where}: a tool call has no function name.")
+        function = parse_if_json(call.get("function", call))
+        if not isinstance(function, dict) or not isinstance(function.get("name"), str):
             raise RowProblem(f"{where}: a tool call has no function name.")
         arguments = function.get("arguments")
         if isinstance(arguments, str):

@@ -118,8 +118,10 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
     }
     for key, title in titles.items():
         if rows := stats.get(key):
-            cells = [list(row.values() if isinstance(row, dict) else row) for row in rows]
-            lines += ["", title, *("  " + "  ".join(map(str, row)) for row in cells)]
+            lines += ["", title]
+            for row in rows:
+                cells = row.values() if isinstance(row, dict) else row
+                lines.append("  " + "  ".join(map(str, cells)))
     if problems := stats["rejected_examples"]:
         lines += ["", "unused rows (and the first with each problem)"]
         lines += [f"  {count:,} x  {where}: {problem}" for count, where, problem in problems[:_NUM_PROBLEMS]]

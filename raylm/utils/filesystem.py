@@ -8,6 +8,7 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from io import RawIOBase
 from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import parse_qsl, urlsplit
 
@@ -121,7 +122,7 @@ def _open_s3(bucket: str, options: str) -> "FileSystem":
     )
 
 
-def open_object(path: str) -> "BinaryIO | NativeFile":
+def open_object(path: str) -> "RawIOBase | NativeFile":
     """Opens a local file, an object or a web file for reading, unbuffered. Raises OSError and DataError."""
     if not get_scheme(path):
         return open(path, "rb", buffering=0)

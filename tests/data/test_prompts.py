@@ -72,14 +72,16 @@ CHAT = [turn("user", "a"), turn("assistant", "b", train=False), turn("user", "c"
         ({"input": "c", "output": ["d", "e"]}, {"format": "text_to_textlist"}),
     ],
 )
-def test_each_format_asks_the_same_with_and_without_an_answer(row: dict[str, Any], options: dict[str, Any]) -> None:
+def test_each_format_gives_the_same_prompt_with_and_without_a_completion(
+    row: dict[str, Any], options: dict[str, Any]
+) -> None:
     question = asked(row, **options)
     assert says(question) == [("user", "c")]
     assert question.completion_positions == (1,)
 
 
 @pytest.mark.parametrize("key", ["tools", "functions"])
-def test_questions_keep_the_tools_and_template_variables_of_preferences_and_prompts(key: str) -> None:
+def test_prompts_keep_the_tools_and_template_variables_of_their_rows(key: str) -> None:
     more = {key: [{"name": "f"}], "chat_template_kwargs": {"enable_thinking": False}}
     tool = {"type": "function", "function": {"name": "f"}}
     for row in ({"prompt": "c", "chosen": "d", "rejected": "e"}, {"prompt": [turn("user", "c")]}):
@@ -87,7 +89,7 @@ def test_questions_keep_the_tools_and_template_variables_of_preferences_and_prom
         assert (question.tools, question.chat_template_kwargs) == ((tool,), {"enable_thinking": False})
 
 
-def test_the_last_turn_or_each_turn_is_answered() -> None:
+def test_the_last_turn_or_each_turn_is_generated() -> None:
     last = asked({"messages": CHAT})
     assert (says(last), last.completion_positions) == ([("user", "a"), ("assistant", "b"), ("user", "c")], (3,))
     assert "train" not in last.messages[1]
@@ -99,7 +101,7 @@ def test_the_last_turn_or_each_turn_is_answered() -> None:
     assert own.messages[0]["content"] == "own"
 
 
-def test_each_question_of_mt_bench_is_answered() -> None:
+def test_each_user_turn_of_mt_bench_gets_a_completion() -> None:
     question = asked({"question_id": 81, "category": "math", "turns": ["a", "c"], "reference": ["b", "d"]})
     assert (says(question), question.completion_positions) == (
         [("user", "a"), ("assistant", ""), ("user", "c")],
@@ -130,7 +132,7 @@ def test_tools_and_ids_travel() -> None:
         ({"images": ["a.png"], "messages": [turn("user", "c"), turn("assistant", "d")]}, "c"),
     ],
 )
-def test_questions_about_images(row: dict[str, Any], text: str) -> None:
+def test_prompts_with_images(row: dict[str, Any], text: str) -> None:
     (message,) = asked(row, accepts_images=True).messages
     assert message == {"role": "user", "content": IMAGE_MARK + text, "images": ["a.png"]}
 
@@ -153,8 +155,8 @@ def test_what_asks_nothing_has_a_reason(row: dict[str, Any], options: dict[str, 
 
 
 @pytest.mark.parametrize("prompt", ["hello ", "hello  ", "hello\n", "hello"])
-def test_a_text_to_continue_has_the_tokens_before_the_trained_answer(tokenizer: Any, prompt: str) -> None:
-    """The space before an answer is a part of its first token."""
+def test_a_text_to_continue_has_the_tokens_before_the_trained_completion(tokenizer: Any, prompt: str) -> None:
+    """The space before a completion is a part of its first token."""
     (row,) = rows_of(tokenizer).tokenize(table_of([json.dumps({"prompt": prompt, "completion": "yes"})])).to_pylist()
     answer = row["loss_mask"].index(True)
     assert PromptEncoder(tokenizer, "tiny", "none").encode_text(prompt) == row["input_ids"][:answer]

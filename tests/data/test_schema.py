@@ -8,7 +8,7 @@ USER = {"role": "user", "content": "hi"}
 BOT = {"role": "assistant", "content": "hello"}
 
 
-def test_the_system_text_becomes_the_first_message() -> None:
+def test_the_system_prompt_becomes_the_first_message() -> None:
     instance = {"conversation_id": 7, "system": "Be brief.", "messages": [{"role": "user", "content": "ä\u2028ü"}, BOT]}
     conversation = parse_conversation(instance, {})
     assert [m["role"] for m in conversation["messages"]] == ["system", "user", "assistant"]
@@ -147,8 +147,8 @@ def test_calls_in_a_turn_of_their_own_are_calls() -> None:
     assert {message["role"] for message in messages} == {"assistant"}
 
 
-def test_parallel_calls_in_turns_of_their_own_are_one_answer() -> None:
-    """ms-swift writes each call as a separate turn. If they were separate answers, the model would learn to stop after
+def test_parallel_calls_in_turns_of_their_own_are_one_assistant_turn() -> None:
+    """ms-swift writes each call as a separate turn. If they stayed separate turns, the model would learn to stop after
     the first call."""
     raw = [
         USER,

@@ -118,7 +118,7 @@ def test_data_commands_accept_what_data_train_accepts(
 def test_stats_of_pairs(
     tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], objective: tuple[str, ...]
 ) -> None:
-    """A packed row has space for both answers, also if only a data file is given."""
+    """A packed sequence has space for both completions, also if only a data file is given."""
     row = {"prompt": "hello", "chosen": "yes " * 12, "rejected": "no " * 12}
     options = (f"model.path={tiny_model_dir}", *objective, "data.max_seq_len=64", "--json")
     assert main(["data", "stats", str(_written(tmp_path / "a.jsonl", row)), *options]) == 0

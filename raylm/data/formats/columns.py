@@ -58,13 +58,13 @@ def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str
     values = {name: value for name, value in values.items() if name not in media}
     parts = _group_columns(rows, values, prompt_use)
     if not parts[_CHAT] and not any(is_messages(values[name]) for name in parts[CHOSEN]):
-        _complete_turn(parts, values, needs_answer=prompt_use is None)
+        _complete_turn(parts, values, needs_completion=prompt_use is None)
     elif not parts[PROMPT] and not parts[_CHAT]:
         parts[PROMPT] = parts.pop(CONTEXT, [])
     if _has_alternatives(parts, values):
         return {}
     columns: dict[str, str | tuple[str, ...]] = {}
-    keys = _choose_keys(parts, values, needs_answer=prompt_use is None)
+    keys = _choose_keys(parts, values, needs_completion=prompt_use is None)
     images = [name for name in media if read_name(name).names_images]
     has_images = any(_collect_values(key, rows) for key in IMAGE_KEYS)
     if len(images) == 1 and keys and "text" not in keys and not has_images:
@@ -289,7 +289,9 @@ def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_completion: 
         texts = _sort_like_row([*parts[SYSTEM], *parts[PROMPT], *context, *completion], values)
         is_plain = all(isinstance(values[name], str) and not _is_prompt_name(name) for name in texts)
         return {"text": texts} if is_plain else {}
-    return {**keys, completion_key: completion if parts[COMPLETION] else []}
+    if not parts[COMPLETION]:
+        completion = []
+    return {**keys, completion_key: completion}
 
 
 def _is_prompt_name(name: str) -> bool:

@@ -262,7 +262,7 @@ def is_boolean(value: JsonValue) -> bool:
     return isinstance(value, bool) or (isinstance(value, str) and value.lower() in ("true", "false"))
 
 
-def has_value(value: JsonValue) -> bool:
+def has_value(value: object) -> bool:
     """Returns False for null, blank text, and empty lists and objects, also as JSON text."""
     if isinstance(value, str):
         return value.strip() not in ("", "[]", "{}")

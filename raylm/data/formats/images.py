@@ -1,10 +1,9 @@
 """Images of dataset rows.
 
-An image is text until its training step. A tokenized row has the paths or URLs of its images, and its length follows
-from
-their sizes: the tokens that a processor writes for an image depend only on the size, so `ImageTokenExpander` gets them
-with a blank image. So packing, shuffling and resuming need no special case. The worker decodes the pixels in parallel
-with the training (data/batching/prefetch.py).
+An image becomes a tensor only in its training step. A tokenized row has the paths or URLs of its images, and its
+length follows from their sizes: the tokens that a processor writes for an image depend only on the size, so
+`ImageTokenExpander` gets them with a blank image. So packing, shuffling and resuming need no special case. The worker
+decodes the pixels in parallel with the training (data/batching/prefetch.py).
 
 Each image is already read once when the data are prepared, to find missing and damaged files before the run starts.
 """
@@ -68,9 +67,8 @@ def place_images(messages: Sequence[Message], images: Sequence[JsonValue]) -> li
             num_open_positions += references.count(None)
             message["images"] = [image or next(remaining, None) for image in references]
     if num_open_positions != len(images):
-        problem = (
-            f"has {format_count(num_open_positions, 'position')} for images, but {format_count(len(images), 'image')}."
-        )
+        positions = format_count(num_open_positions, "position")
+        problem = f"has {positions} for images, but {format_count(len(images), 'image')}."
         raise RowProblem(problem, "Write <image> once for each image.")
     return placed
 
@@ -145,7 +143,10 @@ class ImageTokenExpander:
             remaining = iter(expected)
             parts: list[Segment] = []
             for segment in sequence:
-                first, *others = [segment.text] if segment.literal else segment.text.split(token)
+                if segment.literal:
+                    parts.append(segment)
+                    continue
+                first, *others = segment.text.split(token)
                 parts.append(replace(segment, text=first))
                 for text in others:
                     size, image = self._cached_inspect(next(remaining))

@@ -268,7 +268,9 @@ def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> Parsed
         problem = "has images, which are supported only in conversations and in the prompts of preferences."
         raise RowProblem(problem, "Convert the row to one of these (objective.name=sft or dpo), or remove the images.")
     value = {**row.fields, key: place_images(row.fields[key], images or [])}
-    return ParsedRow("image_text" if row.kind == "conversation" else row.kind, value)
+    if row.kind == "conversation":
+        return ParsedRow("image_text", value)
+    return ParsedRow(row.kind, value)
 
 
 def detect_format(instance: Mapping[str, Any]) -> str:

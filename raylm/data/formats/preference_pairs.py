@@ -51,7 +51,9 @@ def split_completions(row: ParsedRow) -> list[ParsedRow]:
     if row.kind == "kto":
         return [_join_conversation(row, value["completion"])]
     if row.kind in _PAIR_KINDS:
-        texts = value["outputs"] if row.kind == "ranked" else [text for _, text in value["outputs"]]
+        texts = value["outputs"]
+        if row.kind == "scored":
+            texts = [text for _, text in texts]
         return [_join_conversation(row, [{"role": "assistant", "content": text}]) for text in texts]
     if value["messages"][-1]["role"] != "assistant":
         raise RowProblem("does not end with an assistant turn.")
@@ -86,7 +88,8 @@ def build_row_conversations(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[
                     _join_conversation(row, row.fields["completion"]),
                     _join_conversation(row, mismatched_completion),
                 )
-                yield RowConversations(conversations, LABELED, 1.0 if row.fields["label"] else -1.0)
+                sign = 1.0 if row.fields["label"] else -1.0
+                yield RowConversations(conversations, LABELED, sign)
             elif row.kind in _PAIR_KINDS:
                 yield _build_pair_conversations(row)
             elif row.kind == "text" and row.empty and not row.content_columns:

@@ -29,8 +29,12 @@ RoleMap = Mapping[str, str]
 def parse_preference(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
     """Parses chosen and rejected completions: texts, messages, or complete conversations. The prompt is separate, or
     the messages with which both begin. Raises RowProblem."""
-    chosen = instance["chosen"] if "chosen" in instance else get_messages("messages", instance)[-1:]
-    rejected = instance["rejected"] if "rejected" in instance else instance["rejected_response"]
+    if "chosen" in instance:
+        chosen = instance["chosen"]
+    else:  # ms-swift
+        chosen = get_messages("messages", instance)[-1:]
+    rejected_key = "rejected" if "rejected" in instance else "rejected_response"
+    rejected = instance[rejected_key]
     return _build_pair(instance, parse_prompt(instance, role_map), chosen, rejected, role_map)
 
 
@@ -97,8 +101,10 @@ def parse_scored(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, An
         raise RowProblem(f"output is {describe_type(outputs)}, not a list of scored texts.")
     scored = []
     for position, item in enumerate(outputs):
-        score = item.get("score") if isinstance(item, dict) else None
-        if not isinstance(item, dict) or isinstance(score, bool) or not isinstance(score, int | float):
+        if not isinstance(item, dict):
+            raise RowProblem(f"output {position} has no score.")
+        score = item.get("score")
+        if isinstance(score, bool) or not isinstance(score, int | float):
             raise RowProblem(f"output {position} has no score.")
         scored.append((float(score), check_text(item.get("text"), f"output {position}: text")))
     return {"input": get_required_text(instance, "input"), "outputs": scored}

@@ -70,12 +70,18 @@ class UnusedContent:
         detect = detect_prompt_format if self.prompt_use else detect_format
         format_name = next((detect(rename_columns(row, self.file.columns)) for row in first_rows), "NAME")
         names = join_names(self.columns)
-        subject = f"the column {names}, which has" if len(self.columns) == 1 else f"the columns {names}, which have"
+        if len(self.columns) == 1:
+            subject = f"the column {names}, which has"
+        else:
+            subject = f"the columns {names}, which have"
         num_rows = format_count(self.num_rows, "row")
         problem = f"the detected format {format_name} does not use {subject} content ({num_rows})."
         setting = _suggest_setting(examples, self.file.dataset, self.prompt_use)
         purpose = "the prompt" if self.prompt_use else "training"
-        action = f"set `format: {format_name}` for this dataset" if self.file.dataset else "remove it from the rows"
+        if self.file.dataset:
+            action = f"set `format: {format_name}` for this dataset"
+        else:
+            action = "remove it from the rows"
         ignore = f"If this content is not meant for {purpose}, {action}."
         if self.prompt_use and self.prompt_use.has_kwargs:
             ignore += " If only a reward function needs a column, name it as an argument."
@@ -187,7 +193,7 @@ def _collect_role_names(row: Mapping[str, Any]) -> set[str]:
     names: set[str] = set()
     for value in map(parse_container, row.values()):
         if isinstance(value, list) and is_messages(value):
-            names |= {str(message.get("role", message.get("from"))) for message in value}
+            names |= {str(turn.get("role", turn.get("from"))) for turn in value if isinstance(turn, dict)}
         elif isinstance(value, dict):
             names |= _collect_role_names({"messages": value.get("messages", [value])})
     return names

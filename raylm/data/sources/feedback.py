@@ -393,7 +393,9 @@ def _build_finished_turn(record: ChatRecord, completion: RecordedCompletion, pro
 
 def _simplify_turn(message: Message) -> str | list[Message]:
     """Returns an assistant turn for a preference pair or a KTO row: only its text if it has nothing else."""
-    return message["content"] if message.keys() == {"role", "content"} else [message]
+    if message.keys() == {"role", "content"}:
+        return message["content"]
+    return [message]
 
 
 def _is_unchanged(record: ChatRecord, completion: RecordedCompletion, correction: str) -> bool:
@@ -411,7 +413,9 @@ def _strip_echo(request: Mapping[str, Any], text: str) -> str:
     if not read_flag(request, "echo", default=False):
         return text
     [last] = parse_messages(request["messages"][-1:], {})
-    return text.removeprefix(last["content"]) if last["role"] == "assistant" else text
+    if last["role"] != "assistant":
+        return text
+    return text.removeprefix(last["content"])
 
 
 def _has_media(messages: list[JsonValue]) -> bool:

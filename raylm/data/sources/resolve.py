@@ -89,7 +89,8 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
             files.append(file)
     seen: set[tuple[str, ReadOptions | None]] = set()
     for file in files:
-        key = (file.path, file.options if get_scheme(file.path) == HUB_SCHEME else None)
+        hub_options = file.options if get_scheme(file.path) == HUB_SCHEME else None  # two splits are different files
+        key = (file.path, hub_options)
         if key in seen:
             raise DataError(
                 format_path(file.path),

@@ -159,8 +159,8 @@ class AssistantTurnRenderer:
             tokens = list(self._control.finditer(text))
             if tokens:
                 return TurnEnding(tokens[-1][0], at_end[tokens[-1].end() :], "")
-        following = self._control.match(in_middle, len(at_end)) if in_middle.startswith(at_end) else None
-        if following:
+        following = self._control.match(in_middle, len(at_end))
+        if following and in_middle.startswith(at_end):
             return TurnEnding(following[0], "", following[0])
         return TurnEnding(self._eos, at_end[len(at_end.rstrip()) :], self._eos)
 
@@ -240,14 +240,14 @@ class AssistantTurnRenderer:
             return limit, 0
         first = self._control.search(header) or _TAG.search(header)
         anchor = header[: first.end()] if first else header
-        earliest = max(
-            0, measure_common_prefix(rendered, history) - len(anchor)
-        )  # both texts may continue with a control token
+        # Both texts may continue with the same control token, so the common prefix can reach into the header.
+        earliest = max(0, measure_common_prefix(rendered, history) - len(anchor))
         header_start = rendered.rfind(anchor, earliest, limit + len(anchor))
         if header_start < 0:  # DeepSeek V3.2, RWKV
             if not rendered.startswith(history):
                 raise RowProblem("the chat template renders the assistant turn without its generation prompt.")
             header_start = len(history)
+        # Only up to the limit, because the turn's own text may begin as the header continues.
         matched = measure_common_prefix(header, rendered[header_start : max(header_start, limit)])
         matched = self._find_token_start(header, matched)
         return header_start + matched, matched

@@ -111,7 +111,9 @@ class ChatTemplate:
             if spans and match.start() < spans[-1][1]:  # the same turn continues after its thinking
                 start = spans.pop()[0]
             spans.append((start, match.end(2), len(spans)))
-        return _split_into_segments(AssistantSpans(text, spans)) if spans else []
+        if not spans:
+            return []
+        return _split_into_segments(AssistantSpans(text, spans))
 
     def is_rendered_prompt(self, text: str) -> bool:
         """Returns whether a text has the markup of this template before a user turn, and ends with its generation

@@ -182,7 +182,9 @@ class CompletionReader:
         """
         prompt_end = self._decode(prompt_ids[-_PROMPT_END_TOKENS:])
         opened = _find_opened_markers(prompt_end, self._markers)
-        opening = prompt_end[prompt_end.rindex(opened.opening) :] if opened else ""
+        opening = ""
+        if opened:
+            opening = prompt_end[prompt_end.rindex(opened.opening) :]
         ids = list(token_ids)
         if ids and ids[-1] in self._control:  # the end of the turn
             ids.pop()

@@ -86,12 +86,13 @@ class _Probe:
         if closing in opening:  # the same tag ends all parts: Kimi K3
             closing = between.strip()
         answer_start = before_plain[header_end:].strip()
+        if closing in answer_start:
+            answer_start = ""
+        answer_end = ""
+        if self.end_token:
+            answer_end = after.partition(self.end_token)[0].strip()
         return ReasoningMarkers(
-            opening,
-            closing,
-            separator=between.strip(),
-            answer_start="" if closing in answer_start else answer_start,
-            answer_end=after.partition(self.end_token)[0].strip() if self.end_token else "",
+            opening, closing, separator=between.strip(), answer_start=answer_start, answer_end=answer_end
         )
 
     def read_prompt(self) -> ReasoningMarkers | None:

@@ -17,6 +17,8 @@ _Value = TypeVar("_Value")
 
 _PLACEHOLDER = "Qz{}zQ"
 _MARK = re.compile(r"Qz(\d+)zQ")
+_UNESCAPED_KEYS = ("role", "type", "train", "images")
+"""Keys of messages whose values are not text for the model."""
 
 
 def list_control_tokens(tokenizer: "PreTrainedTokenizerBase") -> tuple[str, ...]:
@@ -30,9 +32,12 @@ class ControlTokenEscaper:
     """Replaces the names of control tokens in conversations."""
 
     def __init__(self, tokens: Sequence[str]) -> None:
-        # Text that looks like a placeholder is replaced as well, so that it is restored unchanged.
-        self._pattern = re.compile("|".join([*map(re.escape, tokens), _MARK.pattern])) if tokens else None
-        self._starts = tuple({token[0] for token in tokens} | {_PLACEHOLDER[0]}) if tokens else ()
+        self._pattern: re.Pattern[str] | None = None
+        self._starts: tuple[str, ...] = ()
+        if tokens:
+            # Text that looks like a placeholder is replaced as well, so that it is restored unchanged.
+            self._pattern = re.compile("|".join([*map(re.escape, tokens), _MARK.pattern]))
+            self._starts = tuple({token[0] for token in tokens} | {_PLACEHOLDER[0]})
 
     def replace_tokens(self, value: _Value) -> tuple[_Value, list[str]]:
         """Returns the value (text, or lists and objects of text) with placeholders, and the control tokens that were
@@ -52,8 +57,7 @@ class ControlTokenEscaper:
             return self._pattern.sub(substitute, value)
         if isinstance(value, dict):
             return {
-                key: inner if key in ("role", "type", "train", "images") else self._replace(inner, replaced)
-                for key, inner in value.items()
+                key: inner if key in _UNESCAPED_KEYS else self._replace(inner, replaced) for key, inner in value.items()
             }
         if isinstance(value, list | tuple):
             return [self._replace(inner, replaced) for inner in value]

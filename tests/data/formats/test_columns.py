@@ -52,5 +52,5 @@ def test_a_column_that_some_rows_lack_is_in_a_list() -> None:
         {"query": "Why?", "responses": ["So.", "No idea."]},
     ],
 )
-def test_several_answers_are_not_joined(row: dict[str, Any]) -> None:
+def test_several_completions_are_not_joined(row: dict[str, Any]) -> None:
     assert suggest_columns([row]) == {}

@@ -116,7 +116,7 @@ def test_content_can_have_the_name_of_metadata(row: Row, tokenizer: Any, tmp_pat
     assert [text for text in row.values() if text not in prompt] == [ANSWER]
 
 
-def test_questions_alone_are_not_suggested_as_plain_text(tokenizer: Any, tmp_path: Path) -> None:
+def test_prompts_alone_are_not_suggested_as_plain_text(tokenizer: Any, tmp_path: Path) -> None:
     with pytest.raises(DataError, match="or convert the rows"):
         train_on(write(tmp_path / "a.jsonl", [{"user": QUESTION, "model": "noon"}]), tokenizer)
 
@@ -172,13 +172,13 @@ def test_notes_about_a_complete_conversation_stay_out_of_its_prompt(tokenizer: A
     [{"prompt": QUESTION, "response": BAD, "label": 0}, {"instruction": QUESTION, "output": "no", "kto_tag": 0}],
     ids=name_of,
 )
-def test_answers_with_the_label_0_are_not_trained_as_good(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+def test_completions_with_the_label_0_are_not_trained_as_good(row: Row, tokenizer: Any, tmp_path: Path) -> None:
     for name in ("a.jsonl", "a.csv"):
         assert "completion: " in advice_for(write(tmp_path / name, [row]), tokenizer)
 
 
 @pytest.mark.parametrize("has_system", ["", "prompt", "answers"])
-def test_the_prompt_of_a_pair_can_be_its_first_question(has_system: str) -> None:
+def test_the_prompt_of_a_pair_can_be_its_first_user_turn(has_system: str) -> None:
     system = [{"role": "system", "content": SYSTEM}] if has_system else []
     turns = [*HISTORY, user(QUESTION)]
     shared = [*system, *turns] if has_system == "answers" else turns
@@ -189,7 +189,7 @@ def test_the_prompt_of_a_pair_can_be_its_first_question(has_system: str) -> None
 
 
 @pytest.mark.parametrize("command", ["generate", "evaluate"])
-def test_commands_that_answer_warn_about_unused_content(
+def test_commands_that_generate_warn_about_unused_content(
     command: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The warning precedes the search for the model."""

@@ -180,7 +180,7 @@ def test_images_in_a_column(vision_model_dir: Path, tmp_path: Path) -> None:
 
 
 def test_preferences_have_the_images_of_their_prompt(vision_model_dir: Path, tmp_path: Path) -> None:
-    """Once for each answer."""
+    """Once for each completion."""
     Image.new("RGB", (50, 50)).save(tmp_path / "a.png")
     data = tmp_path / "rows.jsonl"
     data.write_text(json.dumps({"prompt": "<image>what?", "chosen": "red", "rejected": "blue", "images": ["a.png"]}))

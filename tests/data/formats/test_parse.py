@@ -209,7 +209,7 @@ CALLS = {"messages": [user("q"), bot("", tool_calls=[call("f", a=1)]), {"role": 
     ],
 )
 def test_lists_may_be_json_text(row: dict[str, Any]) -> None:
-    """CSV files and many Parquet files store lists as JSON text. Answers that are JSON stay text."""
+    """CSV files and many Parquet files store lists as JSON text. Completions that are JSON stay text."""
     written = {key: value if isinstance(value, str) else json.dumps(value) for key, value in row.items()}
     assert parse_row(written, "auto", {}, {}) == parse_row(row, "auto", {}, {})
 

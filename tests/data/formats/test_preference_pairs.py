@@ -29,7 +29,7 @@ def _sides(tokenizer: Any, row: dict[str, Any]) -> list[tuple[str, str]]:
     return [(tokenizer.decode(ids), tokenizer.decode(ids[mask])) for ids, mask in parts]
 
 
-def test_both_sides_are_rendered_whole_and_only_the_answers_carry_loss(tokenizer: Any) -> None:
+def test_both_sides_are_rendered_whole_and_only_the_completions_carry_loss(tokenizer: Any) -> None:
     (row,) = _rows(tokenizer, {**PAIR, "margin": 1.5})
     start = "<|im_start|>user\nwho?<|im_end|>\n<|im_start|>assistant\n"
     assert _sides(tokenizer, row) == [
@@ -83,7 +83,7 @@ def test_the_context_of_a_prompt_is_part_of_it(tokenizer: Any) -> None:
 
 
 @pytest.mark.parametrize("system", [{}, {"system": "s"}], ids=["", "system message"])
-def test_the_system_text_of_a_row_belongs_to_the_prompt_of_whole_conversations(
+def test_the_system_prompt_of_a_row_belongs_to_the_prompt_of_whole_conversations(
     tokenizer: Any, system: dict[str, str]
 ) -> None:
     """Also if the conversations repeat it."""
@@ -99,13 +99,13 @@ def test_the_system_text_of_a_row_belongs_to_the_prompt_of_whole_conversations(
     assert _sides(tokenizer, labeled)[0] == _sides(tokenizer, expected)[0]
 
 
-def test_the_messages_of_a_row_are_the_prompt_of_its_labeled_answer(tokenizer: Any) -> None:
+def test_the_messages_of_a_row_are_the_prompt_of_its_labeled_completion(tokenizer: Any) -> None:
     (expected,) = _rows(tokenizer, {**chat("who?", "yes"), "label": True})
     (found,) = _rows(tokenizer, {**chat("who?"), "completion": "yes", "label": True})
     assert found["input_ids"] == expected["input_ids"]
 
 
-def test_of_several_answers_the_best_and_the_worst_are_compared(tokenizer: Any) -> None:
+def test_of_several_completions_the_best_and_the_worst_are_compared(tokenizer: Any) -> None:
     texts = [{"score": 2, "text": "no"}, {"score": 5, "text": "yes, me"}, {"score": 3, "text": "so"}]
     (expected,) = _rows(tokenizer, PAIR)
     (scored,) = _rows(tokenizer, {"input": "who?", "output": texts}, form="text_to_scored_textlist")
@@ -113,7 +113,7 @@ def test_of_several_answers_the_best_and_the_worst_are_compared(tokenizer: Any) 
     assert scored["input_ids"] == ranked["input_ids"] == expected["input_ids"]
 
 
-def test_earlier_answers_of_the_prompt_carry_no_loss(tokenizer: Any) -> None:
+def test_earlier_assistant_turns_of_the_prompt_carry_no_loss(tokenizer: Any) -> None:
     prompt = [user("a"), bot("b"), user("who?")]
     (row,) = _rows(tokenizer, {"prompt": prompt, "chosen": [bot("yes")], "rejected": [bot("no")]})
     assert [loss for _, loss in _sides(tokenizer, row)] == ["yes<|im_end|>", "no<|im_end|>"]
@@ -152,7 +152,7 @@ def test_pairs_that_teach_nothing_are_counted_with_their_reason(
     assert found["input_ids"] == []
 
 
-def test_a_labeled_answer_comes_with_the_answer_of_the_next_row(tokenizer: Any) -> None:
+def test_a_labeled_completion_comes_with_the_completion_of_the_next_row(tokenizer: Any) -> None:
     rows = [{"prompt": f"q{n}", "completion": f"a{n}", "label": n % 2 == 0} for n in range(3)]
     found = _rows(tokenizer, *rows)
     assert [row["value"] for row in found] == [1, -1, 1]
@@ -164,8 +164,8 @@ def test_a_labeled_answer_comes_with_the_answer_of_the_next_row(tokenizer: Any) 
     assert all("q1" in text for text, _ in _sides(tokenizer, found[1]))
 
 
-def test_the_second_answer_of_kto_belongs_to_another_prompt(tokenizer: Any) -> None:
-    """Files often have a good and a bad answer to each question, one after the other."""
+def test_the_second_completion_of_kto_belongs_to_another_prompt(tokenizer: Any) -> None:
+    """Files often have a good and a bad completion for each prompt, one after the other."""
     answers = [(question, f"{label}{question}") for question in "abc" for label in ("good ", "bad ")]
     rows = [{"prompt": q, "completion": text, "label": text.startswith("good")} for q, text in answers]
     others = [_sides(tokenizer, row)[1] for row in _rows(tokenizer, *rows)]
@@ -175,8 +175,8 @@ def test_the_second_answer_of_kto_belongs_to_another_prompt(tokenizer: Any) -> N
     assert len({loss for _, loss in others}) == 6, "each answer is used once"
 
 
-def test_an_unusable_answer_costs_no_other_row(tokenizer: Any) -> None:
-    """KTO uses the answer of the next usable row, or the row's own answer if that one is too long."""
+def test_an_unusable_completion_costs_no_other_row(tokenizer: Any) -> None:
+    """KTO uses the completion of the next usable row, or the row's own if that one is too long."""
     answers = ("a0", " ", "yes " * 90, "a3")
     rows = [{"prompt": "q", "completion": answer, "label": True} for answer in answers]
     found = _rows(tokenizer, *rows, max_seq_len=64)

@@ -1,4 +1,4 @@
-"""Finding and deleting lines in the files of recorded answers."""
+"""Finding and deleting lines in the files of recorded chats."""
 
 import json
 import os

@@ -67,7 +67,7 @@ def test_keys_are_taken_as_they_are(bucket: Any) -> None:
     assert len(values_of(read("s3://data/odd"))) == 40
 
 
-def test_an_endpoint_in_the_address(bucket: Any, s3_server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_endpoint_in_the_url(bucket: Any, s3_server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AWS_ENDPOINT_URL")
     put(bucket, "in/a.jsonl")
     options = f"?endpoint_override={s3_server.removeprefix('http://')}&scheme=http"
@@ -80,7 +80,7 @@ def test_an_endpoint_in_the_address(bucket: Any, s3_server: str, monkeypatch: py
     assert paths("s3://data/in") == ["s3://data/in/a.jsonl"]
 
 
-def test_faults_name_the_address_and_the_line(bucket: Any) -> None:
+def test_errors_name_the_url_and_the_line(bucket: Any) -> None:
     put(bucket, "in/a.jsonl.gz", gzip.compress(LINES + b'\n{"a": "\xff"}\n'))
     bad = next(row for row in read("s3://data/in") if row.text is None)
     assert format_position("s3://data/in/a.jsonl.gz", bad.index, bad.line) == "s3://data/in/a.jsonl.gz: line 22"
@@ -120,13 +120,13 @@ def test_an_endpoint_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_an_endpoint_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_endpoint_that_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
         assert "Timeout was reached" in stopped_by("s3://data/a.jsonl")
 
 
-def test_passwords_stay_out_of_addresses_and_messages() -> None:
+def test_passwords_stay_out_of_urls_and_messages() -> None:
     for path in ("s3://key:pass@data/a.jsonl", "https://user:pass@127.0.0.1/a.jsonl", "abfs://box:pass@host/a.jsonl"):
         with pytest.raises(DataError, match="contains a password") as fault:
             paths(path)
@@ -136,7 +136,7 @@ def test_passwords_stay_out_of_addresses_and_messages() -> None:
     assert format_path("data/what?.jsonl") == "data/what?.jsonl"
 
 
-def test_google_and_azure_addresses_have_their_file_systems() -> None:
+def test_google_and_azure_urls_have_their_file_systems() -> None:
     """There is no server, so only the type of the file system is checked."""
     assert resolve_filesystem("gs://box/a/b.jsonl")[0].type_name == "gcs"
     assert resolve_filesystem("abfs://box@account.dfs.core.windows.net/a.jsonl")[0].type_name == "abfs"

@@ -1,4 +1,4 @@
-"""Answers are trained in the form in which a server asks for them, with any chat template."""
+"""Assistant turns are trained in the form in which they are generated, with any chat template."""
 
 import copy
 from typing import Any
@@ -43,7 +43,7 @@ def _trained(template: ChatTemplate, messages: list[Any], **more: Any) -> list[l
     return [[segment.text for segment in sequence if segment.loss] for sequence in sequences]
 
 
-def test_loss_is_on_answers_and_their_end_token(tokenizer: Any) -> None:
+def test_loss_is_on_assistant_turns_and_their_end_token(tokenizer: Any) -> None:
     template = _template(tokenizer)
     (segments,) = template.render({"messages": CHAT}).sequences
     text = "".join(segment.text for segment in segments)
@@ -87,17 +87,17 @@ TURNS = (
             "<|im_end|>\n{{ '<|endoftext|>' if loop.last and not add_generation_prompt }}",
             [["a<|im_end|>", "b<|im_end|>"]],
         ),
-        # The last answer ends with another token than the earlier ones, and only this one stops a server (gpt-oss).
+        # The last turn ends with another token than the earlier ones, and only this one stops a server (gpt-oss).
         ("{{ '<|endoftext|>' if loop.last else '<|im_end|>' }}", [["a<|endoftext|>"], ["b<|endoftext|>"]]),
     ],
 )
-def test_an_answer_ends_with_the_token_that_stops_a_server(tokenizer: Any, end: str, trained: Any) -> None:
+def test_an_assistant_turn_ends_with_the_token_that_stops_a_server(tokenizer: Any, end: str, trained: Any) -> None:
     template = _template(tokenizer, TURNS.replace("END", end))
     assert _trained(template, [user("q"), bot("a"), user("r"), bot("b")]) == trained
 
 
-def test_an_answer_is_whole_if_its_prompt_is_rendered_differently(tokenizer: Any) -> None:
-    """Mistral Nemo shows the system text in the last message, if this is a question."""
+def test_an_assistant_turn_is_whole_if_its_prompt_is_rendered_differently(tokenizer: Any) -> None:
+    """Mistral Nemo shows the system prompt in the last message, if this is a user turn."""
     jinja = (
         "{% for m in messages[1:] %}{{ '[INST]' + (messages[0].content if loop.last else '') + m.content + '[/INST]' "
         "if m.role == 'user' else m.content + '<|im_end|>' }}{% endfor %}"
@@ -120,14 +120,16 @@ def test_an_answer_is_whole_if_its_prompt_is_rendered_differently(tokenizer: Any
             TURNS.replace("END", "<|im_end|>\n") + "{{ '<|endoftext|>' if not add_generation_prompt }}",
             ["a<|im_end|>", "b<|im_end|>"],
         ),
-        # Earlier answers end with another token than the last one (gpt-oss).
+        # Earlier turns end with another token than the last one (gpt-oss).
         (
             TURNS.replace("END", "{{ '<|endoftext|>' if loop.last and m.role == 'assistant' else '<|im_end|>' }}"),
             ["a<|im_end|>", "b<|endoftext|>"],
         ),
     ],
 )
-def test_the_answers_of_a_rendered_conversation_are_found(tokenizer: Any, jinja: str, trained: list[str]) -> None:
+def test_the_assistant_turns_of_a_rendered_conversation_are_found(
+    tokenizer: Any, jinja: str, trained: list[str]
+) -> None:
     other = _with(tokenizer, jinja)
     text = other.apply_chat_template([user("q"), bot("a"), user("r"), bot("b")], tokenize=False)
     segments = _template(other).split_rendered(text)
@@ -136,7 +138,7 @@ def test_the_answers_of_a_rendered_conversation_are_found(tokenizer: Any, jinja:
     assert not _template(other).split_rendered("Just a text.")
 
 
-def test_an_answer_without_an_end_token_gets_one(tokenizer: Any) -> None:
+def test_an_assistant_turn_without_an_end_token_gets_one(tokenizer: Any) -> None:
     """Otherwise the model would never learn to stop."""
     jinja = (
         "{% for m in messages %}{{ 'Q: ' if m.role == 'user' else 'A: ' }}{{ m.content }}\n{% endfor %}"
@@ -187,15 +189,15 @@ def test_thinking_that_later_prompts_drop_is_trained_in_its_own_sequence(
             bot("no"),
             "\n</think>\n\nno",
         ),
-        # The template has no place for thinking: what the answer says between the tags is trained after the prompt.
+        # The template does not support thinking: the turn's text between the tags is trained after the prompt.
         ("", bot("<think>\nhm\n</think>\n\nno"), "hm\n</think>\n\nno"),
         ("", bot("no"), "\n</think>\n\nno"),
     ],
 )
-def test_an_answer_continues_a_prompt_that_opens_thinking(
+def test_an_assistant_turn_continues_a_prompt_that_opens_thinking(
     tokenizer: Any, shows: str, answer: Any, trained: str
 ) -> None:
-    """Each of these templates renders the answer without the <think> at the end of its prompt."""
+    """Each of these templates renders the turn without the <think> at the end of its prompt."""
     content = "{{ m.content.split('</think>')[-1].lstrip('\\n') }}"
     jinja = TURNS.replace("{{ m.content }}END", f"{shows}{content}<|im_end|>\n")
     jinja = jinja.replace("assistant\n{% endif", "assistant\n<think>\n{% endif")
@@ -209,26 +211,26 @@ THINKS = "{% if m.reasoning %}<think>\n{{ m.reasoning }}\n</think>\n\n{% endif %
 @pytest.mark.parametrize(
     ("asks", "shows", "answer", "trained"),
     [
-        # The answer begins like the header, or with the last character of the header (Apriel, Gemma 4).
+        # The turn begins like the header, or with the last character of the header (Apriel, Gemma 4).
         ("Here are my steps:\n", "", bot("Here it is"), "Here it is"),
         ("<think>", "", bot("> quote"), "\n</think>\n\n> quote"),
-        # The prompt has an empty thinking block, the answer one with thinking (Qwen3.5 in its small sizes).
+        # The prompt has an empty thinking block, the turn has one with thinking (Qwen3.5 in its small sizes).
         (CLOSES, THINKS, bot("yes", reasoning="hm"), "<think>\nhm\n</think>\n\nyes"),
-        # The template closes the block of the prompt, and the text of the answer opens it again.
+        # The template closes the block of the prompt, and the text of the turn opens it again.
         ("<think>", "{{ m.reasoning }}</think>", bot("<think>hm</think>yes"), "hm</think>yes"),
     ],
 )
-def test_an_answer_is_complete_after_a_prompt_that_its_rendering_lacks(
+def test_an_assistant_turn_is_complete_after_a_prompt_that_its_rendering_lacks(
     tokenizer: Any, asks: str, shows: str, answer: Any, trained: str
 ) -> None:
     shown = f"{{% if m.role == 'assistant' %}}{shows}{{% endif %}}{{{{ m.content }}}}<|im_end|>"
     jinja = TURNS.replace("{{ m.content }}END", shown).replace("assistant\n{% endif", f"assistant\n{asks}{{% endif")
     exact = _template(tokenizer, jinja)._turn_renderer.render_sequences([user("a"), answer], None, {})
-    assert [one.text[start:end] for one in exact for start, end, _ in one.answers] == [trained + "<|im_end|>"]
+    assert [one.text[start:end] for one in exact for start, end, _ in one.spans] == [trained + "<|im_end|>"]
 
 
-def test_an_answer_that_closes_thinking_follows_an_empty_block(tokenizer: Any) -> None:
-    """DeepSeek V3.2 after tool results: the prompt and the answer have only white space in common."""
+def test_an_assistant_turn_that_closes_thinking_follows_an_empty_block(tokenizer: Any) -> None:
+    """DeepSeek V3.2 after tool results: the prompt and the turn have only white space in common."""
     jinja = (
         "{% for m in messages %}{{ '\n\n</think>' if m.role == 'assistant' }}{{ m.content }}<|im_end|>{% endfor %}"
         "{{ '\n\n<think></think>' if add_generation_prompt }}"
@@ -307,7 +309,7 @@ def test_a_row_that_the_template_would_shorten_is_refused(
 
 
 def test_what_a_server_would_not_show_either_is_counted(tokenizer: Any) -> None:
-    """The tools, and thinking that is part of the answer's text."""
+    """The tools, and thinking that is part of the turn's text."""
     assert _template(tokenizer).render({"messages": CHAT, "tools": TOOLS}).dropped.startswith("the list of tools")
     cuts = TURNS.replace("{{ m.content }}END", "{{ m.content.split('</think>')[-1] }}<|im_end|>")
     thinks = [user("a"), bot("<think>hm</think>yes")]
@@ -317,8 +319,8 @@ def test_what_a_server_would_not_show_either_is_counted(tokenizer: Any) -> None:
     assert not _template(tokenizer).render({"messages": thinks}).dropped
 
 
-def test_tool_results_in_user_messages_are_no_questions(tokenizer: Any) -> None:
-    """After tool results, Qwen3.5 keeps earlier thinking, so both answers are in one sequence."""
+def test_tool_results_in_user_messages_are_no_user_turns(tokenizer: Any) -> None:
+    """After tool results, Qwen3.5 keeps earlier thinking, so both assistant turns are in one sequence."""
     jinja = THINKING.replace("m.role == 'user'", "m.role == 'user' and not m.content.startswith('<tool_response>')")
     messages = [user("a"), bot("b"), user("<tool_response>3</tool_response>"), bot("c"), user("d"), bot("e")]
     block = "<think>\n\n</think>\n\n"

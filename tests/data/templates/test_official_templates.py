@@ -31,7 +31,9 @@ TOOL = {
     "function": {"name": "read_thermometer", "description": "Temperature of a town.", "parameters": PARAMETERS},
 }
 CHATS: dict[str, dict[str, Any]] = {
-    "system text": {"messages": [{"role": "system", "content": "Be brief."}, user("Which river?"), bot("The Danube.")]},
+    "system prompt": {
+        "messages": [{"role": "system", "content": "Be brief."}, user("Which river?"), bot("The Danube.")]
+    },
     "turns": {"messages": [user("Name a fruit."), bot("Apple."), user("Another one?"), bot("Pear.")]},
     "tool calls": {
         "messages": [user("How warm is it?"), bot("", tool_calls=[CALL]), RESULT, bot("Seven degrees.")],
@@ -75,7 +77,7 @@ def _sequences(file: Path, chat: dict[str, Any]) -> list[list[Segment]] | None:
 
 
 def _can_express(file: Path, chat: dict[str, Any]) -> bool:
-    """Returns whether the template supports all parts of the conversation, including a prompt for each answer."""
+    """Returns whether the template supports all parts of the conversation, including a prompt for each turn."""
     messages = chat["messages"]
     for place, message in enumerate(messages):
         if message["role"] != "assistant":
@@ -96,7 +98,7 @@ def _can_express(file: Path, chat: dict[str, Any]) -> bool:
 
 
 def _prompt(file: Path, chat: dict[str, Any], place: int) -> str:
-    """Returns the prompt that vLLM renders for an answer."""
+    """Returns the prompt that vLLM renders for an assistant turn."""
     shown = [
         {**message, "reasoning_content": message["reasoning"]} if "reasoning" in message else message
         for message in chat["messages"][:place]
@@ -109,7 +111,7 @@ def _prompt(file: Path, chat: dict[str, Any], place: int) -> str:
 
 @pytest.mark.parametrize("kind", list(CHATS))
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_an_answer_is_trained_after_the_prompt_of_a_server(file: Path, kind: str) -> None:
+def test_an_assistant_turn_is_trained_after_the_prompt_of_a_server(file: Path, kind: str) -> None:
     chat = CHATS[kind]
     sequences = _sequences(file, chat)
     assert (sequences is not None) == _can_express(file, chat)
@@ -144,7 +146,7 @@ WRITTEN_BY_HAND = {
     "mistralai-Ministral-3-14B-Reasoning-2512": "[THINK]Two pairs.[/THINK]Four",
     "unsloth-Apriel-1.5": "Here are my reasoning steps:\nTwo pairs.\n[BEGIN FINAL RESPONSE]Four[END FINAL RESPONSE]",
 }
-"""Completions of models that think, but whose templates do not render the key `reasoning` of an answer."""
+"""Completions of models that think, but whose templates do not render the key `reasoning` of a message."""
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)

@@ -168,12 +168,12 @@ def _shown(tokenizer: Any, name: str, conversation: Any) -> str:
 
 
 @pytest.mark.parametrize("name", list(GOLDEN))
-def test_text_and_loss_with_a_system_text(complete: Any, name: str) -> None:
+def test_text_and_loss_with_a_system_prompt(complete: Any, name: str) -> None:
     assert _shown(complete, name, TWO) == GOLDEN[name]
 
 
 @pytest.mark.parametrize("name", list(NO_SYSTEM))
-def test_text_and_loss_without_a_system_text(complete: Any, name: str) -> None:
+def test_text_and_loss_without_a_system_prompt(complete: Any, name: str) -> None:
     assert _shown(complete, name, chat("q1", "a1", "q2", "a2")) == NO_SYSTEM[name]
 
 
