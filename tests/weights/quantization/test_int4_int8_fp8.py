@@ -1,4 +1,4 @@
-"""Weights of 8 and 4 bits: the format of compressed-tensors, and GPTQ."""
+"""INT4, INT8 and FP8 weights: the format of compressed-tensors, and GPTQ."""
 
 import json
 import os
@@ -45,7 +45,7 @@ def test_a_rounded_weight_is_near(kind: str) -> None:
     rounded = round_to_nearest(weight, kind, 32, torch.bfloat16)
     step = rounded.scales.float().repeat_interleave(64 // rounded.scales.shape[1], dim=1)
     largest = {"fp8": weight.abs() / 16 + step / 512, "int8": step / 2, "int4": step / 2}[kind]
-    assert ((rounded.values() - weight).abs() <= largest * 1.01 + step * 0.02).all()
+    assert ((rounded.dequantize() - weight).abs() <= largest * 1.01 + step * 0.02).all()
 
 
 @pytest.mark.parametrize("kind", ["fp8", "int8", "int4"])
@@ -55,7 +55,7 @@ def test_rows_of_zeros_and_of_tiny_numbers_stay_finite_in_fp16(kind: str) -> Non
     if kind == "int4":
         rounded = quantize_gptq(weight, torch.eye(32), 32, torch.float16)
     assert (rounded.scales > 0).all()
-    torch.testing.assert_close(rounded.values(), weight, atol=1e-7, rtol=0.1)
+    torch.testing.assert_close(rounded.dequantize(), weight, atol=1e-7, rtol=0.1)
 
 
 def test_gptq_has_less_than_half_of_the_error_of_rounding() -> None:
@@ -64,7 +64,7 @@ def test_gptq_has_less_than_half_of_the_error_of_rounding() -> None:
     weight = torch.randn(32, 128, generator=random)
 
     def error(rounded: Any) -> float:
-        return float(((rounded.values() - weight) @ inputs.T).square().sum())
+        return float(((rounded.dequantize() - weight) @ inputs.T).square().sum())
 
     corrected = quantize_gptq(weight, inputs.T @ inputs, 32, torch.float32)
     assert error(corrected) < 0.5 * error(round_to_nearest(weight, "int4", 32, torch.float32))
