@@ -2,7 +2,7 @@
 
 import ast
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -105,6 +105,18 @@ def test_subpackages_do_not_import_each_other_in_a_cycle() -> None:
             if len(path.parts) > 3 and len(imported.parts) > 3 and imported.parent != path.parent:
                 imports[path.parent].add(imported.parent)
     TopologicalSorter(imports).prepare()
+
+
+def test_the_files_that_the_architecture_names_exist() -> None:
+    page = (ROOT / "docs/architecture.md").read_text()
+    files = [path.as_posix() for folder in ("raylm", "tests", "cluster") for path in (ROOT / folder).rglob("*.py")]
+    names = set(re.findall(r"[\w/]+\.py\b", page))
+    assert [name for name in names if not any(file.endswith(f"/{name}") for file in files)] == []
+
+
+def test_no_class_name_is_in_two_files() -> None:
+    names = [name for path in FILES for name in re.findall(r"^class (\w+)", (ROOT / path).read_text(), re.MULTILINE)]
+    assert [name for name, count in Counter(names).items() if count > 1] == []
 
 
 def test_no_folder_has_too_many_files() -> None:

@@ -65,18 +65,17 @@ def losses(
 
 def strategy_of(config: TrainConfig, world_size: int) -> Any:
     """Returns the strategy of a configuration, with its model."""
-    from raylm.models.load import load_model
+    from raylm.models.load import get_head_dim, load_model
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
     from raylm.training.strategies.registry import build_strategy
-    from raylm.training.worker.main import head_dim
 
     device = torch.device("cpu")
     module = LossModule(load_model(config.model, device))
     return build_strategy(
         config,
         module,
-        lambda named: build_optimizer(named, config.optimizer, head_dim=head_dim(module.model.config)),
+        lambda named: build_optimizer(named, config.optimizer, head_dim=get_head_dim(module.model.config)),
         device,
         precision="fp32",
         world_size=world_size,
