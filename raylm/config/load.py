@@ -25,7 +25,7 @@ from raylm.config.migration import (
 from raylm.errors import ConfigError
 from raylm.utils.urls import hide_secrets
 
-ConfigT = TypeVar("SectionT", bound=BaseConfig)
+ConfigT = TypeVar("ConfigT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]
 RUN_MARKER = ".raylm-run"
 """File that marks a folder as a run directory (runs/run_dir.py)."""
