@@ -60,7 +60,7 @@ def _step(optimizer: Any, named: Any, step: int) -> None:
     for name, parameter in named:
         parameter.grad = torch.tensor(GRADIENTS[name][step], dtype=parameter.dtype) if parameter.requires_grad else None
     every = optimizer.defaults.get("hessian_interval_steps")
-    for labels in (50, 0) if every and step % every == 0 else (0,):  # as the callback Curvature does
+    for labels in (50, 0) if every and step % every == 0 else (0,):  # as the callback HessianEstimate does
         for group in optimizer.param_groups if every else ():
             group["num_sampled_labels"] = labels
         optimizer.step()
