@@ -14,7 +14,7 @@ from raylm.data.templates.special_tokens import list_control_tokens
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-    from vllm.outputs import CompletionOutput
+    from vllm import CompletionOutput
 
 
 @dataclass(frozen=True, slots=True)
