@@ -92,7 +92,7 @@ def test_a_pair_has_two_completions(session: Session) -> None:
 def test_a_row_with_several_sequences_is_one_row(session: Session) -> None:
     turns = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "<think>\nwhy\n</think>\n\nyes"}]
     rows = [{"messages": turns * 2, "value": 1.0}, {"messages": turns, "value": 0.0}]
-    assert len(session._tokenize(rows, trains=False, has_own_loss=True).lengths) == 3
+    assert len(session._tokenize(rows, trains=False, has_custom_loss=True).lengths) == 3
 
     def counted(log_probs: list[Tensor], row: Mapping[str, Any]) -> Tensor:
         (answer,) = log_probs
