@@ -95,7 +95,7 @@ def test_modules_in_strings_exist() -> None:
                 file = find_file(name)
                 attribute = name.rpartition(".")[2]
                 defines = re.search(rf"^(class|def) {attribute}\b", (ROOT / file).read_text(), re.MULTILINE)
-                assert file.stem == attribute or defines, f"{path} names {node.value}"
+                assert file.stem == attribute or defines, f"{path} names {name}"
 
 
 def test_subpackages_do_not_import_each_other_in_a_cycle() -> None:

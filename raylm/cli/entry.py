@@ -120,7 +120,9 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _build_parser() -> argparse.ArgumentParser:
-    parser = _Parser(prog="raylm", description="Fine-tune, evaluate and serve large language models on Ray.")
+    parser: argparse.ArgumentParser = _Parser(
+        prog="raylm", description="Fine-tune, evaluate and serve large language models on Ray."
+    )
     parser.add_argument("--version", action="version", version=f"raylm {raylm.__version__}")
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
     for add in _COMMANDS:

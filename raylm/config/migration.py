@@ -98,7 +98,7 @@ def find_renamed_key(name: str, known: Collection[str]) -> str | None:
 
 def refuse_former_metric(metric: MetricT) -> MetricT:
     """Validates a setting that names a metric. Raises ValueError for a former name."""
-    if metric and "/" in metric and metric in FORMER_NAMES:
+    if isinstance(metric, str) and "/" in metric and metric in FORMER_NAMES:
         raise ValueError(f"{metric} has been renamed to {FORMER_NAMES[metric]}")
     return metric
 

@@ -61,7 +61,7 @@ def test_global_batches_do_not_depend_on_the_number_of_workers(
         ]
         for number, (step, epoch, sequences) in enumerate(expected):
             batch = shares[number % world_size][number // world_size]
-            assert (batch.step, batch.epoch) == (step, epoch)
+            assert (batch.step, batch.eval_set) == (step, epoch)
             assert batch.input_ids[0].tolist() == [token for sequence in sequences for token in sequence] or [0]
         assert sum(map(len, shares)) == len(expected)
     actors = [actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)]
