@@ -265,14 +265,14 @@ def check_record(cell: Cell) -> None:
     completions = {row["completion"][0]["content"] for row in rows}
     assert completions == {COMPLETIONS[cell.model.run]["hello"], "hello [mail]"}
     config = {
-        "model.path": str(cell.runs / cell.model.run),
-        "data.train": str(traffic),
+        "model.path": str(cell.runs / cell.model.run / "export"),
+        "data": {"train": str(traffic), "max_seq_len": 128},
         "run.dir": str(cell.output / "run"),
         "training": {"max_steps": 1, "global_batch_size": 1, "precision": "fp32"},
         "export.enabled": False,
         "metrics.sinks": [],
     }
-    assert in_driver.train(config).data.used == 2
+    assert in_driver.train(config).data["used"] == 2
 
 
 def check_evaluate(cell: Cell) -> None:
