@@ -188,11 +188,11 @@ class ReplicaProcess:
 
 def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None = None) -> Namespace:
     """Returns the arguments of vLLM's server for this machine. Raises ServingError if vLLM's parser refuses one."""
+    on_cpu = is_cpu_platform()  # first, because vLLM's import sets the paths of GPU libraries before torch loads them
     import torch
 
     from raylm.utils.dtypes import has_native_bf16
 
-    on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
     argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)
