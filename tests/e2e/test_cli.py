@@ -91,7 +91,7 @@ def test_a_users_fault_is_one_line_and_exit_code_2(config: Path) -> None:
     )
     assert raylm("train").returncode == 2
     assert "unknown value 'trian'. Did you mean train?" in raylm("trian", str(config)).stderr
-    assert "Use `raylm report RUN`" in raylm("checkpoints", "runs/a").stderr
+    assert "unknown value 'checkpoints'" in raylm("checkpoints", "runs/a").stderr
     assert "unrecognized arguments: --bogus" in raylm("config", "show", str(config), "--bogus").stderr
     nested = raylm("config", "show", str(config), "--json", "data.train=[{path: a.json, wieght: 2}]")
     assert nested.stderr == f"error: {config}: unknown key data.train.0.wieght. Did you mean data.train.weight?\n"
