@@ -97,6 +97,11 @@ def check_vllm(model: str) -> None:
         )
 
 
+def import_vllm() -> None:
+    """Imports vLLM, which sets the paths of GPU libraries. Call it before anything imports torch, which loads them."""
+    import vllm  # noqa: F401
+
+
 def shorten_socket_paths() -> None:
     """Gives vLLM a path that is short enough for its ZeroMQ sockets. Raises ConfigError if there is none.
 

@@ -31,7 +31,7 @@ from raylm.engines.openai_app import (
 )
 from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
-from raylm.engines.vllm_engine import check_vllm, is_cpu_platform, shorten_socket_paths
+from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
@@ -92,6 +92,7 @@ class Replica:
         self._recorder = Recorder(args.record, args.record_filter) if args.record else None
         check_vllm(args.model)
         shorten_socket_paths()
+        import_vllm()
         folder = resolve_model_folder(args.model)
         tokenizer_folder = find_tokenizer_folder(folder, args.engine)
         self._supports_auto_tool_choice = supports_auto_tool_choice(
@@ -188,11 +189,11 @@ class ReplicaProcess:
 
 def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None = None) -> Namespace:
     """Returns the arguments of vLLM's server for this machine. Raises ServingError if vLLM's parser refuses one."""
-    on_cpu = is_cpu_platform()  # first, because vLLM's import sets the paths of GPU libraries before torch loads them
     import torch
 
     from raylm.utils.dtypes import has_native_bf16
 
+    on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
     argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)
