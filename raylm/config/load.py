@@ -135,6 +135,12 @@ def read_yaml(path: Path) -> dict[str, Any]:
     return tree
 
 
+def is_current_run_config(file: Path) -> bool:
+    """Returns whether the config.yaml of a run exists, and has no former settings. Raises ConfigError if it is
+    damaged."""
+    return file.is_file() and not has_former_settings(read_yaml(file))
+
+
 def _refuse_older_run(file: Path, tree: Mapping[str, Any]) -> None:
     """Raises ConfigError for the config.yaml of a run of an older version. New names would not make the run usable."""
     if file.name == "config.yaml" and file.with_name(RUN_MARKER).is_file() and has_former_settings(tree):

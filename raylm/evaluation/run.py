@@ -19,7 +19,7 @@ from typing import Any
 from raylm.config.base import BaseConfig
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.config.load import load_config
+from raylm.config.load import is_current_run_config, load_config
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
@@ -201,7 +201,7 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     if config.tasks or config.data or config.suite:
         return config
     folder = Path(config.model).expanduser()
-    files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if path.is_file()]
+    files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if is_current_run_config(path)]
     data_config = load_config(TrainConfig, files[0]).data if files else None
     if data_config and not data_config.eval and not config.rewards:
         held_out = files[0].parent / HELD_OUT

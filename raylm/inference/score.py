@@ -215,9 +215,11 @@ def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:
     completions = row.get("completions")
     if isinstance(completions, list) and all(isinstance(item, dict) and "completion" in item for item in completions):
         return completions
-    if "answer" in row:
-        return [{**row, "completion": row["answer"]}]
-    return [{"completion": text} for text in row.get("answers", ())]
+    answers = [row] if "answer" in row else row.get("answers", ())
+    return [
+        {**answer, "completion": answer.get("answer")} if isinstance(answer, dict) else {"completion": answer}
+        for answer in answers
+    ]
 
 
 def _parse_generated_row(row: Any) -> list[ParsedRow]:

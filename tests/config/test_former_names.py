@@ -171,6 +171,17 @@ def test_an_older_run_is_still_listed(older_run: Path, capsys: pytest.CaptureFix
     assert "loss 2" in capsys.readouterr().out
 
 
+def test_the_export_of_an_older_run_is_evaluated_like_any_model(older_run: Path) -> None:
+    with pytest.raises(ConfigError, match="has nothing to measure"):
+        raylm.evaluate({"model": str(older_run / "export")})
+
+
+def test_a_comparison_refuses_a_former_metric(tmp_path: Path) -> None:
+    (setting,) = [name for name in VALUES if name.startswith("metrics=")]
+    with pytest.raises(ConfigError, match=_renamed(setting)):
+        raylm.compare(tmp_path / "old", tmp_path / "new", [setting.removeprefix("metrics=")])
+
+
 def test_an_older_sweep_is_refused(tmp_path: Path) -> None:
     (tmp_path / ".raylm-sweep").touch()
     (tmp_path / "sweep.yaml").write_text("concurrency: 1")

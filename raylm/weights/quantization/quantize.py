@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
-from raylm.config.load import load_config
+from raylm.config.load import is_current_run_config, load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.split import HELD_OUT
@@ -124,7 +124,7 @@ def run_quantization(model: str, target: Path, kind: str, data: str | None) -> Q
     original = _load(source)
     layout = plan_layout(original, source, kind)
     run = None
-    if source.name == "export" and (source.parent / CONFIG_FILE).is_file():
+    if source.name == "export" and is_current_run_config(source.parent / CONFIG_FILE):
         run = RunDir(source.parent)
     data_config = _resolve_data_config(run, data)
     rows = []
