@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 PROBE_FILE = "verify.json"
 VERSION = 3
 """Version of the file. In version 1, `trained` was computed from the exported files."""
+_FORMER_FIELDS = {"kept_share": "kept_ratio", "dtype_shares": "dtype_ratios"}
+"""Names in version 2. They are still read, because `dtype=auto` would otherwise lose the change of older exports."""
 MIN_KEPT_RATIO = 0.9
 """Fraction of the training's change below which a model does not count as the trained one."""
 _CONVERSATIONS = (
@@ -143,7 +145,8 @@ def parse_probe(content: bytes) -> Probe:
     """Parses a verify.json. A damaged file, or one of another program, gives a probe of version 0."""
     names = {item.name for item in fields(Probe)}
     try:
-        values = {name: value for name, value in json.loads(content).items() if name in names}
+        stored = {_FORMER_FIELDS.get(name, name): value for name, value in json.loads(content).items()}
+        values = {name: value for name, value in stored.items() if name in names}
         encodings = [Encoding(**encoding) for encoding in values.pop("encodings", ())]
         return Probe(**{"version": 1, **values}, encodings=encodings)
     except (ValueError, TypeError, AttributeError):
