@@ -81,7 +81,7 @@ class RunDir:
     """Folder with the rows of each step and their losses (runs/row_log.py)."""
     rollouts = _Path("rollouts")
     """Folder with the rollouts of online training, one file per generation batch."""
-    completions = _Path("completions.jsonl")
+    completions = _Path("sample-completions.jsonl")
     """File with completions for rows of `data.eval`, before and after the training."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from transformers import LlamaConfig
 
 import raylm
 from raylm.cli.entry import main
@@ -21,6 +22,8 @@ from raylm.config.serving import ServeConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError
+from raylm.models.export.probe import parse_probe
+from raylm.models.vocabulary import get_new_token_ids
 from raylm.runs.metrics import METRIC_NAMES
 
 ROOT = Path(__file__).parents[2]
@@ -174,6 +177,15 @@ def test_an_older_run_is_still_listed(older_run: Path, capsys: pytest.CaptureFix
 def test_the_export_of_an_older_run_is_evaluated_like_any_model(older_run: Path) -> None:
     with pytest.raises(ConfigError, match="has nothing to measure"):
         raylm.evaluate({"model": str(older_run / "export")})
+
+
+def test_older_models_keep_their_probe_and_their_new_tokens() -> None:
+    stored = {"version": 2, "prompts": [[1, 2]], "trained": [-1.0], "base": [-2.0], "written": [-1.0]}
+    probe = parse_probe(json.dumps({**stored, "kept_share": 0.99, "dtype_shares": {"bf16": 0.4}}).encode())
+    assert probe.explain_unusable() is None
+    assert probe.kept_ratio == 0.99
+    assert probe.dtype_ratios == {"bf16": 0.4}
+    assert get_new_token_ids(LlamaConfig(raylm_new_rows=[100, 2])) == range(100, 102)
 
 
 def test_a_comparison_refuses_a_former_metric(tmp_path: Path) -> None:

@@ -136,6 +136,8 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
     """
     if "error_kind" in row and row.get("completion", "") is None:
         raise UnusedRow("no_completion", f"has no completion: {row.get('error')}")
+    if "label" in row:  # a KTO dataset, whose label a conversation would lose
+        return row
     # A prompt-completion dataset can have `prompt_tokens` too.
     is_single = {"completion", "finish_reason", "completion_tokens"} <= row.keys()
     if "prompt_tokens" not in row or not (is_single or "completions" in row):

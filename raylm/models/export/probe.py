@@ -21,7 +21,7 @@ PROBE_FILE = "verify.json"
 VERSION = 3
 """Version of the file. In version 1, `trained` was computed from the exported files."""
 _FORMER_FIELDS = {"kept_share": "kept_ratio", "dtype_shares": "dtype_ratios"}
-"""Names in version 2. They are still read, because `dtype=auto` would otherwise lose the change of older exports."""
+"""Names in version 2. They are still read, because exported models outlive the runs and versions that made them."""
 MIN_KEPT_RATIO = 0.9
 """Fraction of the training's change below which a model does not count as the trained one."""
 _CONVERSATIONS = (
@@ -109,7 +109,7 @@ class Probe:
 
     def explain_unusable(self) -> str | None:
         """Returns why no engine can be compared with this probe, or None."""
-        if self.version != VERSION:
+        if self.version not in (2, VERSION):
             return f"its {PROBE_FILE} is not from this version of raylm. Export the run again"
         if not self.written:
             return f"its {PROBE_FILE} has no log-probabilities"

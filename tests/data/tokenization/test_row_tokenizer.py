@@ -135,6 +135,12 @@ def test_the_thinking_in_completions_of_generate_stays_separate(keys: dict[str, 
     assert parse_text(text, "", SourceFile("a"), {}).value["messages"][-1] == {"role": "assistant", **answer}
 
 
+def test_a_generated_row_keeps_its_label() -> None:
+    labeled = {"prompt": "hi", "completion": "no", "label": False}
+    with_counts = parse_text(json.dumps({**GENERATED, **labeled}), "", SourceFile("a"), {})
+    assert with_counts.value == parse_text(json.dumps(labeled), "", SourceFile("a"), {}).value
+
+
 def test_rows_that_generate_has_not_completed_are_not_used(tokenizer: Any) -> None:
     failed = {"id": 1, "completion": None, "error": "it is too long.", "error_kind": "too_long"}
     question = {"messages": [user("hi")]}

@@ -28,7 +28,7 @@ def test_the_report_has_completions_before_and_after_the_training(
     config = make_config(tiny_model_dir, tmp_path / "run", *settings)
     rows = kind(seed=1)
     run_in_process(config, kind(), evaluation=lambda: [rows.batch(range(12)), rows.batch(range(12, 24))])
-    lines = [json.loads(text) for text in (tmp_path / "run/completions.jsonl").read_text().splitlines()]
+    lines = [json.loads(text) for text in (tmp_path / "run/sample-completions.jsonl").read_text().splitlines()]
     assert [line["step"] for line in lines] == [0] * 5 + [3] * 5
     assert lines[0]["prompt"] == lines[5]["prompt"]
     assert lines[0]["completion"] != lines[5]["completion"]
