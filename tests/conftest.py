@@ -23,7 +23,7 @@ from raylm.utils.cluster import connect_to_ray
 from raylm.utils.sockets import create_short_link
 from tests.ranks import Ranks
 from tests.suites import SharedProcesses, suite_of
-from tests.tiny import build_tiny_model, build_tokenizer
+from tests.tiny import build_tiny_model, build_tokenizer, set_default_sampling
 from tests.vllm_programs import VllmPrograms
 
 if "RAYLM_DATA_CACHE" not in os.environ:  # never the user's own
@@ -94,8 +94,6 @@ def tokenizer() -> Any:
 @pytest.fixture(scope="session")
 def served_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The tiny model with attention heads of size 32, because vLLM supports no smaller ones on CPUs."""
-    from tests.serving.servers import set_default_sampling  # it imports this file
-
     return set_default_sampling(build_tiny_model(tmp_path_factory.mktemp("served") / "tiny-llama", hidden_size=128))
 
 

@@ -1,6 +1,7 @@
 """A tiny model and a tiny tokenizer for tests."""
 
 import copy
+import json
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,14 @@ def build_tokenizer() -> Any:
     fast = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<|im_end|>", pad_token="<|endoftext|>")
     fast.chat_template = CHATML
     return fast
+
+
+def set_default_sampling(model: Path) -> Path:
+    """Makes greedy decoding the default of a model, for requests without sampling settings, such as those of `raylm
+    chat`."""
+    file = model / "generation_config.json"
+    file.write_text(json.dumps({**json.loads(file.read_text()), "do_sample": True, "top_k": 1}))
+    return model
 
 
 def build_tiny_model(folder: Path, **settings: Any) -> Path:

@@ -41,7 +41,7 @@ def _score(options: Namespace) -> int:
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
     else:
-        print(f"{result.completions} answers of {result.rows - failed} rows scored: {result.output}")
+        print(f"{result.completions} completions of {result.rows - failed} rows scored: {result.output}")
     if failed:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
         print(f"{failed} rows have no score; the output has the reasons: {kinds}", file=sys.stderr)
@@ -60,7 +60,7 @@ def _generate(options: Namespace) -> int:
     else:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
         rate = f" ({result.tokens_per_second:.0f} tokens/s)" if result.tokens_per_second else ""
-        print(f"{result.prompts - failed} answers, {result.completion_tokens} tokens{rate}: {result.output}")
+        print(f"{result.prompts - failed} completions, {result.completion_tokens} tokens{rate}: {result.output}")
         if failed:
             print(f"{failed} rows failed; the output has the reasons: {kinds}", file=sys.stderr)
     return 3 if failed else 0

@@ -249,7 +249,7 @@ def _make_connection_error(address: str, error: BaseException) -> ClusterError:
         cause = cause.__cause__ or cause.__context__
     problem = " ".join(str(error).split()[:30]).rstrip(".")
     remedy = "Install its versions here." if "Version mismatch" in problem else "Start it, or unset RAY_ADDRESS."
-    return ClusterError(f"Ray cluster {address}", f"does not answer: {problem}.", remedy)
+    return ClusterError(f"Ray cluster {address}", f"does not respond: {problem}.", remedy)
 
 
 def is_local(address: str | None) -> bool:

@@ -1,6 +1,5 @@
 """Starts servers in separate processes, and sends requests to them."""
 
-import json
 import os
 import re
 import signal
@@ -47,14 +46,6 @@ with run_server(load_config(ServeConfig, {}, sys.argv[1:])) as server:
     print(server.proxy, server.url, flush=True)
     server.wait()
 """
-
-
-def set_default_sampling(model: Path) -> Path:
-    """Makes greedy decoding the default of a model, for requests without sampling settings, such as those of `raylm
-    chat`."""
-    file = model / "generation_config.json"
-    file.write_text(json.dumps({**json.loads(file.read_text()), "do_sample": True, "top_k": 1}))
-    return model
 
 
 def check_end(process: subprocess.Popen[str], terminate: Callable[[Sequence[psutil.Process]], None]) -> None:

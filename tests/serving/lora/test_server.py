@@ -25,8 +25,8 @@ from raylm.weights.merge import run_merge
 from tests.ports import free_port
 from tests.serving.admission_support import logged
 from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
-from tests.serving.servers import KEY, PLAIN, Running, replica_process, server_process, set_default_sampling
-from tests.tiny import build_tiny_model
+from tests.serving.servers import KEY, PLAIN, Running, replica_process, server_process
+from tests.tiny import build_tiny_model, set_default_sampling
 from tests.vllm_programs import VllmPrograms
 from tests.waiting import wait_until
 
