@@ -10,7 +10,8 @@ import raylm
 from tests.tiny import build_tiny_model, build_tokenizer
 
 
-@pytest.mark.parametrize("rope", ["yarn", pytest.param("ntk", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("rope", ["yarn", "ntk"])
 def test_the_sampler_has_the_positions_and_end_tokens_of_the_trainer(
     tmp_path: Path, ray_cluster: Any, rope: str
 ) -> None:

@@ -100,6 +100,7 @@ def noted(folder: Path, name: str) -> Any:
     return json.loads((folder / f"{name}.json").read_text())
 
 
+@pytest.mark.slow
 def test_an_environment_gets_the_answer_and_rewards_get_full_completions(tmp_path: Path) -> None:
     train(tmp_path, build_model(tmp_path / "model"), environment=f"{tmp_path}/programs.py:Quiz")
     assert noted(tmp_path, "program") == "4"

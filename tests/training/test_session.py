@@ -187,6 +187,7 @@ def test_the_sampler_has_the_weights_of_the_trainer(session: Session) -> None:
             torch.testing.assert_close(torch.tensor(log_probs), torch.tensor(answer.log_probs), atol=1e-3, rtol=0)
 
 
+@pytest.mark.slow  # tests/integration/test_entry_points.py continues a session in each commit
 def test_a_saved_state_continues_with_the_same_losses(model: Path, tmp_path: Path, ray_cluster: Any) -> None:
     """With LoRA, on the next day. The state is a checkpoint as of any run, which can be exported."""
 
@@ -240,7 +241,8 @@ def test_two_ranks_give_the_numbers_of_one(model: Path, tmp_path: Path, strategy
             assert session.save().name == "step-00000004"
 
 
-@pytest.mark.parametrize("strategy", ["ddp", pytest.param("fsdp", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_dpo_begins_with_the_loss_of_equal_models(model: Path, tmp_path: Path, strategy: str, ray_cluster: Any) -> None:
     """The reference is the model at the start of the session. Both pairs fit into one micro-batch, so one of the two
     ranks has no rows."""
