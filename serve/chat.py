@@ -2,9 +2,9 @@
 
 from ray.serve import Application
 
-from raylm.serving import ServeArgs, build_app
+from raylm.serving import build_app
 
 
-def app(args: ServeArgs) -> Application:
-    """Serve reads the annotation and validates the arguments with it."""
+def app(args: dict[str, str]) -> Application:
+    """Returns the application. args: the settings on the command line, as for `raylm serve`."""
     return build_app(args)

@@ -12,11 +12,28 @@ from raylm.engines.vllm_errors import make_validation_error
 
 if TYPE_CHECKING:
     from vllm import PromptType, RequestOutput, SamplingParams
+    from vllm.tokenizers import TokenizerLike
 
     from raylm.engines.vllm_types import AsyncLLM, EngineCoreRequest, RequestState
 
 Generate = Callable[..., AsyncGenerator["RequestOutput", None]]
 """`AsyncLLM.generate`: called with a prompt, SamplingParams, a request id and options."""
+
+
+def get_output_tokenizer(engine: "AsyncLLM") -> "TokenizerLike":
+    """Returns the tokenizer with which the engine decodes its outputs. No method returns this instance."""
+    return engine.output_processor.tokenizer
+
+
+def runs_on_cpu(engine: "AsyncLLM") -> bool:
+    """Returns whether the engine uses vLLM's CPU backend. Only its resolved configuration has the device."""
+    return engine.vllm_config.device_config.device_type == "cpu"
+
+
+def get_reasoning_parser(engine: "AsyncLLM") -> str:
+    """Returns the name of the reasoning parser that vLLM has selected for the model, or an empty string. It is only in
+    the resolved configuration."""
+    return engine.vllm_config.structured_outputs_config.reasoning_parser
 
 
 def wrap_generate(engine: "AsyncLLM", wrapper: Callable[..., AsyncIterator["RequestOutput"]]) -> None:

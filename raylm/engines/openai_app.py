@@ -102,13 +102,18 @@ def add_json_body_hook(app: "FastAPI", hook: Callable[["Request", dict[str, Any]
     app.dependency_overrides[validate_json_request] = validate_and_call_hook
 
 
+def get_serving_models(app: "FastAPI") -> "OpenAIServingModels":
+    """Returns vLLM's table of models, which only the state of its app has."""
+    return app.state.openai_serving_models
+
+
 class ServedModels:
     """The table in which vLLM's routes look up the `model` of a request.
 
     vLLM lists only the adapters that are loaded, under the names that the engine has for them. This class replaces two
     methods, so that responses and /v1/models name adapters BASE:NAME, also before they are loaded.
 
-    models: `app.state.openai_serving_models`.
+    models: the result of `get_serving_models`.
     list_adapters: returns the names of all adapters.
     """
 

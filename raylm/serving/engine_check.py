@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.serving import ModelArgs
+from raylm.engines.engine_hooks import runs_on_cpu
 from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
 from raylm.engines.vllm_engine import cpu_lacks
@@ -136,8 +137,7 @@ class EngineCheck:
             return f"engine.{option} is set"
         if bool(self._engine.model_config.quantization) != probe.is_quantized:
             return f"only one of the served model and the model of {PROBE_FILE} is quantized"
-        is_on_cpu = self._engine.vllm_config.device_config.device_type == "cpu"
-        if probe.is_quantized and is_on_cpu and cpu_lacks("vnni"):
+        if probe.is_quantized and runs_on_cpu(self._engine) and cpu_lacks("vnni"):
             return "this CPU has no VNNI, so sums of 8-bit products can overflow"
         if not is_adapter and probe.loses_change_in(self._get_dtype()):
             return f"the engine casts them to {self._get_dtype()}, which loses the training's change. Set dtype=float32"

@@ -19,11 +19,13 @@ from fastapi import FastAPI
 from raylm.config.serving import ModelArgs
 from raylm.engines.engine_hooks import (
     export_engine_metrics,
+    get_output_tokenizer,
     refuse_failed_structured_outputs,
     refuse_tokens_without_embedding,
 )
 from raylm.engines.openai_app import (
     build_openai_app,
+    get_serving_models,
     open_engine,
     parse_server_args,
     remove_elastic_scaling_routes,
@@ -114,7 +116,7 @@ class Replica:
         app = await build_openai_app(self._engine, self._server_args)
         remove_elastic_scaling_routes(app)
         await check_base_models(self._engine_check, self._args, self._adapters)
-        models = app.state.openai_serving_models
+        models = get_serving_models(app)
         load_adapter = await serve_adapters(
             models, self._engine, self._args, self._exit_stack, self._engine_check, self._adapters
         )
@@ -141,7 +143,7 @@ class Replica:
 
     def _wrap_in_middleware(self, app: App, name: str) -> App:
         """Wraps vLLM's app, innermost middleware first. middleware/__init__.py describes the order."""
-        tokenizer = self._engine.output_processor.tokenizer
+        tokenizer = get_output_tokenizer(self._engine)
         app = RecordingMiddleware(app, name, self._recorder, tokenizer, self._server_args.default_chat_template_kwargs)
         app = UsageMiddleware(app, self._engine, name)
         if self._admission is None:

@@ -10,6 +10,7 @@ import pytest
 from transformers import LlamaConfig
 
 import raylm
+import serve.chat
 from raylm.cli.entry import main
 from raylm.config.base import BaseConfig
 from raylm.config.evaluation import EvaluateConfig, TaskFile
@@ -25,6 +26,8 @@ from raylm.errors import ConfigError, RaylmError
 from raylm.models.export.probe import parse_probe
 from raylm.models.vocabulary import get_new_token_ids
 from raylm.runs.metrics import METRIC_NAMES
+from raylm.serving import build_app
+from raylm.serving.revisions import Revision
 
 ROOT = Path(__file__).parents[2]
 TRAINING = {"model.path": "m", "data.train": "d"}
@@ -99,6 +102,19 @@ def test_a_former_function_names_the_new_one(function: str) -> None:
 def test_a_former_setting_of_one_model_of_a_server_is_found() -> None:
     with pytest.raises(ConfigError, match=r"models\.1\.max_adapters\. It has been renamed to models\.1\.max_loras\."):
         load_config(ServeConfig, {"models": [{"model": "a"}, {"model": "b", "max_adapters": 2}]})
+
+
+def test_a_former_setting_in_the_arguments_of_serve_run_is_found() -> None:
+    from ray.serve._private.api import call_user_app_builder_with_args_if_necessary
+
+    for builder in (build_app, serve.chat.app):
+        with pytest.raises(ConfigError, match=_renamed("max_adapters")):
+            call_user_app_builder_with_args_if_necessary(builder, {"model": "a", "max_adapters": "2"})
+
+
+def test_an_older_revision_of_a_deployment_is_refused() -> None:
+    with pytest.raises(RaylmError, match=f"revision 1: {OTHER_FORMAT_PROBLEM}"):
+        Revision(1, "2026-01-31T12:00:00Z", {}, has_key=False, format=None).load_config({})
 
 
 def test_a_name_counts_as_former_only_where_the_new_one_exists() -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raylm.config.data import DataConfig
 from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion
 from raylm.data.templates.resolve import load_chat_template
-from raylm.engines.engine_hooks import Generate, wrap_generate
+from raylm.engines.engine_hooks import Generate, get_reasoning_parser, wrap_generate
 from raylm.engines.openai_app import build_openai_app, make_default_server_args
 from raylm.engines.reasoning_parser import register_reasoning_parser
 from raylm.engines.tool_parsers import detect_tool_parser
@@ -326,7 +326,7 @@ async def start_agent_server(engine: "AsyncLLM", tokenizer: "PreTrainedTokenizer
     settings.chat_template, settings.tool_call_parser = resolve_template_and_parser(tokenizer, data)
     settings.enable_auto_tool_choice = settings.tool_call_parser is not None
     # vLLM sets its own parser for gpt-oss, and accepts no other one.
-    engine_parser = engine.vllm_config.structured_outputs_config.reasoning_parser
+    engine_parser = get_reasoning_parser(engine)
     settings.structured_outputs_config.reasoning_parser = engine_parser or register_reasoning_parser(_get_completion)
     app = await build_openai_app(engine, settings)
     record_calls(engine)
